@@ -35,7 +35,7 @@ fn archive(folder: &Path) -> PathBuf {
     let (root, image) = (folder.join("root"), folder.join("image"));
     fs::create_dir_all(root.join("bin")).and_then(|()| fs::create_dir(&image)).expect("this test made the folder");
     fs::copy("/bin/busybox", root.join("bin/busybox")).expect("this test needs the package busybox-static");
-    for program in ["sh", "nc", "httpd", "sleep"] {
+    for program in ["sh", "nc", "httpd", "sleep", "id", "setsid", "pidof"] {
         std::os::unix::fs::symlink("busybox", root.join("bin").join(program)).expect("this test made the folder");
     }
     tar(&root, &image.join("layer.tar"));
@@ -83,6 +83,9 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
          cluster.service('db', { image: 'box', stop, command: ['sh', '-c', 'sleep 1; echo data >/index.html; exec httpd -f -p 5432 -h /'] });
          cluster.service('page', { image: 'box', stop, ports: [{ port: 80, public: 8099 }],
             command: ['sh', '-c', 'echo page >/index.html; exec httpd -f -p 80 -h /'] });
+         cluster.service('greeter', { stop, ports: [{ port: 80, public: 8098 }], command: ['perl', '-MIO::Socket::INET', '-e',
+            `$l = IO::Socket::INET->new(LocalAddr => $ENV{DISCO_ADDRESS}, LocalPort => 8098, Listen => 512, ReuseAddr => 1) or die;
+             while (1) { push @all, scalar $l->accept; syswrite $all[-1], 'hi!' }`] });
          cluster.service('web', { image: 'box', stop, replicas: 'every-node', links: { 'db': 'db', 'other.name': 'db', mail: 'mail' },
             command: ['sh', '-c', 'echo own >/index.html; exec httpd -f -p 5432 -h /'] });"
             .replace("EXTERNAL", &external.to_string()),
@@ -110,6 +113,21 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     for address in project.addresses() {
         wait_until(SOON, &format!("{address} to show the page"), || get(&address, 8099).ends_with("page\n"), || project.tell());
     }
+    let greeting = |mut from: &TcpStream| from.set_read_timeout(Some(SOON * 3)).and_then(|()| from.read_exact(&mut [0; 3]));
+    // Each of these connections needs a new TLS connection between two nodes, because none is closed before all are open.
+    for address in project.addresses() {
+        let greets = || TcpStream::connect((&*address, 8098)).and_then(|one| greeting(&one)).is_ok();
+        wait_until(SOON, &format!("{address} to greet"), greets, || project.tell());
+        let at_once: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect((&*address, 8098)).expect("the port is open")).collect();
+        assert_eq!(at_once.iter().take_while(|one| greeting(one).is_ok()).count(), 100, "connections at {address}");
+    }
+    // The image has no /etc/passwd, so only numbers are users.
+    let in_db = |flags: &[&str], script: &str| project.disco(&[&["exec"], flags, &["db", "--", "sh", "-c", script]].concat());
+    assert_eq!(text(&in_db(&["--user", "33:44"], "id -u; id -g").stdout), "33\n44\n");
+    let unknown = in_db(&["-u", "anna"], "id -u");
+    assert!(!unknown.status.success() && text(&unknown.stderr).contains("no user `anna`"), "{}", text(&unknown.stderr));
+    assert!(in_db(&[], "setsid sleep 777 >/dev/null 2>&1 & sleep 0.2").status.success());
+    assert!(in_db(&[], "pidof sleep").status.success(), "what `disco exec` starts in the background must stay");
     // `disco forward` must reach `db`, although `db` declares no port and runs on only one of the three nodes.
     let mut forward = project.command(&["forward", "db", "5432:0", "--json"]).stdout(Stdio::piped()).spawn().expect("disco starts");
     let mut line = String::new();

@@ -150,7 +150,8 @@ pub fn children() -> io::Result<Vec<u32>> {
     Ok(pids.filter(|pid| parent_of(*pid) == Some(std::process::id())).collect())
 }
 
-fn parent_of(pid: u32) -> Option<u32> {
+/// The parent of a process; `None` if there is no such process.
+pub fn parent_of(pid: u32) -> Option<u32> {
     stat_field(pid, 1)
 }
 

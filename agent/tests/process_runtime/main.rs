@@ -5,6 +5,7 @@
 mod common;
 mod crash;
 mod disk;
+mod exec;
 mod health;
 mod logs;
 mod renewal;
@@ -130,6 +131,33 @@ fn a_task_keeps_its_port_over_restarts() {
         assert_ne!(moved, first, "the task must get a new port if its old one is taken");
         rig.stop(1, 9, 0).await;
         rig.stop(2, 9, 0).await;
+    });
+}
+
+#[test]
+fn a_program_waits_for_a_port_that_a_closed_connection_keeps() {
+    use rustix::net::{self, AddressFamily, SocketType, sockopt};
+    on_a_node(async |rig, _| {
+        // Unlike std's listener, this one does not set SO_REUSEADDR.
+        let old = net::socket_with(AddressFamily::INET, SocketType::STREAM, net::SocketFlags::CLOEXEC, None).expect("a socket");
+        net::bind(&old, &std::net::SocketAddr::from(([127, 0, 0, 1], 0))).and_then(|()| net::listen(&old, 1)).expect("a free port");
+        let old = std::net::TcpListener::from(old);
+        let address = old.local_addr().expect("it is bound");
+        let client = std::net::TcpStream::connect(address).expect("it listens");
+        drop((old.accept().expect("a connection waits"), old));
+        let bind = r#"use Socket; socket(S, PF_INET, SOCK_STREAM, 0); bind(S, sockaddr_in($ENV{PORT}, INADDR_LOOPBACK)) or exit 1"#;
+        let mut new = order(1, &["perl", "-e", bind]);
+        new.spec.ports = vec![PortSpec { port: 80, public: Some(address.port()), udp: false }];
+        rig.call_start(new);
+        let log = rig.logs.join("1.web/log");
+        let says_why = move || fs::read_to_string(&log).ok().filter(|text| text.contains("SO_REUSEADDR"));
+        smol::unblock(move || until("the log to say why the program waits", BOUND, says_why)).await;
+        assert!(rig.inputs.is_empty(), "the program must not have started");
+        // A reset frees the port at once, which spares the test a minute.
+        sockopt::set_socket_linger(&client, Some(Duration::ZERO)).expect("it is a TCP socket");
+        drop(client);
+        assert!(matches!(rig.event().await.1, TaskEvent::Up { .. }));
+        assert_eq!(rig.ended().await, Exit::Code(0));
     });
 }
 

@@ -1,19 +1,21 @@
 //! `disco cp FROM TO`: copies a file or a folder to or from a task's environment (for example, its container).
 //!
 //! `tar` packs the data on one side and unpacks it on the other, so both sides need `tar`. On the task's side, `tar` runs with the rights
-//! of the task.
+//! of the task. As in `exec`, whatever may block runs on another thread.
 
-use super::session::ClusterSession;
+use super::{exec::send_all, session::ClusterSession};
 use crate::terminal::message::{Exit, Failure};
 use async_channel::Sender;
-use futures_lite::future::zip;
+use futures_lite::{AsyncWriteExt as _, future::zip};
 use proto::v1::{self, exec_input::Input, exec_output::Output};
-use std::io::{Read as _, Write as _, stderr};
+use smol::Unblock;
+use std::io::{Write as _, stderr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdin, Command, Stdio};
 
-const PIECE: usize = 16 * 1024;
 const AHEAD: usize = 4;
+/// How much of an archive may wait for the program that unpacks it.
+const WAITING_BYTES: usize = 256 * 1024;
 
 /// A shell script that extracts the entry `$2` from the archive on standard input. If `$1` is a folder, the entry goes into that folder.
 /// Otherwise it is saved under the name `$1`.
@@ -54,17 +56,26 @@ impl Place {
 pub async fn run(mut session: ClusterSession, from: &str, to: &str) -> Result<Exit, Failure> {
     let cannot = format!("cannot copy `{from}` to `{to}`");
     let project = session.project()?;
-    let start = |task: &str, command: Vec<String>| v1::ExecStart { task: project.full_name(task), command, ..Default::default() };
+    let start =
+        |task: &str, command: Vec<String>| Input::Start(v1::ExecStart { task: project.full_name(task), command, ..Default::default() });
     let failed = |why: String| Failure::negative(cannot.as_str()).because(why);
     match (Place::parse(from), Place::parse(to)) {
         (Place::Here(file), Place::Beside { task, path }) => {
             let (folder, name) = parts(&file).map_err(failed)?;
             let packed = pack(&folder, &name);
-            let mut local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
+            let local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
             let start = start(&task, unpack(&path, &name));
             let (input, inputs) = async_channel::bounded(AHEAD);
             let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(cannot.as_str()))?;
-            let (sent, received) = zip(send(&mut local, &input), receive(outputs, None)).await;
+            // The request stays open until `input` is dropped.
+            let to = input.clone();
+            let received = async {
+                let received = receive(outputs, None).await;
+                // After a failure, nothing takes the rest of the archive.
+                input.close();
+                received
+            };
+            let (sent, received) = zip(smol::unblock(move || send(local, &to)), received).await;
             received.and(sent).map_err(failed)?;
         }
         (Place::Beside { task, path }, Place::Here(file)) => {
@@ -75,7 +86,8 @@ pub async fn run(mut session: ClusterSession, from: &str, to: &str) -> Result<Ex
             let (_input, inputs) = async_channel::bounded(AHEAD);
             let outputs = session.client.exec(start(&task, pack(&folder, &name)), inputs).await;
             let outputs = outputs.map_err(|error| error.failure(cannot.as_str()))?;
-            let received = receive(outputs, Some(&mut local)).await;
+            let archive = local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
+            let received = receive(outputs, archive).await;
             received.and(end(&mut local)).map_err(failed)?;
         }
         (Place::Here(_), Place::Here(_)) => {
@@ -108,21 +120,17 @@ fn spawn(program: &str, arguments: &[String], input: Stdio, output: Stdio) -> Re
 }
 
 /// Sends the output of the local program.
-async fn send(local: &mut Child, to: &Sender<Input>) -> Result<(), String> {
-    let mut output = local.stdout.take().ok_or("it has no output")?;
-    let mut piece = vec![0; PIECE];
-    while let Ok(bytes @ 1..) = output.read(&mut piece) {
-        if to.send(Input::Data(piece[..bytes].to_vec())).await.is_err() {
-            break;
-        }
+fn send(mut local: Child, to: &Sender<Input>) -> Result<(), String> {
+    let output = local.stdout.take().ok_or("it has no output")?;
+    let sent = send_all(output, to).map_err(|error| format!("cannot read the archive: {error}"));
+    if sent.is_err() {
+        // This ends the request, and so the program that waits for the rest.
+        to.close();
     }
-    drop(output);
-    let _ = to.send(Input::End(v1::Done {})).await;
-    end(local)
+    sent.and(end(&mut local))
 }
 
 fn end(local: &mut Child) -> Result<(), String> {
-    drop(local.stdin.take());
     match local.wait() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("the program on this machine ended with {status}")),
@@ -131,16 +139,22 @@ fn end(local: &mut Child) -> Result<(), String> {
 }
 
 /// Receives output from the program in the task's environment until that program exits.
-async fn receive(mut outputs: tonic::Streaming<v1::ExecOutput>, mut local: Option<&mut Child>) -> Result<(), String> {
+async fn receive(mut outputs: tonic::Streaming<v1::ExecOutput>, mut archive: Option<Unblock<ChildStdin>>) -> Result<(), String> {
+    let unwritten = |_| "`tar` on this machine has stopped reading the archive".to_owned();
     while let Some(v1::ExecOutput { output: Some(output) }) = outputs.message().await.map_err(|status| status.message().to_owned())? {
         match output {
             Output::Out(data) => {
-                if let Some(input) = local.as_mut().and_then(|local| local.stdin.as_mut()) {
-                    input.write_all(&data).map_err(|error| error.to_string())?;
+                if let Some(archive) = &mut archive {
+                    archive.write_all(&data).await.map_err(unwritten)?;
                 }
             }
-            Output::Err(data) => drop(stderr().write_all(&data)),
-            Output::ExitCode(0) => return Ok(()),
+            Output::Err(data) => drop(smol::unblock(move || stderr().write_all(&data)).await),
+            Output::ExitCode(0) => {
+                if let Some(archive) = &mut archive {
+                    archive.flush().await.map_err(unwritten)?;
+                }
+                return Ok(());
+            }
             Output::ExitCode(code) => return Err(format!("`tar` in the task's environment ended with exit code {code}")),
             Output::ExitSignal(signal) => return Err(format!("`tar` in the task's environment was ended by signal {signal}")),
         }

@@ -4,6 +4,8 @@
 //! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command keeps running even if a node fails. It then
 //! requests the last few seconds again, and skips the lines that it has printed already. To make this possible, the node sends each line
 //! with its position in the task's log.
+//!
+//! Nodes keep the logs of a removed service for a while. So the command can still print them, and `-f` prints their rest and ends.
 
 use super::{service, session::ClusterSession};
 use crate::args::table::Logs;
@@ -11,9 +13,10 @@ use crate::render::json;
 use crate::render::services::name_of;
 use crate::terminal::local_time;
 use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
+use crate::terminal::out::{Out, now_ms};
 use crate::terminal::text::Paint;
 use agent::model::project::Project;
+use futures_lite::future::poll_once;
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -26,6 +29,8 @@ const OVERLAP_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long to wait before retrying if a node's log could not be read.
 const PAUSE_MISSING: Duration = Duration::from_secs(2);
+/// Lines that arrive together are written together, up to this many bytes.
+const UNWRITTEN_MAX: usize = 32 * 1024;
 
 fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsRequest {
     // `--task` is a number (`3`) or a name (`web.3`). Only a name needs the project as a prefix.
@@ -37,28 +42,47 @@ fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsReques
         since_ms: wanted.since.map_or(0, |since| since.at_ms(now_ms)),
         tail: wanted.tail.unwrap_or(0),
         requests: wanted.requests,
+        removed: false,
     }
 }
 
 pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Failure> {
     let mut request = logs_request(&session.project()?, &wanted, now_ms());
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
-    let task_is_known = is_known_task(&status, &request)?;
+    let unknown = service::find(&status.services, &request.service).err();
+    request.removed = unknown.is_some() && !request.requests;
+    let task_is_known = !request.removed && is_known_task(&status, &request)?;
     // A task that the cluster has forgotten writes no new lines, so do not wait for any.
     request.follow &= task_is_known;
     session.remember(&status).await;
-    let mut printer = Printer { nodes: status.nodes, times: wanted.times, seen: Seen::default(), missing: BTreeSet::new(), width: 0 };
+    let mut printer = Printer {
+        nodes: status.nodes,
+        times: wanted.times,
+        seen: Seen::default(),
+        missing: BTreeSet::new(),
+        has_gap: false,
+        width: 0,
+        unwritten: Vec::new(),
+    };
     let mut next_request = request.clone();
     loop {
-        match print_all(&mut session, &next_request, &mut printer).await {
+        let printed = print_all(&mut session, &next_request, &mut printer).await;
+        printer.write(session.out).await?;
+        if let Some(unknown) = unknown.as_ref().filter(|_| printer.seen.printed_to.is_empty()) {
+            return Err(unknown.clone());
+        }
+        if request.removed {
+            session.out.say(format!("service `{}` was removed", request.service));
+        }
+        match printed {
             Ok(()) if !request.follow && !task_is_known && printer.seen.printed_to.is_empty() => return Err(nothing_left(&request)),
-            Ok(()) if !request.follow => return Ok(if printer.missing.is_empty() { Exit::Done } else { Exit::No }),
+            Ok(()) if !request.follow => return Ok(if printer.missing.is_empty() && !printer.has_gap { Exit::Done } else { Exit::No }),
             Err(StreamError::Failed(failure)) => return Err(failure),
             Err(StreamError::ConnectionLost(why)) if !request.follow => return Err(Failure::negative("the logs ended early").because(why)),
             Err(StreamError::NodeUnreadable) => {
                 async_io::Timer::after(PAUSE_MISSING).await;
             }
-            // With `-f`, the stream never ends by itself: continue with another node.
+            // With `-f`, the stream ends only if the node fails or the service is removed.
             other => {
                 if let Err(StreamError::ConnectionLost(why)) = other {
                     session.out.say(format!("lost the connection to the node ({why}); trying another one"));
@@ -67,10 +91,14 @@ pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Fail
                 async_io::Timer::after(PAUSE).await;
             }
         }
-        next_request = printer.seen.prepare_repeated_request(&request);
         if let Ok(status) = session.client.status(false).await {
+            if service::find(&status.services, &request.service).is_err() {
+                // Ask once more, for the lines that had not arrived yet, and for a last line without a line feed.
+                (request.follow, request.removed) = (false, true);
+            }
             printer.nodes = status.nodes;
         }
+        next_request = printer.seen.prepare_repeated_request(&request);
     }
 }
 
@@ -119,18 +147,26 @@ async fn print_all(session: &mut ClusterSession, request: &v1::LogsRequest, prin
     let mut lines = opened
         .map_err(|e| if e.is_unanswered() { StreamError::ConnectionLost(e.to_string()) } else { StreamError::Failed(e.failure(CANNOT)) })?;
     loop {
-        match lines.message().await {
+        let next = match poll_once(lines.message()).await {
+            Some(next) => next,
+            None => {
+                printer.write(session.out).await.map_err(StreamError::Failed)?;
+                lines.message().await
+            }
+        };
+        match next {
             Ok(None) => return Ok(()),
             Ok(Some(line)) => {
                 // The cluster sends a line without a task to report that it cannot read a node's log.
                 if line.task.is_empty() {
+                    printer.write(session.out).await.map_err(StreamError::Failed)?;
                     printer.warn_missing(session, &line);
                     if request.follow {
                         return Err(StreamError::NodeUnreadable);
                     }
                 } else if printer.seen.is_new(&line) {
                     printer.missing.remove(&line.node);
-                    printer.print(session, &line).map_err(StreamError::Failed)?;
+                    printer.print(session, &line).await.map_err(StreamError::Failed)?;
                 }
             }
             Err(status) => return Err(StreamError::ConnectionLost(status.message().to_owned())),
@@ -145,8 +181,12 @@ struct Printer {
     seen: Seen,
     /// Nodes whose log cannot be read, and for which a warning was already printed.
     missing: BTreeSet<String>,
+    /// Whether a node has deleted a part of a log before it was read.
+    has_gap: bool,
     /// The width of the widest prefix so far.
     width: usize,
+    /// Lines that wait for `write`.
+    unwritten: Vec<u8>,
 }
 
 impl Printer {
@@ -158,11 +198,28 @@ impl Printer {
         }
     }
 
-    fn print(&mut self, session: &ClusterSession, line: &v1::LogLine) -> Result<(), Failure> {
+    /// Writes the waiting lines on another thread. If a slow reader blocked this one, the connection would not answer pings, and the node
+    /// would close it.
+    async fn write(&mut self, out: Out) -> Result<(), Failure> {
+        let bytes = std::mem::take(&mut self.unwritten);
+        if bytes.is_empty() { Ok(()) } else { smol::unblock(move || out.data(bytes)).await }
+    }
+
+    async fn print(&mut self, session: &ClusterSession, line: &v1::LogLine) -> Result<(), Failure> {
+        if self.unwritten.len() >= UNWRITTEN_MAX {
+            self.write(session.out).await?;
+        }
+        if line.deleted > 0 {
+            self.has_gap = true;
+            let task = crate::terminal::text::plain(&line.task);
+            session.out.say(format!("warning: {} bytes of the log of {task} were deleted before they were read", line.deleted));
+        }
         if session.out.json {
-            return session.out.line(&json::log_line(line));
+            self.unwritten.extend(format!("{}\n", json::log_line(line)).into_bytes());
+            return Ok(());
         }
         if let Some(missed) = line.request.as_ref().map(|request| request.missed).filter(|missed| *missed > 0) {
+            self.write(session.out).await?;
             let node = crate::terminal::text::plain(name_of(&line.node, &self.nodes));
             session.out.say(format!("warning: {missed} requests are missing here: node {node} remembers only the newest ones"));
         }
@@ -175,7 +232,8 @@ impl Printer {
         let text = line.request.as_ref().map_or_else(|| line.text.clone(), |request| request_text(request).into_bytes());
         bytes.extend(if std::io::stdout().is_terminal() { for_terminal(&text) } else { text });
         bytes.push(b'\n');
-        session.out.data(bytes)
+        self.unwritten.extend(bytes);
+        Ok(())
     }
 }
 
@@ -246,7 +304,14 @@ mod tests {
     }
 
     fn line(task: &str, end: u64) -> v1::LogLine {
-        v1::LogLine { at_ms: 50_000 + end, task: task.into(), node: format!("{:016x}", 1), text: b"hello".into(), end, request: None }
+        v1::LogLine {
+            at_ms: 50_000 + end,
+            task: task.into(),
+            node: format!("{:016x}", 1),
+            text: b"hello".into(),
+            end,
+            ..Default::default()
+        }
     }
 
     #[test]

@@ -84,7 +84,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Ui { port, open } => ui::run(session()?, spawner, port, open).await,
         Command::Copy { from, to } => copy::run(session()?, &from, &to).await,
         Command::Forward { service, port, local } => forward::run(session()?, spawner, &service, port, local).await,
-        Command::Exec { task, command, terminal } => exec::run(session()?, &task, command, terminal).await,
+        Command::Exec { task, command, terminal, user } => exec::run(session()?, &task, command, terminal, user).await,
         Command::Run { service, command, terminal } => run::run(session()?, &service, command, terminal).await,
         Command::Eval(expression) => eval::run(session()?, &expression).await,
         Command::Repl => repl::run(session()?).await,

@@ -26,7 +26,7 @@ pub async fn run(mut session: ClusterSession, service: &str, command: Vec<String
         let _ = session.client.write(Op::ServiceRemove(v1::ServiceName { name })).await;
         return Err(failure);
     }
-    exec::attach(session, name, command, terminal, &cannot).await
+    exec::attach(session, name, command, terminal, None, &cannot).await
 }
 
 async fn until_started(session: &mut ClusterSession, name: &str, cannot: &str) -> Result<(), Failure> {

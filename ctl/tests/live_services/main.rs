@@ -8,6 +8,7 @@ mod exec;
 mod health;
 mod jobs;
 mod notices;
+mod output;
 mod tasks;
 
 use common::{Project, is_running, kill, rounds, text, wait_until};

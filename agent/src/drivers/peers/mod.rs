@@ -205,8 +205,16 @@ impl Peers {
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn task_logs(&self, node: NodeId, address: &str, wanted: v1::LogsRequest) -> Result<tonic::Streaming<v1::LogLine>, Status> {
-        Ok(self.request_client(node, address).task_logs(wanted).await?.into_inner())
+    pub async fn task_logs(
+        &self,
+        node: NodeId,
+        address: &str,
+        wanted: v1::LogsRequest,
+    ) -> Result<impl Stream<Item = Result<v1::LogLine, Status>> + Send + 'static, Status> {
+        // A separate connection, as in `task_exec`: the lines that a slow reader leaves unread would block all other answers of the node.
+        let channel = self.separate_channel(node, address);
+        let lines = channel.peer_client().task_logs(wanted).await?.into_inner();
+        Ok(keeping(channel, lines))
     }
 
     /// Asks another node for its resource usage and that of its tasks.

@@ -2,9 +2,11 @@
 //! checks.
 //!
 //! The program is not part of the task: the task may end while the program runs. (But when a container ends, so do all programs in it.)
-//! When the connection to the daemon closes, the runner kills the program.
+//! When the connection to the daemon closes, the runner kills the program with all that it has started. If a program of `disco exec` ends
+//! by itself, what it has started in the background stays (see `background`).
 
 use super::{
+    background,
     cgroup::{self, EXEC},
     container,
     record::TaskFile,
@@ -42,17 +44,20 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// Bytes of output in one message.
 const PIECE: usize = 16 * 1024;
-/// The capacity of a pipe (pipe(7)).
-const PIPE_BYTES: usize = 64 * 1024;
+/// After the program's end, at most this much more than a pipe holds is forwarded, because its descendants may write for ever. A terminal
+/// holds less than this.
+const LATE_BYTES_MAX: usize = 1024 * 1024;
 /// How many output messages may be queued.
 const AHEAD: usize = 4;
-/// How long to wait for more output after the program has ended. After that, only the program's descendants can still have its output open.
-const LAST_OUTPUT: Duration = Duration::from_millis(200);
+/// How long to wait in total for the output of a program's descendants after the program has ended. Docker waits as long.
+const LAST_OUTPUT: Duration = Duration::from_secs(2);
+/// The same for a health check, whose time limit includes this wait.
+const LAST_OUTPUT_OF_CHECK: Duration = Duration::from_millis(200);
 /// How often to check whether the connection is still open.
 const HANG_UP_LOOK: Duration = Duration::from_secs(1);
 
@@ -72,24 +77,36 @@ impl Beside {
     pub fn is_single(&self) -> bool {
         single_of(&self.task.order.service).is_some()
     }
+
+    /// Replaces the user in this copy of the task's declaration. So the same rules apply as for a user that a service declares.
+    fn with_user(mut self, user: Option<String>) -> Result<Beside, String> {
+        if self.task.image.is_none() && user.as_ref().is_some_and(|user| user.contains(':')) {
+            return Err("a group can be chosen only in a container: name the user alone".into());
+        }
+        self.task.order.spec.user = user.or(self.task.order.spec.user);
+        Ok(self)
+    }
 }
 
 /// Runs the program and forwards its input and output, until the program has ended or the connection is closed.
-pub(super) async fn serve(stream: &Async<UnixStream>, beside: Result<Beside, String>, order: ExecOrder) -> io::Result<()> {
+/// `user`: the program runs as this user, and not as the task's.
+pub(super) async fn serve(
+    stream: &Async<UnixStream>,
+    beside: Result<Beside, String>,
+    order: ExecOrder,
+    user: Option<String>,
+) -> io::Result<()> {
     let beside = beside.and_then(|beside| if beside.has_begun { Ok(beside) } else { Err("the task has not started yet".into()) });
-    let started = match beside {
-        Ok(beside) => {
-            let over = beside.over.clone();
-            helpers::unblock(move || start(&beside, &order)).await.map(|running| (running, over))
-        }
+    let started = match beside.and_then(|beside| beside.with_user(user)) {
+        Ok(beside) => helpers::unblock(move || start(&beside, &order).map(|running| (running, Box::new(beside)))).await,
         Err(why) => Err(why),
     };
-    let (running, over) = match started {
+    let (running, beside) = match started {
         Ok(started) => started,
         Err(why) => return wire::send(&mut &*stream, &ExecOutput::Refused(why)).await,
     };
     wire::send(&mut &*stream, &ExecOutput::Started).await?;
-    running.relay(stream, &over).await
+    running.relay(stream, Arc::new(beside.task), &beside.over).await
 }
 
 /// A running program. Dropping this value kills the program and all processes that it has started.
@@ -105,15 +122,17 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// Kills any processes that the program left behind, and reaps the program. Only the first call does this. The work continues even
-    /// if the caller drops the future.
-    fn finish(&self) -> impl Future<Output = Exit> + Send + 'static {
+    /// Reaps the program. The processes that it left behind go to the task `heir`; without one, they are killed. Only the first call does
+    /// this. The work continues even if the caller drops the future.
+    fn finish(&self, heir: Option<Arc<TaskFile>>) -> impl Future<Output = Exit> + Send + 'static {
         let (pid, group, first) = (self.pid, self.group.clone(), !self.is_over.swap(true, Ordering::Relaxed));
         let status = helpers::unblock(move || {
             if !first {
                 return None;
             }
-            process::end_session(pid);
+            if !heir.is_some_and(|task| background::hand_over(group.as_deref(), &task)) {
+                process::end_session(pid);
+            }
             let status = syscall::wait_for(pid);
             if let Some(group) = group {
                 let _ = cgroup::kill(&group);
@@ -128,7 +147,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         let _ = self.process.get_ref().signal(SIGKILL);
-        drop(self.finish());
+        drop(self.finish(None));
     }
 }
 
@@ -248,18 +267,23 @@ fn resize(terminal: impl std::os::fd::AsFd, size: TerminalSize) -> io::Result<()
 
 impl Running {
     /// When this returns, the program has ended.
-    async fn relay(mut self, stream: &Async<UnixStream>, over: &Receiver<()>) -> io::Result<()> {
+    async fn relay(mut self, stream: &Async<UnixStream>, task: Arc<TaskFile>, over: &Receiver<()>) -> io::Result<()> {
         let (outputs, written) = async_channel::bounded(AHEAD);
         let mut input = self.input.take();
         let program = async {
             let errors = async {
                 if let Some(error) = &self.error {
-                    copy(error, ExecOutput::Err, &outputs, &self.process, PIECE).await;
+                    copy(error, ExecOutput::Err, &outputs, &self.process, PIECE, LAST_OUTPUT).await;
                 }
             };
-            zip(copy(&self.output, ExecOutput::Out, &outputs, &self.process, PIECE), errors).await;
-            let _ = self.process.readable().await;
-            let _ = outputs.send(ExecOutput::Ended(self.finish().await)).await;
+            let copied = zip(copy(&self.output, ExecOutput::Out, &outputs, &self.process, PIECE, LAST_OUTPUT), errors);
+            // Reap at once, however slowly the output is read: a container cannot end while one of its processes is not reaped.
+            let reaped = async {
+                let _ = self.process.readable().await;
+                self.finish(Some(task)).await
+            };
+            let (_, exit) = zip(copied, reaped).await;
+            let _ = outputs.send(ExecOutput::Ended(exit)).await;
             outputs.close();
             Ok(())
         };
@@ -287,7 +311,7 @@ impl Running {
         };
         let relayed = async { try_zip(program, write).await.map(drop) }.or(read).or(hang_up(stream)).or(told_to_end).await;
         let _ = self.process.get_ref().signal(SIGKILL);
-        self.finish().await;
+        self.finish(None).await;
         relayed
     }
 }
@@ -303,10 +327,10 @@ impl Running {
         let program = async {
             let errors = async {
                 if let Some(error) = &self.error {
-                    copy(error, ExecOutput::Err, &outputs, &self.process, kept).await;
+                    copy(error, ExecOutput::Err, &outputs, &self.process, kept, LAST_OUTPUT_OF_CHECK).await;
                 }
             };
-            zip(copy(&self.output, ExecOutput::Out, &outputs, &self.process, kept), errors).await;
+            zip(copy(&self.output, ExecOutput::Out, &outputs, &self.process, kept, LAST_OUTPUT_OF_CHECK), errors).await;
             outputs.close();
             let _ = self.process.readable().await;
         };
@@ -332,7 +356,7 @@ impl Running {
         if !ended {
             let _ = self.process.get_ref().signal(SIGKILL);
         }
-        let exit = self.finish().await;
+        let exit = self.finish(None).await;
         counts.then_some((ended.then_some(exit), last))
     }
 }
@@ -346,32 +370,44 @@ async fn hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
     Ok(())
 }
 
-/// Forwards the program's output. Ends when the output is closed, or when the program has ended and no more output arrives.
+/// Forwards the program's output until it is closed. The program's descendants may keep it open, so after the program's end this function
+/// waits at most `patience` in total for more. The time that a slow reader takes does not count.
 async fn copy(
     mut from: &Async<File>,
     message: fn(Vec<u8>) -> ExecOutput,
     to: &Sender<ExecOutput>,
     process: &Async<ProcessHandle>,
     piece: usize,
+    mut patience: Duration,
 ) {
     let mut piece = vec![0; piece];
-    let mut after_end = 0;
-    // After the program's end, read at most as much as a pipe holds: this includes all output of the program itself. The limit is needed
-    // because processes that the program left behind may write for ever.
-    while after_end < PIPE_BYTES {
+    // How much more to forward. `None` until the program's end is seen, which is always before a read: so the count begins when all that is
+    // left of the program's own output is in the pipe. A program may have enlarged its pipe.
+    let mut left: Option<usize> = None;
+    loop {
+        if left.is_none() && process.get_ref().wait(Duration::ZERO).unwrap_or(false) {
+            left = Some(rustix::pipe::fcntl_getpipe_size(from).unwrap_or(0) + LATE_BYTES_MAX);
+        }
+        let begun = Instant::now();
         // A terminal reports an error when its last process has closed it.
         let read = async { from.read(&mut piece).await.unwrap_or(0) };
         let over = async {
             let _ = process.readable().await;
-            async_io::Timer::after(LAST_OUTPUT).await;
+            async_io::Timer::after(patience).await;
             0
         };
         let bytes = read.or(over).await;
+        if left.is_some() {
+            patience = patience.saturating_sub(begun.elapsed());
+        }
         if bytes == 0 || to.send(message(piece[..bytes].to_vec())).await.is_err() {
             return;
         }
-        if process.get_ref().wait(Duration::ZERO).unwrap_or(true) {
-            after_end += bytes;
+        left = left.map(|left| left.saturating_sub(bytes));
+        if left == Some(0) {
+            let note = b"disco: the program has ended; further output of its background processes is not shown\n";
+            let _ = to.send(ExecOutput::Err(note.to_vec())).await;
+            return;
         }
     }
 }

@@ -8,6 +8,7 @@
 //! `daemon::runner` implements the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
 
 mod alarm;
+mod background;
 mod building;
 pub mod cgroup;
 mod check;
@@ -276,18 +277,8 @@ async fn serve(connection: u64, stream: Async<UnixStream>, daemon: u32, layers: 
     let stream = Arc::new(stream);
     let served = match wire::receive::<Request>(&mut &*stream).await {
         Ok(Some(Request::Hello(node))) => attend(connection, node, stream, spawner, messages).await,
-        Ok(Some(Request::Exec(order))) => {
-            let (answer, beside) = async_channel::bounded(1);
-            let _ = messages.send(Message::Exec { task: order.task, answer }).await;
-            let beside = beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()));
-            let (task, is_single) = (order.task, beside.as_ref().is_ok_and(exec::Beside::is_single));
-            let served = exec::serve(&stream, beside, order).await;
-            if is_single {
-                let _ = messages.send(Message::Unneeded { task, if_unused: false }).await;
-            }
-            let _ = messages.send(Message::ExecOver).await;
-            served
-        }
+        Ok(Some(Request::Exec(order))) => serve_exec(&stream, order, None, &messages).await,
+        Ok(Some(Request::ExecAs { order, user })) => serve_exec(&stream, order, Some(user), &messages).await,
         Ok(Some(Request::Usage)) => {
             let (answer, tasks) = async_channel::bounded(1);
             let _ = messages.send(Message::Running { answer }).await;
@@ -345,6 +336,25 @@ async fn serve(connection: u64, stream: Async<UnixStream>, daemon: u32, layers: 
     {
         log::warn!("a connection from the daemon broke: {error}");
     }
+}
+
+/// Runs a program of `disco exec` or `disco run`.
+async fn serve_exec(
+    stream: &Async<UnixStream>,
+    order: wire::ExecOrder,
+    user: Option<String>,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let (answer, beside) = async_channel::bounded(1);
+    let _ = messages.send(Message::Exec { task: order.task, answer }).await;
+    let beside = beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()));
+    let (task, is_single) = (order.task, beside.as_ref().is_ok_and(exec::Beside::is_single));
+    let served = exec::serve(stream, beside, order, user).await;
+    if is_single {
+        let _ = messages.send(Message::Unneeded { task, if_unused: false }).await;
+    }
+    let _ = messages.send(Message::ExecOver).await;
+    served
 }
 
 /// Returns `keep` plus the layers that are in use by running tasks.

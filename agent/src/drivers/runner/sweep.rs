@@ -3,7 +3,7 @@
 //! If the task has a cgroup, the cgroup lists all its processes. Otherwise we search /proc for three kinds of processes. First, processes
 //! in the task's session; we rely on the session id only while it cannot have been reused. Second, processes with the task's values of
 //! `DISCO_TASK` and `DISCO_NODE`, two environment variables that all descendants of the task inherit. Third, processes in the task's
-//! container.
+//! container. A running program of `disco exec` is not part of the task, but what it leaves behind is.
 
 use super::{cgroup, record::TaskFile, stage::BESIDE};
 use crate::drivers::{
@@ -23,6 +23,8 @@ const ROUNDS: usize = 100;
 const PATIENCE: Duration = Duration::from_millis(500);
 /// The largest environment that the kernel passes to a program (execve(2)).
 const ENVIRONMENT_BYTES_MAX: u64 = 2 << 20;
+/// How many ancestors of a process to look at.
+const ANCESTORS_MAX: usize = 64;
 /// If a search finds no process, search once more after this pause.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
@@ -126,13 +128,20 @@ fn strays(task: &TaskFile, leader_held: bool) -> io::Result<Vec<(u32, u64)>> {
     let is_left = |(pid, started): &(u32, u64)| {
         let of_its_session = leader_held && *started >= task.started && process::session_of(*pid) == Some(task.pid);
         let of_its_container = || of_container.is_some() && namespace_of(*pid) == of_container && !carries(*pid, &[BESIDE]);
-        *pid != std::process::id() && (of_its_session || of_its_container() || is_marked(*pid, &marks))
+        *pid != std::process::id() && (of_its_session || of_its_container() || is_marked(*pid, &marks, task))
     };
     Ok(process::all()?.filter(is_left).collect())
 }
 
-fn is_marked(pid: u32, marks: &[String; 2]) -> bool {
-    carries(pid, &[&marks[0], &marks[1]]) && !carries(pid, &[BESIDE])
+fn is_marked(pid: u32, marks: &[String; 2], task: &TaskFile) -> bool {
+    carries(pid, &[&marks[0], &marks[1]]) && !(carries(pid, &[BESIDE]) && is_attended(pid, task))
+}
+
+/// Whether a process with the mark of `disco exec` belongs to a program that still runs. Such a program is a child of this runner. A process
+/// that it has left behind is not below the runner any more, or only by way of the first process of the task's container.
+fn is_attended(pid: u32, task: &TaskFile) -> bool {
+    let ancestors = std::iter::successors(Some(pid), |pid| process::parent_of(*pid)).take(ANCESTORS_MAX);
+    ancestors.take_while(|pid| *pid != task.pid).any(|pid| pid == std::process::id())
 }
 
 /// Whether the environment of a process has all these variables.

@@ -136,6 +136,16 @@ pub enum Request {
     /// The first and only request on a connection of its own. [`ExecInput`] and [`ExecOutput`] follow.
     #[n(2)]
     Exec(#[n(0)] ExecOrder),
+    /// Like `Exec`, but the program runs as `user`. This is a request of its own, because an older runner would skip an unknown field and run
+    /// the program as the task's user. An unknown request makes it close the connection.
+    #[n(7)]
+    ExecAs {
+        #[n(0)]
+        order: ExecOrder,
+        /// `user` or `user:group`.
+        #[n(1)]
+        user: String,
+    },
     /// The first and only request on a connection of its own. [`Usage`] follows.
     #[n(3)]
     Usage,

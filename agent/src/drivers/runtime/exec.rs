@@ -53,17 +53,23 @@ impl RunnerHandle {
         &self.runner
     }
 
-    /// Returns once the program has started. `None`: `EXECS_MAX` programs are already running.
+    /// Returns once the program has started. `None`: `EXECS_MAX` programs are already running. `user`: see [`Request::ExecAs`].
     ///
     /// # Errors
     /// `InvalidInput`: the program cannot run, and the message tells the user why. Other errors: the runner does not answer.
-    pub async fn start(&self, order: ExecOrder) -> io::Result<Option<ExecConnection>> {
+    pub async fn start(&self, order: ExecOrder, user: Option<String>) -> io::Result<Option<ExecConnection>> {
         let Some(place) = self.places.try_acquire_arc() else { return Ok(None) };
         let stream = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await?;
-        wire::send(&mut &stream, &Request::Exec(order)).await?;
+        let has_user = user.is_some();
+        let request = match user {
+            Some(user) => Request::ExecAs { order, user },
+            None => Request::Exec(order),
+        };
+        wire::send(&mut &stream, &request).await?;
         match wire::receive(&mut &stream).await? {
             Some(ExecOutput::Started) => Ok(Some(ExecConnection { stream: Arc::new(stream), _place: place })),
             Some(ExecOutput::Refused(why)) => Err(io::Error::new(ErrorKind::InvalidInput, why)),
+            None if has_user => Err(io::Error::other("it may be too old for `--user`; `disco upgrade` replaces it")),
             _ => Err(ErrorKind::UnexpectedEof.into()),
         }
     }

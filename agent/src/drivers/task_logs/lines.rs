@@ -48,6 +48,8 @@ pub struct Line {
     pub text: Vec<u8>,
     /// The offset at which the line ends in the log. It is the same each time the line is read.
     pub end: u64,
+    /// If not 0, the line is not the task's: it says that this many bytes were deleted before they were read.
+    pub deleted: u64,
 }
 
 /// Reads the logs of all wanted tasks and merges their lines.
@@ -74,10 +76,13 @@ impl Reader {
             let id = format!("{}.{}", kept.service, kept.number.0);
             let asked = self.wanted.task.is_empty() || self.wanted.task == id || self.wanted.task == kept.number.0.to_string();
             if kept.service == self.wanted.service && asked {
-                // This fails if the task was forgotten after its log was listed, or has not written anything yet.
-                // The next listing may find it.
-                let Ok(cursor) = Cursor::open(id, &kept, &self.wanted) else { continue };
-                self.cursors.push(cursor);
+                match Cursor::open(id, &kept, &self.wanted) {
+                    Ok(cursor) => self.cursors.push(cursor),
+                    // The task was forgotten after its log was listed, has not written anything yet, or has put something else in the place
+                    // of its log. The next listing may find the log.
+                    Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidInput) => continue,
+                    Err(error) => return Err(error),
+                }
             }
             self.known.insert(kept.number);
         }
@@ -143,9 +148,10 @@ impl Cursor {
     fn fill(&mut self, since_ms: u64, follow: bool) -> io::Result<()> {
         while self.head.is_none() {
             if self.missed > 0 {
-                let text = format!("disco: {} bytes of this log were deleted before they were read", std::mem::take(&mut self.missed));
+                let deleted = std::mem::take(&mut self.missed);
+                let text = format!("disco: {deleted} bytes of this log were deleted before they were read");
                 let at_ms = self.time_of(self.offset)?;
-                self.head = Some(Line { at_ms, task: self.id.clone(), text: text.into_bytes(), end: self.offset });
+                self.head = Some(Line { at_ms, task: self.id.clone(), text: text.into_bytes(), end: self.offset, deleted });
                 return Ok(());
             }
             let end = self.piece.iter().take(TASK_LOG_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
@@ -159,7 +165,7 @@ impl Cursor {
             let ends_at = self.offset - (self.piece.len() - rest) as u64;
             let at_ms = self.time_of(ends_at)?;
             if at_ms >= since_ms {
-                self.head = Some(Line { at_ms, task: self.id.clone(), text: self.piece[..text].to_vec(), end: ends_at });
+                self.head = Some(Line { at_ms, task: self.id.clone(), text: self.piece[..text].to_vec(), end: ends_at, deleted: 0 });
             }
             self.piece.drain(..rest);
         }
@@ -236,6 +242,19 @@ mod tests {
             cursor.head.take()
         };
         (begin, std::iter::from_fn(&mut next).collect())
+    }
+
+    #[test]
+    fn a_reader_that_the_log_has_outgrown_is_told_how_much_it_has_missed() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let log = LogFile::in_folder(folder.path());
+        fs::write(&log.log, "first\n").expect("the disk works");
+        let kept = KeptLog { number: TaskNumber(1), service: "web".into(), folder: folder.path().to_owned() };
+        let mut cursor = Cursor::open("web.1".into(), &kept, &Wanted::default()).expect("the disk works");
+        fs::write(&log.log, "a line\n".repeat(1_500_000)).expect("the disk works");
+        cursor.fill(0, false).expect("the disk works");
+        let deleted = cursor.head.expect("there is a line").deleted;
+        assert!(deleted > 0 && deleted == log.begin().expect("the disk works"), "{deleted}");
     }
 
     #[test]

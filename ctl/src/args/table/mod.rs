@@ -126,6 +126,8 @@ pub enum Command {
         task: String,
         command: Vec<String>,
         terminal: bool,
+        /// `USER` or `USER:GROUP`; `None`: the task's user.
+        user: Option<String>,
     },
     /// `command`: if empty, the service's own command runs. `terminal`: as for `Exec`.
     Run {

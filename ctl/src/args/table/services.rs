@@ -133,20 +133,20 @@ image has a newer version, and changes nothing else. `disco apply` does the same
             switch("requests", "show the latest requests to a public service instead"),
         ],
         summary: "print the output of a service's tasks on all nodes, in order of time",
-        about: "Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if the log of a node
-could not be read. With --requests, a line has the method, the path without its query, the status, and the time until
-the answer began.",
+        about: "Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if a part of the logs
+could not be read. With -f, the command ends when the service is removed. With --requests, a line has the method, the path
+without its query, the status, and the time until the answer began.",
         parse: logs,
     },
     Spec {
         words: &["exec"],
         operands: &[needs("TASK"), takes_rest("COMMAND…")],
-        flags: &[NO_TERMINAL],
+        flags: &[NO_TERMINAL, Flag { short: Some('u'), ..valued("user", "USER[:GROUP]", "run it as this user, by name or number") }],
         summary: "run a program in the environment of a task (default: a shell)",
         about: "TASK is web.3, or web for any of its tasks. The program runs on the task's node, with the task's user, folder and
 environment. If `disco` runs in a terminal, the program gets a terminal too. `disco` ends with the program's exit code.
-Flags of `disco` go before TASK.",
-        parse: |w| Ok(Command::Exec { task: w.required(0), command: w.rest(1), terminal: !w.switch("no-terminal") }),
+What the program starts in the background stays until the task ends. Flags of `disco` go before TASK.",
+        parse: exec,
     },
     Spec {
         words: &["top"],
@@ -217,6 +217,15 @@ fn replicas(words: &ParsedArguments) -> Result<u32, Failure> {
     })
 }
 
+fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
+    let user = words.value("user").map(str::to_owned);
+    // An empty name would mean root, and is usually a variable that is not set.
+    if let Some(wrong) = user.as_ref().filter(|user| user.split(':').count() > 2 || user.split(':').any(str::is_empty)) {
+        return Err(Failure::error(format!("`{wrong}` is not a user")).hint("write USER or USER:GROUP, like `www-data` or `33:33`"));
+    }
+    Ok(Command::Exec { task: words.required(0), command: words.rest(1), terminal: !words.switch("no-terminal"), user })
+}
+
 fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
     let since = words.value("since").map(units::since).transpose()?;
     let tail = words.value("tail").map(|text| {
@@ -275,14 +284,20 @@ mod tests {
             ("logs web --requests", Command::Logs(Logs { requests: true, ..web() })),
             ("top", Command::Top),
             ("cp notes web.3:/srv/", Command::Copy { from: "notes".into(), to: "web.3:/srv/".into() }),
-            ("exec web", Command::Exec { task: "web".into(), command: vec![], terminal: true }),
+            ("exec -u 33:33 web", Command::Exec { task: "web".into(), command: vec![], terminal: true, user: Some("33:33".into()) }),
+            ("exec web", Command::Exec { task: "web".into(), command: vec![], terminal: true, user: None }),
             (
                 "exec web.3 ls -l --json",
-                Command::Exec { task: "web.3".into(), command: ["ls", "-l", "--json"].map(str::to_owned).into(), terminal: true },
+                Command::Exec {
+                    task: "web.3".into(),
+                    command: ["ls", "-l", "--json"].map(str::to_owned).into(),
+                    terminal: true,
+                    user: None,
+                },
             ),
             (
                 "exec web -- ls -- a",
-                Command::Exec { task: "web".into(), command: ["ls", "--", "a"].map(str::to_owned).into(), terminal: true },
+                Command::Exec { task: "web".into(), command: ["ls", "--", "a"].map(str::to_owned).into(), terminal: true, user: None },
             ),
             ("run web", Command::Run { service: "web".into(), command: vec![], terminal: true }),
             (

@@ -133,13 +133,13 @@ impl Client {
     /// Runs a program in the environment of a task. `inputs`: the messages after `start`. The program ends when `inputs` ends.
     pub async fn exec(
         &mut self,
-        start: v1::ExecStart,
+        start: v1::exec_input::Input,
         inputs: async_channel::Receiver<v1::exec_input::Input>,
     ) -> Result<Streaming<v1::ExecOutput>, CallError> {
         // The program may already be running when the connection breaks. So repeat the request only if it is certain that the node has
         // not started the program.
         self.call_for(EVAL_MAX, was_not_taken, |mut grpc| {
-            let first = stream::once(v1::exec_input::Input::Start(start.clone()));
+            let first = stream::once(start.clone());
             let all = first.chain(inputs.clone()).map(|input| v1::ExecInput { input: Some(input) });
             async move { grpc.exec(all).await }
         })

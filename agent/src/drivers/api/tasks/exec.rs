@@ -30,13 +30,13 @@ pub type Outputs = Replies<v1::ExecOutput>;
 /// # Errors
 /// No such task is running, its node cannot be reached, or the program cannot run.
 pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
-    let start = start_of(&mut input).await?;
+    let (start, user) = start_of(&mut input).await?;
     let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::ExecStart { task, ..start };
     if node == api.node {
-        return run(api, start, input).await;
+        return run(api, start, user, input).await;
     }
-    let first = v1::ExecInput { input: Some(In::Start(start)) };
+    let first = v1::ExecInput { input: Some(first_input(start, user)) };
     let inputs = stream::once(first).chain(input.map_while(Result::ok));
     let outputs = api.peers.task_exec(node, &address, inputs).await;
     Ok(Box::pin(outputs.map_err(|status| explain(unreachable, status))?))
@@ -53,7 +53,7 @@ pub async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task
     let (_open, rest) = async_channel::bounded(1);
     let input = stream::once(v1::ExecInput { input: Some(In::End(Default::default())) }).chain(rest);
     let mut outputs = if *node == api.node {
-        run(api, start, Box::pin(input.map(Ok))).await?
+        run(api, start, None, Box::pin(input.map(Ok))).await?
     } else {
         Box::pin(api.peers.task_exec(*node, address, stream::once(v1::ExecInput { input: Some(In::Start(start)) }).chain(input)).await?)
     };
@@ -98,19 +98,31 @@ pub fn explain(unreachable: Option<String>, status: Status) -> Status {
 /// # Errors
 /// The task is not running on this node, or the program cannot run.
 pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
-    let start = start_of(&mut input).await?;
-    run(api, start, input).await
+    let (start, user) = start_of(&mut input).await?;
+    run(api, start, user, input).await
 }
 
-async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<v1::ExecStart, Status> {
-    match input.message().await?.and_then(|first| first.input) {
-        // A task started by `disco run` has a command of its own, so the request needs none.
-        Some(In::Start(start)) if start.command.is_empty() && single_of(&start.task).is_none() => {
-            Err(refuse("invalid", "`command` is empty"))
-        }
-        Some(In::Start(start)) => Ok(start),
-        _ => Err(refuse("invalid", "the first message must be `start`")),
+/// The first message of a request. `user`: the program runs as this user, and not as the task's.
+fn first_input(start: v1::ExecStart, user: Option<String>) -> In {
+    match user {
+        Some(user) => In::StartAs(v1::ExecStartAs { start: Some(start), user }),
+        None => In::Start(start),
     }
+}
+
+/// Reads the first message: what to run, and as which user.
+async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<(v1::ExecStart, Option<String>), Status> {
+    let (start, user) = match input.message().await?.and_then(|first| first.input) {
+        Some(In::Start(start)) => (start, None),
+        Some(In::StartAs(v1::ExecStartAs { user, .. })) if user.is_empty() => return Err(refuse("invalid", "`user` is empty")),
+        Some(In::StartAs(v1::ExecStartAs { start: Some(start), user })) => (start, Some(user)),
+        _ => return Err(refuse("invalid", "the first message must be `start`")),
+    };
+    // A task started by `disco run` has a command of its own, so the request needs none.
+    if start.command.is_empty() && single_of(&start.task).is_none() {
+        return Err(refuse("invalid", "`command` is empty"));
+    }
+    Ok((start, user))
 }
 
 /// Finds a running task and its node. `wanted` names a task or a service. For a service, this function chooses the first running task that
@@ -130,6 +142,7 @@ pub async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found
 async fn run(
     api: &Arc<Api>,
     start: v1::ExecStart,
+    user: Option<String>,
     mut input: impl Stream<Item = Result<v1::ExecInput, Status>> + Send + Unpin + 'static,
 ) -> Result<Outputs, Status> {
     let number = start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
@@ -141,17 +154,19 @@ async fn run(
         terminal_kind: start.terminal_kind,
         secrets: api.replica.task_secrets(task).await.map_err(refusal::into_status)?,
     };
-    let beside = match api.runner.start(order).await {
+    // After `start_as`, the code `invalid` means that a node is too old for it.
+    let cannot_run = if user.is_some() { "not_found" } else { "invalid" };
+    let beside = match api.runner.start(order, user).await {
         Ok(Some(beside)) => beside,
         Ok(None) => return Err(refuse("busy", "this node already runs as many programs of `disco exec` as it can; try again later")),
-        Err(error) if error.kind() == ErrorKind::InvalidInput => return Err(refuse("invalid", error.to_string())),
+        Err(error) if error.kind() == ErrorKind::InvalidInput => return Err(refuse(cannot_run, error.to_string())),
         Err(error) => return Err(refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"))),
     };
     let writer = beside.writer();
     let inputs = api.peers.spawner().0.spawn(async move {
         while let Some(Ok(v1::ExecInput { input: Some(input) })) = input.next().await {
             let input = match input {
-                In::Start(_) => break,
+                In::Start(_) | In::StartAs(_) => break,
                 In::Data(data) => ExecInput::Data(data),
                 In::End(_) => ExecInput::End,
                 In::Resize(to) => ExecInput::Resize(size(to)),

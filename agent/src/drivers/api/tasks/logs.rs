@@ -4,7 +4,7 @@
 //! sends nothing for a moment, we leave it out of the comparison until it sends a line again. If a node cannot be reached, the merge adds a
 //! line about that failure to the output and continues, because the other nodes' lines are still useful.
 
-use super::requests;
+use super::{requests, usage};
 use crate::{
     drivers::{
         api::Api,
@@ -26,7 +26,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 pub type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 pub type Lines = Replies<v1::LogLine>;
@@ -64,8 +64,15 @@ pub async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, St
         let node = node.clone();
         async move {
             let line = reading.next().await.transpose()?;
-            let sent =
-                line.map_err(failed).map(|Line { at_ms, task, text, end }| v1::LogLine { at_ms, task, node, text, end, request: None });
+            let sent = line.map_err(failed).map(|Line { at_ms, task, text, end, deleted }| v1::LogLine {
+                at_ms,
+                task,
+                node,
+                text,
+                end,
+                deleted,
+                request: None,
+            });
             Some((sent, reading))
         }
     });
@@ -161,12 +168,16 @@ async fn nodes_of(api: &Api, principal: &Principal, request: &v1::LogsRequest) -
     let status = api.leaders_status(principal.clone()).await?;
     let service = &request.service;
     let found = status.services.into_iter().find(|known| known.name == *service);
-    let tasks = found.ok_or_else(|| refuse("not_found", format!("there is no service `{service}`")))?.tasks;
+    let tasks = match found {
+        Some(found) => found.tasks,
+        None if request.removed => Vec::new(),
+        None => return Err(refuse("not_found", format!("there is no service `{service}`"))),
+    };
     let is_labelled = |node: &v1::Node| node.labels.contains_key(INGRESS_LABEL);
     let any_labelled = status.nodes.iter().any(is_labelled);
     let has_lines = |node: &v1::Node| match request.requests {
         true => is_labelled(node) || !any_labelled,
-        false => tasks.iter().any(|task| task.node == node.id),
+        false => request.removed || tasks.iter().any(|task| task.node == node.id),
     };
     let place = |node: v1::Node| Ok((from_proto::node_id(&node.id)?, node.address, node.name));
     status.nodes.into_iter().filter(has_lines).map(place).collect()
@@ -205,13 +216,21 @@ impl Merge {
             if let Some(line) = line.or(timeout).await {
                 return Some(line);
             }
-            self.looked = Instant::now();
-            // If this fails, the merge tries again after `CHECK_INTERVAL`.
-            if let Ok(places) = nodes_of(&self.api, &self.principal, &self.request).await {
-                self.open(places);
+            match nodes_of(&self.api, &self.principal, &self.request).await {
+                Ok(places) => self.open(places),
+                Err(status) if status.code() == Code::NotFound && !still_runs(&self.api, &self.request.service).await => return None,
+                // The merge tries again after `CHECK_INTERVAL`.
+                Err(_) => {}
             }
+            self.looked = Instant::now();
         }
     }
+}
+
+/// Whether a task of a removed service is still stopping, and so may write more. The status does not list such tasks.
+async fn still_runs(api: &Arc<Api>, service: &str) -> bool {
+    let nodes = usage::everywhere(api).await.unwrap_or_default().nodes;
+    nodes.iter().flat_map(|node| &node.tasks).any(|task| task.task.rsplit_once('.').is_some_and(|(name, _)| name == service))
 }
 
 /// The open streams of all nodes, merged by time.

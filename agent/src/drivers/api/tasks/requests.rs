@@ -80,6 +80,7 @@ impl Reading {
             node: self.api.node.to_string(),
             text: Vec::new(),
             end: request.number,
+            deleted: 0,
             request: Some(v1::VisitorRequest {
                 method: method.into(),
                 path: path.into(),
