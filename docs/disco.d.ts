@@ -303,8 +303,11 @@ interface ServiceSpec {
   stop?: { signal?: "SIGHUP" | "SIGINT" | "SIGQUIT" | "SIGKILL" | "SIGUSR1" | "SIGUSR2" | "SIGTERM" | "SIGWINCH"; timeout?: Duration };
   /** a service waits until all secrets that it names are set; when a secret changes, the service's tasks are replaced */
   env?: Record<string, string | Secret>;
-  /** needs `image`: path inside the container -> content of the file. The files are in memory and cannot be changed. */
-  files?: Record<string, string | Secret>;
+  /**
+   * needs `image`: path inside the container -> content of the file. The files are in memory and cannot be changed. By default they belong
+   * to root and have the mode "444". `adapt`: if the container's user could not read the file, that user becomes its owner.
+   */
+  files?: Record<string, string | Secret | { content: string | Secret; uid?: number; gid?: number; mode?: string; adapt?: boolean }>;
   /** default 1 */
   replicas?: number | "every-node";
   /**
@@ -317,6 +320,8 @@ interface ServiceSpec {
   memory?: Size;
   /** cores: 0.5, 2 */
   cpus?: number;
+  /** what a node must have free for each task; default: the limits `memory` and `cpus`. `{}` reserves nothing. */
+  reserve?: { memory?: Size; cpus?: number };
   /**
    * `labels`: the labels that the node must have. `spread`: spreads the tasks over the nodes. `avoid`: the cluster avoids the nodes that
    * run these services, unless no other node is possible.
@@ -327,8 +332,9 @@ interface ServiceSpec {
    * again only after its declaration has changed, or after `disco service restart`.
    * `backoff`: the first wait before a restart (default 500 ms). The wait doubles with each restart, up to a minute.
    * `max`: after this many restarts in a row, the task is not restarted any more (default: no limit).
+   * `with`: the service restarts whenever one of these services is restarted or updated; with `after`, it does so after them.
    */
-  restart?: "always" | "on-failure" | "never" | { policy?: "always" | "on-failure" | "never"; backoff?: Duration; max?: number };
+  restart?: "always" | "on-failure" | "never" | { policy?: "always" | "on-failure" | "never"; backoff?: Duration; max?: number; with?: string[] };
   /**
    * Runs the program at scheduled times; the program must end each time. The schedule has the five fields of cron (minute, hour, day of the
    * month, month, day of the week). It is in UTC unless `zone` is given ("Europe/Berlin"). If the previous run is still in progress, the
@@ -382,15 +388,19 @@ interface ServiceSpec {
   /**
    * "data:/var/lib/data": a volume, which is a folder with data on one node. A service with a volume stays on that node and has at most one
    * task. An update stops the old task first.
-   * "./site:/site:ro", "./app.conf:/etc/app.conf": a folder or file beside cluster.js, which `disco apply` sends. Without `:ro`, a folder
-   * becomes a volume, which is initially filled with the folder's content.
+   * "./site:/site:ro", "./app.conf:/etc/app.conf": a folder or file beside cluster.js, which `disco apply` sends. Without `:ro`, it
+   * becomes a volume, which gets your later edits too.
    * "/mnt/photos:/photos": a folder of the node.
    * `:ro` at the end makes the mount read-only.
    */
   volumes?: string[];
+  /** services whose mounts this one gets too, like "app" or "app:ro"; it starts after them */
+  volumes_from?: string[];
+  /** false: the image's `VOLUME`s are ordinary folders of the container, which an update loses (docs/containers.md) */
+  image_volumes?: boolean;
   /**
-   * `tmpfs`: folders in memory that are empty at each start. `shm`: the size of /dev/shm (default 64MiB). `read_only`: makes the image's
-   * files read-only.
+   * `tmpfs`: folders in memory that are empty at each start, like "/run" or "/run:exec,size=16m,mode=755,uid=1000,gid=1000". `shm`: the
+   * size of /dev/shm (default 64MiB). `read_only`: makes the image's files read-only.
    */
   tmpfs?: string[]; shm?: Size; read_only?: boolean;
   hostname?: string;
@@ -410,8 +420,21 @@ interface ServiceSpec {
   privileged?: boolean; devices?: string[]; pid?: "own" | "host";
   /** extra host names for the container; each maps to an address, or to "node" for the node itself */
   hosts?: Record<string, string>;
-  /** `pids`: the limit on processes and threads. `limits.nofile`: open files per process. */
-  pids?: number; limits?: { nofile?: number };
+  /** `pids`: the limit on processes and threads. `limits`: for each process, with the names of `ulimit`: nofile, memlock, core, stack, … */
+  pids?: number; limits?: Record<string, number | "unlimited" | { soft: number | "unlimited"; hard: number | "unlimited" }>;
+  /** settings that the kernel keeps for each container: net.* (not with `network: "host"`), fs.mqueue.*, kernel.sem, .msg* and .shm* */
+  sysctls?: Record<string, string | number>;
+  /** `tty`: the program gets a terminal. `stdin_open`: its input stays open and silent, instead of ending at once. */
+  tty?: boolean; stdin_open?: boolean;
+  /** further groups of the user: names in the image, or numbers */
+  groups?: (string | number)[];
+  /** `no_new_privileges`: programs like sudo gain no rights. `seccomp: false`: no filter for system calls. */
+  no_new_privileges?: boolean; seccomp?: boolean;
+  /**
+   * The defaults of Compose, which each service of a stack has: no PORT and no variables for links, limits reserve nothing, a tmpfs has the
+   * mode of the folder below it, and an update stops a single task first unless the service is public.
+   */
+  compose?: boolean;
 }
 /**
  * scale(), restart(), rollback() and remove() work only after configure(). The effect of scale() lasts until the next `disco apply`. For a

@@ -111,9 +111,7 @@ impl End {
     async fn run(&self, number: u64, script: &str) {
         let spec = ServiceSpec { command: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..ServiceSpec::default() };
         let (number, service) = (TaskNumber(number), "web".into());
-        let (hold, user, volumes, link_ports, drains, sizes, disks, filled) = Default::default();
-        let order =
-            TaskOrder { number, service, version: 1, wanted: true, spec, hold, user, volumes, link_ports, drains, sizes, disks, filled };
+        let order = TaskOrder { number, service, version: 1, wanted: true, spec, ..TaskOrder::default() };
         self.runtime.carry_out(TaskCall::Start { order: Box::new(order), restarts: 0, secrets: Default::default() });
         loop {
             if let Ok(Input::Task { event: TaskEvent::Ended(exit), .. }) = self.tasks.recv().await {
@@ -377,7 +375,21 @@ fn status(places: &[(NodeId, String)]) -> StatusView {
     let task = |(at, (node, _)): (usize, &(NodeId, String))| {
         let number = TaskNumber(at as u64 + 1);
         let seen = TaskSeen { state: TaskState::Running, pid: 1, ..TaskSeen::pending(number) };
-        TaskRecord { number, service: "web".into(), version: 1, node: *node, wanted: true, seen, placed_ms: 0, started: false }
+        TaskRecord {
+            number,
+            service: "web".into(),
+            version: 1,
+            node: *node,
+            wanted: true,
+            seen,
+            placed_ms: 0,
+            started: false,
+            hands_over: None,
+            follows: None,
+            host: None,
+            removed: None,
+            merges: None,
+        }
     };
     let specs = [(1, ServiceSpec::default())].into();
     let record = ServiceRecord {
@@ -391,9 +403,11 @@ fn status(places: &[(NodeId, String)]) -> StatusView {
         runs: None,
         renewed: None,
         went_back: None,
+        host: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {
+        ending_tasks: 0,
         provider: Default::default(),
         cluster: ClusterId(1),
         cluster_name: "home".into(),

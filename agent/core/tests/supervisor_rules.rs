@@ -13,21 +13,7 @@ use std::collections::BTreeMap;
 
 fn order(number: u64, wanted: bool) -> TaskOrder {
     let spec = ServiceSpec { command: vec!["a".into()], ..ServiceSpec::default() };
-    TaskOrder {
-        number: TaskNumber(number),
-        service: "web".into(),
-        version: 1,
-        wanted,
-        spec,
-        hold: None,
-        user: None,
-        volumes: vec![],
-        link_ports: Default::default(),
-        drains: false,
-        sizes: Default::default(),
-        disks: Vec::new(),
-        filled: Vec::new(),
-    }
+    TaskOrder { number: TaskNumber(number), service: "web".into(), version: 1, wanted, spec, ..TaskOrder::default() }
 }
 
 fn restarting(policy: RestartPolicy, max: Option<u32>) -> TaskOrder {
@@ -315,7 +301,8 @@ fn an_unavailable_registry_does_not_end_a_task_for_good() {
 
 #[test]
 fn the_next_image_is_fetched_while_the_present_task_runs() {
-    let next = |version| NextImage { task: FIRST, version, image: Image { name: "valkey".into(), digest: None } };
+    let next =
+        |version| NextImage { task: FIRST, version, image: Image { name: "valkey".into(), digest: None }, needs_newer_runner: false };
     let news = |version, image| TaskEvent::Next { version, image };
     let seen = |supervisor: &TaskSupervisor| {
         let seen = supervisor.seen().remove(0);

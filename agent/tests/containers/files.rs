@@ -15,11 +15,11 @@ use std::{
 };
 
 fn volume(name: &str, path: &str, read_only: bool) -> Mount {
-    Mount { source: MountSource::Volume(name.into()), path: path.into(), read_only }
+    Mount { source: MountSource::Volume(name.into()), path: path.into(), read_only, filling: None }
 }
 
 fn folder(source: &Path, path: &str, read_only: bool) -> Mount {
-    Mount { source: MountSource::Node(source.display().to_string()), path: path.into(), read_only }
+    Mount { source: MountSource::Node(source.display().to_string()), path: path.into(), read_only, filling: None }
 }
 
 fn with_mounts(number: u64, script: &str, mounts: Vec<Mount>) -> TaskOrder {
@@ -30,8 +30,8 @@ fn with_mounts(number: u64, script: &str, mounts: Vec<Mount>) -> TaskOrder {
 /// set, they become the initial content of that volume.
 fn local(layer: Digest, volume: Option<&str>, path: &str, read_only: bool) -> Mount {
     let packed = Some(Packed { image: layer, layer });
-    let files = LocalFiles { path: "./files".into(), packed, volume: volume.map(str::to_owned) };
-    Mount { source: MountSource::Local(files), path: path.into(), read_only }
+    let files = LocalFiles { path: "./files".into(), packed, volume: volume.map(str::to_owned), fingerprint: None, part: None };
+    Mount { source: MountSource::Local(files), path: path.into(), read_only, filling: None }
 }
 
 /// A typical entrypoint of a database image: it begins as root, makes another user the owner of the data, and continues as that user.

@@ -106,7 +106,7 @@ fn the_error_of_a_container_that_cannot_start_names_the_reason() {
     let mounted = |source: String| {
         move |_: &mut _, container: &mut agent::model::container::ContainerSpec| {
             let source = agent::model::container::MountSource::Node(source);
-            container.mounts = vec![agent::model::container::Mount { source, path: "/x".into(), read_only: false }];
+            container.mounts = vec![agent::model::container::Mount { source, path: "/x".into(), read_only: false, filling: None }];
         }
     };
     let cases = [

@@ -151,7 +151,8 @@ fn datagrams_arrive_also_after_an_update() {
     for number in [1, 2] {
         let echo = order(number, &["/usr/bin/perl", "-e", ECHO], |spec, container| {
             spec.ports = vec![port(53, Some(5353), true)];
-            container.mounts = vec![Mount { source: MountSource::Node("/usr".into()), path: "/usr".into(), read_only: true }];
+            container.mounts =
+                vec![Mount { source: MountSource::Node("/usr".into()), path: "/usr".into(), read_only: true, filling: None }];
         });
         rig.start(&echo, &image);
         let expected = format!("web-{number}\n");

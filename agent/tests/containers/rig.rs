@@ -451,14 +451,8 @@ pub fn order(number: u64, command: &[&str], change: impl FnOnce(&mut ServiceSpec
         version: 1,
         wanted: true,
         spec,
-        hold: None,
         user: Some(70_001),
-        volumes: Vec::new(),
-        link_ports: Default::default(),
-        drains: false,
-        sizes: Default::default(),
-        disks: Vec::new(),
-        filled: Vec::new(),
+        ..TaskOrder::default()
     }
 }
 

@@ -21,7 +21,7 @@ const DATABASE: &str = "chown -R app /data && chmod 700 /data && \
                         exec su app -c 'echo $(id -un) $(cat /proc/self/uid_map | wc -l); echo row >>/data/rows; wc -l </data/rows'";
 
 fn volume(source: MountSource, path: &str) -> Mount {
-    Mount { source, path: path.into(), read_only: false }
+    Mount { source, path: path.into(), read_only: false, filling: None }
 }
 
 /// Counts the relay processes that still run. On a rootless node, a relay forwards connections from the node's ports to a container.

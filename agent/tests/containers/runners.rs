@@ -72,7 +72,8 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
     for round in 0..10 {
         let mut rig = ground.connect();
         for number in 0..STARTS {
-            let volume = Mount { source: MountSource::Volume(format!("v{round}-{number}")), path: "/data".into(), read_only: false };
+            let volume =
+                Mount { source: MountSource::Volume(format!("v{round}-{number}")), path: "/data".into(), read_only: false, filling: None };
             let wanted = order(1 + round * STARTS + number, &["sleep", "1000"], |spec, container| {
                 (container.mounts, spec.ports) = (vec![volume], vec![port(80, None, false)]);
             });

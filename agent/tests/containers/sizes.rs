@@ -16,7 +16,7 @@ const ROOM: &str = "head -c 62914560 /dev/zero >/data/fill 2>/dev/null; echo $((
 
 /// A task with the volume `db` at /data.
 pub fn with_size(number: u64, mib: Option<u64>, script: &str) -> TaskOrder {
-    let mount = Mount { source: MountSource::Volume("db".into()), path: "/data".into(), read_only: false };
+    let mount = Mount { source: MountSource::Volume("db".into()), path: "/data".into(), read_only: false, filling: None };
     let order = order(number, &["sh", "-c", script], |_, container| container.mounts = vec![mount]);
     TaskOrder { volumes: vec![7], sizes: mib.map(|mib| (7, mib * MIB)).into_iter().collect(), ..order }
 }

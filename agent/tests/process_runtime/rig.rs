@@ -192,21 +192,7 @@ impl Drop for Ground {
 pub fn order(number: u64, command: &[&str]) -> TaskOrder {
     let command = command.iter().map(|word| (*word).to_owned()).collect();
     let spec = ServiceSpec { command, ..ServiceSpec::default() };
-    TaskOrder {
-        number: TaskNumber(number),
-        service: "web".into(),
-        version: 1,
-        wanted: true,
-        spec,
-        hold: None,
-        user: None,
-        volumes: vec![],
-        link_ports: Default::default(),
-        drains: false,
-        sizes: Default::default(),
-        disks: Vec::new(),
-        filled: Vec::new(),
-    }
+    TaskOrder { number: TaskNumber(number), service: "web".into(), version: 1, wanted: true, spec, ..TaskOrder::default() }
 }
 
 pub fn shell(number: u64, script: &str) -> TaskOrder {

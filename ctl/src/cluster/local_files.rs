@@ -32,12 +32,17 @@ impl LocalFiles {
     pub async fn pack(context: &Context, out: Out, wanted: Vec<v1::WantedFiles>, modules: &mut Modules) -> Result<LocalFiles, Failure> {
         let (mut list, mut all) = (FileList::default(), Vec::new());
         for v1::WantedFiles { path, written, has_volume } in wanted {
-            if written && has_volume && place(&context.folder, &path)?.is_dir() {
-                list.0.insert(path, Found::Folder(None));
-                continue;
-            }
             let (folder, name) = (context.folder.clone(), path.clone());
-            let found = match smol::unblock(move || PackedFiles::of(&folder, &name)).await? {
+            let packed = match smol::unblock(move || PackedFiles::of(&folder, &name)).await {
+                // The folder may hold the large or foreign files of a trial on this machine. The service has its own.
+                Err(failure) if written && has_volume && place(&context.folder, &path)?.is_dir() => {
+                    out.say(format!("warning: changes in {path} do not reach its volume: {}", failure.in_one_line()));
+                    list.found.insert(path, Found::Folder(None));
+                    continue;
+                }
+                packed => packed?,
+            };
+            let found = match packed {
                 None if written && !is_named_like_a_file(&path) => {
                     if !has_volume {
                         out.say(format!("{path} does not exist, so the volume for it begins empty"));
@@ -52,20 +57,25 @@ impl LocalFiles {
                     for path in &packed.private {
                         out.say(format!("warning: the nodes get {}, and store it unencrypted", path.display()));
                     }
+                    if let Some(real) = &packed.outside {
+                        out.say(format!("warning: {path} leads to {}, which is outside of the project folder", real.display()));
+                    }
                     let found = match packed.is_folder {
-                        true if written && packed.is_empty => Found::Folder(None),
+                        // An empty folder deletes nothing: its files may just be missing from this checkout.
+                        true if written && has_volume && packed.is_empty => Found::Folder(None),
                         true => Found::Folder(Some(packed.digests)),
                         false => Found::File(packed.digests),
                     };
                     if found != Found::Folder(None) {
+                        list.fingerprints.insert(path.clone(), packed.fingerprint);
                         all.push((path.clone(), Arc::new(packed)));
                     }
                     found
                 }
             };
-            list.0.insert(path, found);
+            list.found.insert(path, found);
         }
-        if !list.0.is_empty() {
+        if !list.found.is_empty() {
             modules.name_files(&list);
         }
         Ok(LocalFiles(all))

@@ -170,7 +170,7 @@ impl Reported {
         }
         let still = self.moved.map_or(Duration::ZERO, |moved| moved.elapsed());
         // A task that is stopping will soon make room for another one, so the short limit does not apply to its service.
-        let is_ending = |service: &v1::Service| service.tasks.iter().any(|task| task.state == "stopping");
+        let is_ending = |service: &v1::Service| status.ending_tasks > 0 || service.tasks.iter().any(|task| task.state == "stopping");
         let limit = if late.iter().all(|(service, _)| !service.unplaced.is_empty() && !is_ending(service)) {
             UNPLACED_MAX
         } else if late.iter().any(|(service, _)| service.roll == "going") {
@@ -286,6 +286,17 @@ impl Progress {
         let ended = some(self.ended, "ended well");
         format!("{} {}/{} running{ended}{old}{ending}", service.name, self.new - self.ended, service.desired)
     }
+}
+
+/// The other services that restart with those of `names`, directly or through each other.
+pub fn restarted_with(status: &v1::Status, names: &[String]) -> Vec<String> {
+    let mut all = names.to_vec();
+    let follows =
+        |service: &v1::Service, all: &[String]| !all.contains(&service.name) && service.restart_with.iter().any(|name| all.contains(name));
+    while let Some(service) = status.services.iter().find(|service| service.roll == "going" && follows(service, &all)) {
+        all.push(service.name.clone());
+    }
+    all.split_off(names.len())
 }
 
 #[cfg(test)]

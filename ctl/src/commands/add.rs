@@ -80,6 +80,9 @@ impl Addition {
     fn new(context: &Context, out: Out, file: &str, eject: bool, text: &str) -> Result<Addition, Failure> {
         let file = inside(context, file)?;
         let stack = modules::stack(context, &file)?;
+        if let Some((_, why)) = stack.unprotected.first() {
+            return Err(Failure::negative(format!("cannot use {file}")).because(why.clone()).hint(modules::DO_WITHOUT));
+        }
         stack.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
         let mut name: String = stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
         // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is reserved by JavaScript or Disco.

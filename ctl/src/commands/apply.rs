@@ -1,6 +1,6 @@
 //! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are running.
 
-use super::{plan, session::ClusterSession};
+use super::{held_files, plan, session::ClusterSession};
 use crate::cluster::local_files::LocalFiles;
 use crate::cluster::local_images::send_changed;
 use crate::cluster::rollout;
@@ -17,16 +17,17 @@ use proto::v1::{self, project_write::Change};
 
 const CANNOT: &str = "cannot apply";
 
-pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<Exit, Failure> {
+pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: bool) -> Result<Exit, Failure> {
     let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
     modules.warn(session.out);
-    let mut planned = plan::ask(&mut session.client, &project, modules.request(&project)).await?;
+    let mut planned = plan::ask(&mut session.client, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, session.out, std::mem::take(&mut planned.local_files), &mut modules).await?;
     let (client, names) = (&mut session.client, &planned.local_images);
     if send_changed(client, &session.context, session.out, &project, names).await? || !files.is_empty() {
-        planned = plan::ask(&mut session.client, &project, modules.request(&project)).await?;
+        planned = plan::ask(&mut session.client, &project, &modules).await?;
     }
     let changes = planned.changes;
+    modules.check_protections(session.out, |service| !plan::is_added(&changes, service))?;
     let ports = planned.open_ports.as_ref();
     let role = provider::disk_change_or_warning(&session.context, session.out, planned.disks);
     let shown = [&changes[..], &provider::port_changes_or_warning(&session.context, session.out, ports), role.as_slice()].concat();
@@ -71,7 +72,13 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<E
     let rolled = rollout::until_rolled(&mut session.client, &awaited(&project, &changes, &status), |words| progress.line(words)).await;
     // Repair the provider's resources after the rollout of the services. Do so even if the rollout has failed.
     provider::repair_or_warning(&session.context, session.out);
-    let status = rolled?;
+    // A service may fail just because it lacks its new files.
+    let status = match &rolled {
+        Ok(status) => Some(status.clone()),
+        Err(_) => session.client.status(false).await.ok(),
+    };
+    let held = status.map(|status| held_files::of(&project, &status)).unwrap_or_default();
+    let status = if held.is_empty() { rolled? } else { held_files::settle(&mut session, &project, &mut modules, held, overwrite).await? };
     let names = unfinished(&project, &status);
     if !names.is_empty() {
         let names = names.join(", ");
@@ -90,7 +97,9 @@ fn awaited(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status
     let resized: Vec<String> = resized.filter_map(|change| Some(project.full_name(change.subject.strip_prefix("volume ")?))).collect();
     let users = status.volumes.iter().filter(|volume| resized.contains(&volume.name)).flat_map(|volume| volume.used_by.clone());
     let mut names: Vec<String> = difference::services(changes).iter().map(|name| project.full_name(name)).collect();
-    for user in users {
+    // Services with `restart.with` restart without a change of their own.
+    let restarted = rollout::restarted_with(status, &names);
+    for user in users.chain(restarted) {
         if !names.contains(&user) && single_of(&user).is_none() {
             names.push(user);
         }
@@ -151,7 +160,8 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
     progress.line(format!("loaded version {version} again"));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
     let names: Vec<String> = status.services.into_iter().map(|s| s.name).filter(|name| project.owns(name)).collect();
-    rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+    let status = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+    held_files::of(&project, &status).iter().for_each(|held| session.out.say(format!("warning: {}", held_files::describe(held))));
     done(&session, &document, "the previous modules are in force again")
 }
 

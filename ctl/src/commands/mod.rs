@@ -15,6 +15,7 @@ pub mod events;
 pub mod exec;
 pub mod forward;
 mod health;
+mod held_files;
 pub mod image;
 mod import;
 pub mod init;
@@ -71,8 +72,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Node(command) => node::run(session()?, command).await,
         // Exit code 2 of `disco plan` means "there are changes", so its errors exit with 1.
         Command::Plan => plan::before_or_after(&global, out, spawner).await.map_err(Failure::into_no),
-        Command::Apply { yes, rollback: true, wait } => apply::rollback(session()?, yes, wait).await,
-        Command::Apply { yes, rollback: false, wait } => apply::run(session()?, yes, wait).await,
+        Command::Apply { yes, rollback: true, wait, .. } => apply::rollback(session()?, yes, wait).await,
+        Command::Apply { yes, rollback: false, wait, overwrite } => apply::run(session()?, yes, wait, overwrite).await,
         Command::Image(command) => image::run(session()?, command).await,
         Command::Volume(command) => volume::run(session()?, command).await,
         Command::Project(command) => project::run(session()?, command).await,

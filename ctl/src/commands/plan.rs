@@ -32,11 +32,12 @@ pub async fn before_or_after(global: &Global, out: Out, spawner: &Spawner) -> Re
 async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
     modules.warn(session.out);
-    let mut reply = ask_for_all(&mut session.client, &project, modules.request(&project)).await?;
+    let mut reply = ask_for_all(&mut session.client, &project, &modules).await?;
     if !reply.local_files.is_empty() {
         LocalFiles::pack(&session.context, session.out, reply.local_files, &mut modules).await.map_err(Failure::into_no)?;
-        reply = ask_for_all(&mut session.client, &project, modules.request(&project)).await?;
+        reply = ask_for_all(&mut session.client, &project, &modules).await?;
     }
+    modules.check_protections(session.out, |service| !is_added(&reply.changes, service))?;
     let v1::PlanReply { changes: all, local_images, open_ports, disks, .. } = reply;
     if !local_images.is_empty() {
         session.out.say(format!("not compared: {}; `disco apply` first creates new images from them", local_images.join(", ")));
@@ -67,19 +68,27 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
 ///
 /// # Errors
 /// The script fails, or no leader answers.
-pub async fn ask(client: &mut Client, project: &Project, asked: v1::PlanRequest) -> Result<v1::PlanReply, Failure> {
-    let mut reply = ask_for_all(client, project, asked).await?;
+pub async fn ask(client: &mut Client, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+    let mut reply = ask_for_all(client, project, modules).await?;
     reply.changes.retain(|change| change.sign != LATER);
     Ok(reply)
 }
 
 /// Like [`ask`], but also returns the changes that happen later ([`LATER`]).
-async fn ask_for_all(client: &mut Client, project: &Project, asked: v1::PlanRequest) -> Result<v1::PlanReply, Failure> {
+async fn ask_for_all(client: &mut Client, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     client.must_know(project).await.map_err(|e| e.failure("cannot plan").into_no())?;
     // Exit code 2 means "there are changes", so a failed plan must exit with 1.
-    let reply = client.plan(asked).await.map_err(|e| e.failure("cannot plan").into_no())?;
+    let reply = client.plan(modules.request(project)).await.map_err(|e| e.failure("cannot plan").into_no())?;
     if reply.error.is_empty() {
         return Ok(reply);
     }
-    Err(Failure::negative("the script failed").because(reply.error).hint("nothing was changed"))
+    let failure = Failure::negative("the script failed").because(reply.error);
+    // An earlier release does not know the options into which Compose files are turned.
+    let is_older = modules.has_stacks && !reply.knows_compose;
+    Err(failure.hint(if is_older { "Compose files need the cluster on this release: run `disco upgrade`" } else { "nothing was changed" }))
+}
+
+/// Whether the plan adds this service.
+pub fn is_added(changes: &[v1::PlannedChange], service: &str) -> bool {
+    changes.iter().any(|change| change.sign == "+" && change.subject.strip_prefix("service ") == Some(service))
 }

@@ -116,7 +116,12 @@ async fn change(
         Err(error) => return Err(error.failure(cannot)),
     };
     let status = match wait {
-        true => Some(rollout::until_rolled(&mut session.client, &[name], |words| progress.line(words)).await?),
+        true => {
+            let (status, mut names) =
+                (session.client.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?, vec![name]);
+            names.extend(rollout::restarted_with(&status, &names));
+            Some(rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?)
+        }
         // The command has already succeeded, so ignore an error here. The status is read only so that `remember` can update the folder's
         // files.
         false => session.client.status(false).await.ok(),

@@ -101,6 +101,15 @@ impl Node {
         text.trim().parse().map_err(|_| self.place.error(format!("`{text}` is not a valid number for this field")))
     }
 
+    /// The mode of a file. To YAML, a number without a leading 0 is decimal, like the 292 that programs write for 0444. But people also
+    /// write 444 and mean octal, which shows in digits that all grant reading or nothing.
+    pub fn mode(&self) -> Result<u32, String> {
+        let text = self.string()?;
+        let is_octal = text.starts_with('0') || text.chars().rev().take(3).all(|digit| "04567".contains(digit));
+        let mode = u32::from_str_radix(text.strip_prefix("0o").unwrap_or(&text), if is_octal { 8 } else { 10 }).ok();
+        mode.filter(|mode| *mode <= 0o7777).ok_or_else(|| self.place.error(format!("`{text}` is not a mode like 0440")))
+    }
+
     /// A duration like `1m30s`, in milliseconds.
     pub fn duration_ms(&self) -> Result<u64, String> {
         let text = self.string()?;

@@ -43,6 +43,8 @@ pub struct Stack {
     pub secrets: BTreeMap<String, String>,
     /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
+    /// The protections that services ask for and Disco cannot give: the name of the service, and a message.
+    pub unprotected: Vec<(String, String)>,
 }
 
 impl Stack {
@@ -100,8 +102,9 @@ pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, r
     for (service, links) in declared.iter_mut().zip(links).filter(|(_, links)| !links.is_empty()) {
         service.options.insert("links".to_owned(), json!(links));
     }
+    let unprotected = declared.iter().flat_map(|service| service.unprotected.iter().map(|why| (full(service.name), why.clone()))).collect();
     let services = declared.into_iter().map(|service| (full(service.name), service.options)).collect();
-    Ok(Stack { services, networks, file: file.to_owned(), secrets: secrets.into_values(), warnings: notes.into_texts(), name })
+    Ok(Stack { services, networks, file: file.to_owned(), secrets: secrets.into_values(), warnings: notes.into_texts(), unprotected, name })
 }
 
 /// Applies Compose's rule for project names: keeps letters (converted to lowercase), digits, `-` and `_`. Other characters are left out.

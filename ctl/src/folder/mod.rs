@@ -4,6 +4,7 @@
 pub mod cluster_js;
 pub mod context;
 pub mod files;
+mod guard;
 pub mod journal;
 pub mod modules;
 pub mod packed;

@@ -1,9 +1,10 @@
 //! Packs a file or folder from the project folder, so that `disco apply` can send it to the containers that mount it
 //! (`volumes: ["./site:/site:ro"]`).
 //!
-//! The result is a container image with one layer, because nodes already know how to distribute images. The image depends only on the
-//! files' names, contents, modes and link targets. So the same files have the same digest on every machine.
+//! The result is a container image with one layer, because nodes already know how to distribute images. The files keep their modes,
+//! owners and times. The fingerprint leaves out what differs between two checkouts of the same files, so that these restart no service.
 
+use crate::folder::guard::{OWN, outside};
 use crate::folder::tar::{END, Header, Kind, padding};
 use crate::terminal::message::Failure;
 use crate::terminal::text::size;
@@ -14,17 +15,21 @@ use ring::digest::{Context as Hash, SHA256};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read as _, Write};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// The folder that holds the cluster's credentials.
-const OWN: &str = ".disco";
+/// The latest time that fits into the header of a tar archive.
+const TIME_MAX: i64 = 0o77_777_777_777;
 const PIECE: usize = 64 * 1024;
 
 /// A packed file or folder. The content stays on the disk until it is sent.
 #[derive(Debug)]
 pub struct PackedFiles {
     pub digests: Packed,
+    /// See `LocalFiles::fingerprint`.
+    pub fingerprint: Digest,
+    /// Where the files really are, if a link leads out of the project folder.
+    pub outside: Option<PathBuf>,
     pub is_folder: bool,
     /// Whether the folder contains nothing that can be sent. Not used for a file.
     pub is_empty: bool,
@@ -43,12 +48,15 @@ struct Entry {
     path: PathBuf,
     name: Vec<u8>,
     mode: u32,
+    owner: (u32, u32),
+    /// Seconds since 1970.
+    modified: u64,
     what: What,
 }
 
 #[derive(Debug)]
 enum What {
-    File { bytes: u64, modified: u64 },
+    File { bytes: u64 },
     Folder,
     Link { target: Vec<u8> },
 }
@@ -80,29 +88,28 @@ impl PackedFiles {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             about => about.map_err(|error| unreadable(&place, &error))?,
         };
-        // Check the real path too, because a symbolic link may lead into `.disco/`, which holds the keys.
-        let real = fs::canonicalize(&place).map_err(|error| unreadable(&place, &error))?;
-        if real.components().any(|part| part.as_os_str() == OWN) {
-            return Err(Failure::negative(format!("{path} cannot be sent to the cluster")).because(format!("it leads into {OWN}/")));
-        }
+        let refused = |error: io::Error| Failure::negative(format!("{path} cannot be sent to the cluster")).because(error.to_string());
+        let outside = outside(folder, &place).map_err(refused)?;
         found.add(place, CONTENT.into(), &about, 0)?;
         if found.bytes > LOCAL_FILES_BYTES_MAX {
             let (bytes, max) = (size(found.bytes), size(LOCAL_FILES_BYTES_MAX));
             return Err(Failure::negative(format!("{path} has {bytes}, and `disco apply` sends at most {max}"))
                 .hint("put the files into an image (`build`), or onto the node: into a volume or a folder with an absolute path"));
         }
-        for Entry { path, what, .. } in &mut found.entries {
-            if let What::File { bytes, modified } = what {
-                *modified = time_of(path, *bytes).map_err(|error| unreadable(path, &error))?;
-            }
-        }
         let Found { entries, left_out, private, .. } = found;
         let (is_folder, is_empty) = (about.is_dir(), entries.len() == 1);
         let documents = Default::default();
         let nothing = Packed { image: Digest::new([0; 32]), layer: Digest::new([0; 32]) };
-        let mut packed = PackedFiles { digests: nothing, is_folder, is_empty, left_out, private, entries, layer_bytes: 0, documents };
-        let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
-        packed.write_layer(&mut layer).map_err(|error| Failure::negative(format!("cannot pack {path}")).caused_by(&error))?;
+        let (digests, fingerprint, layer_bytes) = (nothing, nothing.layer, 0);
+        let mut packed =
+            PackedFiles { digests, fingerprint, outside, is_folder, is_empty, left_out, private, entries, layer_bytes, documents };
+        let hash = |is_exact| {
+            let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
+            let written = packed.write_layer(&mut layer, is_exact);
+            written.map(|()| layer).map_err(|error| Failure::negative(format!("cannot pack {path}")).caused_by(&error))
+        };
+        let (layer, fingerprint) = (hash(true)?, hash(false)?.digest());
+        packed.fingerprint = fingerprint;
         packed.layer_bytes = layer.bytes;
         packed.describe(layer.digest());
         Ok(Some(packed))
@@ -128,11 +135,11 @@ impl PackedFiles {
     pub fn write(&self, to: impl Write) -> io::Result<()> {
         let mut to = BufWriter::with_capacity(PIECE, to);
         let file = |name: &str, bytes: u64, to: &mut BufWriter<_>| {
-            Header { name: name.as_bytes(), kind: Kind::File { bytes }, mode: 0o644, modified: 0 }.write(to)
+            Header { name: name.as_bytes(), kind: Kind::File { bytes }, mode: 0o644, owner: (0, 0), modified: 0 }.write(to)
         };
         file("layer", self.layer_bytes, &mut to)?;
         let mut layer = Hashing { to: &mut to, hash: Hash::new(&SHA256), bytes: 0 };
-        self.write_layer(&mut layer)?;
+        self.write_layer(&mut layer, true)?;
         if layer.digest() != self.digests.layer {
             return Err(changed());
         }
@@ -146,15 +153,18 @@ impl PackedFiles {
         to.flush()
     }
 
-    fn write_layer(&self, to: &mut impl Write) -> io::Result<()> {
-        for Entry { path, name, mode, what } in &self.entries {
-            let (kind, modified) = match what {
-                What::File { bytes, modified } => (Kind::File { bytes: *bytes }, *modified),
-                What::Folder => (Kind::Folder, 0),
-                What::Link { target } => (Kind::Link { target }, 0),
+    /// Unless `is_exact`, the layer has no times, and does not say who the user is.
+    fn write_layer(&self, to: &mut impl Write, is_exact: bool) -> io::Result<()> {
+        let me = rustix::process::geteuid().as_raw();
+        for Entry { path, name, mode, owner, modified, what } in &self.entries {
+            let kind = match what {
+                What::File { bytes } => Kind::File { bytes: *bytes },
+                What::Folder => Kind::Folder,
+                What::Link { target } => Kind::Link { target },
             };
-            Header { name, kind, mode: *mode, modified }.write(to)?;
-            if let What::File { bytes, .. } = what {
+            let (owner, modified) = if is_exact { (*owner, *modified) } else { (if owner.0 == me { (0, 0) } else { *owner }, 0) };
+            Header { name, kind, mode: *mode, owner, modified }.write(to)?;
+            if let What::File { bytes } = what {
                 if io::copy(&mut File::open(path)?.take(*bytes), to)? != *bytes {
                     return Err(changed());
                 }
@@ -165,23 +175,18 @@ impl PackedFiles {
     }
 }
 
+/// The owner and group that a file gets in a container. Larger numbers come from a directory service, and do not exist in a container
+/// without root.
+pub fn owner_of(about: &fs::Metadata) -> (u32, u32) {
+    [about.uid(), about.gid()].map(|id| if id <= u16::MAX.into() { id } else { 0 }).into()
+}
+
 fn changed() -> io::Error {
     io::Error::other("its files have changed meanwhile; try again")
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::negative(format!("cannot read {}", path.display())).caused_by(error)
-}
-
-/// The modification time of a file in the layer. The time is derived from a hash of the content. It must change with the content, because
-/// web servers and browsers detect a changed page by its modification time and size. The real modification time cannot be used, because it
-/// differs after each checkout of the same files.
-fn time_of(path: &Path, bytes: u64) -> io::Result<u64> {
-    let mut content = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
-    io::copy(&mut File::open(path)?.take(bytes), &mut content)?;
-    let [a, b, c, d, ..] = *content.digest().bytes();
-    // The result is a time between the years 2001 and 2017.
-    Ok(1_000_000_000 + u64::from(u32::from_be_bytes([a, b, c, d])) % 500_000_000)
 }
 
 /// The result of scanning a file or folder recursively.
@@ -198,7 +203,7 @@ impl Found {
         let failed = |error: io::Error| unreadable(&path, &error);
         let refuse = |why: String| Err(Failure::negative(format!("cannot send {}", path.display())).because(why));
         let mode = about.permissions().mode() & 0o7777;
-        let kind = about.file_type();
+        let (kind, owner, modified) = (about.file_type(), owner_of(about), about.mtime().clamp(0, TIME_MAX).cast_unsigned());
         if depth == LAYER_DEPTH_MAX {
             return refuse(format!("folders are nested more than {LAYER_DEPTH_MAX} levels deep"));
         }
@@ -209,7 +214,7 @@ impl Found {
         if kind.is_dir() {
             let mut inside = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)?;
             inside.sort_by_key(fs::DirEntry::file_name);
-            self.entries.push(Entry { path, name: name.clone(), mode, what: What::Folder });
+            self.entries.push(Entry { path, name: name.clone(), mode, owner, modified, what: What::Folder });
             // Skip `.disco/` at every level: a subfolder may also be a project folder with its own keys.
             inside.retain(|entry| entry.file_name() != OWN);
             for entry in inside {
@@ -218,13 +223,13 @@ impl Found {
             }
         } else if kind.is_symlink() {
             let target = fs::read_link(&path).map_err(failed)?.into_os_string().into_vec();
-            self.entries.push(Entry { path, name, mode: 0o777, what: What::Link { target } });
+            self.entries.push(Entry { path, name, mode: 0o777, owner, modified, what: What::Link { target } });
         } else if kind.is_file() {
             self.bytes += about.len();
             if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".env")) {
                 self.private.push(path.clone());
             }
-            self.entries.push(Entry { path, name, mode, what: What::File { bytes: about.len(), modified: 0 } });
+            self.entries.push(Entry { path, name, mode, owner, modified, what: What::File { bytes: about.len() } });
         } else {
             self.left_out.push(path);
         }
@@ -289,18 +294,20 @@ mod tests {
     }
 
     #[test]
-    fn the_same_files_have_the_same_digest_for_ever() {
+    fn the_same_files_have_the_same_fingerprint_for_ever() {
         let long = format!("a/{}", "n".repeat(120));
         let (folder, one) = site(&["a/index.html", "b", &long]);
-        let (_other, two) = site(&[&long, "b", "a/index.html"]);
-        assert_eq!(one.digests, two.digests);
+        let (other, _) = site(&[&long, "b", "a/index.html"]);
+        let then = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_700_000_000);
+        File::open(other.path().join("site/b")).unwrap().set_modified(then).unwrap();
+        let two = PackedFiles::of(other.path(), "./site").unwrap().expect("it is there");
+        assert!(one.fingerprint == two.fingerprint && one.digests != two.digests);
         // If this digest changes, all services with such files restart after an upgrade of `disco`.
-        assert_eq!(one.digests.layer.to_string(), "sha256:603b22c1f301520d52a91bdf6820d677e80797a2195bbdf2fccab7e5b1648258");
-        // Change the content of a file, but not its size. The file then gets another modification time in the layer, so browsers load it
-        // again.
+        assert_eq!(one.fingerprint.to_string(), "sha256:56e8f1730a45367d80f682002bf24150408a1d597a27c870b68b07d7d05fbff8");
         write(&folder.path().join("site/b"), "c");
+        File::open(folder.path().join("site/b")).unwrap().set_modified(then).unwrap();
         let three = PackedFiles::of(folder.path(), "./site").unwrap().expect("it is there");
-        assert_ne!(one.digests, three.digests);
+        assert_ne!(one.fingerprint, three.fingerprint);
         assert_eq!(one.write(io::sink()).unwrap_err().to_string(), changed().to_string());
 
         let unpacked = folder.path().join("unpacked");
@@ -315,7 +322,8 @@ mod tests {
         tar(&unpacked.join("layer"));
         let read = |name: &str| fs::read_to_string(unpacked.join(CONTENT).join(name)).unwrap();
         assert_eq!([read("a/index.html"), read("link"), read("b"), read(&long)], ["a/index.html", "a/index.html", "c", &long]);
-        assert_eq!(fs::metadata(unpacked.join("content/b")).unwrap().permissions().mode() & 0o777, 0o640);
+        let about = fs::metadata(unpacked.join("content/b")).unwrap();
+        assert_eq!((about.mode() & 0o777, about.modified().unwrap()), (0o640, then));
     }
 
     #[test]

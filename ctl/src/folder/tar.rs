@@ -9,12 +9,14 @@ const BLOCK: usize = 512;
 /// The longest name that fits into a header.
 const NAME: usize = 100;
 
-/// The metadata of a file, folder or link in an archive. The owner is always root.
+/// The metadata of a file, folder or link in an archive.
 #[derive(Clone, Copy, Debug)]
 pub struct Header<'a> {
     pub name: &'a [u8],
     pub kind: Kind<'a>,
     pub mode: u32,
+    /// The numbers of its user and group.
+    pub owner: (u32, u32),
     /// Seconds since 1970.
     pub modified: u64,
 }
@@ -40,13 +42,13 @@ impl Header<'_> {
         // GNU tar stores a long name as the content of an extra entry that comes before the real entry.
         for (letter, text) in [(b'L', self.name), (b'K', target)] {
             if text.len() > NAME {
-                to.write_all(&block(b"././@LongLink", b"", letter, text.len() as u64 + 1, 0, 0))?;
+                to.write_all(&block(b"././@LongLink", b"", letter, text.len() as u64 + 1, 0, (0, 0), 0))?;
                 to.write_all(text)?;
                 to.write_all(&[0])?;
                 to.write_all(padding(text.len() as u64 + 1))?;
             }
         }
-        to.write_all(&block(self.name, target, letter, bytes, self.mode, self.modified))
+        to.write_all(&block(self.name, target, letter, bytes, self.mode, self.owner, self.modified))
     }
 }
 
@@ -59,13 +61,13 @@ pub fn padding(bytes: u64) -> &'static [u8] {
 /// The end of an archive.
 pub const END: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
 
-fn block(name: &[u8], target: &[u8], letter: u8, bytes: u64, mode: u32, modified: u64) -> [u8; BLOCK] {
+fn block(name: &[u8], target: &[u8], letter: u8, bytes: u64, mode: u32, (uid, gid): (u32, u32), modified: u64) -> [u8; BLOCK] {
     let mut block = [0; BLOCK];
     let mut put = |at: usize, text: &[u8]| block[at..at + text.len()].copy_from_slice(text);
     put(0, &name[..name.len().min(NAME)]);
     put(100, format!("{mode:07o}").as_bytes());
-    put(108, b"0000000");
-    put(116, b"0000000");
+    put(108, format!("{uid:07o}").as_bytes());
+    put(116, format!("{gid:07o}").as_bytes());
     put(124, format!("{bytes:011o}").as_bytes());
     put(136, format!("{modified:011o}").as_bytes());
     // The checksum is computed with its own field filled with spaces.

@@ -85,6 +85,8 @@ async fn permit_disks(folder: &mut Folder, project: &Project, modules: &Modules,
 
 async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool) -> Result<u64, Failure> {
     let mut modules = modules.clone();
+    let status = folder.cluster_client()?.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
+    modules.check_protections(folder.out, |name| status.services.iter().any(|service| service.name == project.full_name(name)))?;
     send_local(folder, project, &mut modules).await?;
     permit_disks(folder, project, &modules, is_first).await?;
     set_secrets(folder.cluster_client()?, project, &modules).await?;

@@ -175,6 +175,7 @@ impl TaskSupervisor {
             }
             TaskEvent::Failed { exit, why } => entry.handle_end(Some(exit), why, true, now),
             TaskEvent::NotStarted { why } => entry.handle_end(None, why, true, now),
+            TaskEvent::HeldFiles(files) => entry.held_files = Some(files),
             TaskEvent::LacksSecrets => entry.lacks_secrets = true,
             TaskEvent::Checked { failure } => entry.checked(failure.as_deref(), now),
             // Each of the next three events can arrive late, after the orders have changed. Then it changes nothing.
@@ -273,6 +274,7 @@ impl TaskSupervisor {
             };
             match entry.phase {
                 _ if wanted => {}
+                Phase::Up { .. } if self.orders.get(number).is_some_and(|order| order.lingers) => entry.drained_at = None,
                 Phase::Up { .. }
                     if self.orders.get(number).is_some_and(|order| order.drains)
                         && now < *entry.drained_at.get_or_insert(now + DRAIN_MS) => {}
@@ -370,7 +372,7 @@ impl TaskSupervisor {
                     }
                     _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
                         Ok(secrets) => {
-                            entry.phase = Phase::Starting;
+                            (entry.phase, entry.held_files) = (Phase::Starting, None);
                             calls.push(TaskCall::Start { order: Box::new(order.clone()), restarts: entry.restarts, secrets });
                         }
                         Err(why) => entry.handle_end(None, why, true, now),

@@ -5,7 +5,7 @@ use crate::model::{
     lease::LAPSED,
     limits::EVENT_TEXT_BYTES_MAX,
     service::{RestartPolicy, ServiceSpec},
-    task::{Exit, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
+    task::{Exit, HeldFiles, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
 };
 use std::collections::BTreeMap;
 
@@ -34,6 +34,7 @@ pub(super) struct Entry {
     pub lacks_secrets: bool,
     /// The time at which a draining task must be stopped.
     pub drained_at: Option<u64>,
+    pub held_files: Option<Vec<HeldFiles>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,6 +75,7 @@ impl Entry {
             health: TaskHealth::default(),
             lacks_secrets: false,
             drained_at: None,
+            held_files: None,
         }
     }
 
@@ -100,7 +102,8 @@ impl Entry {
         let (exit, error, ports) = (self.exit, self.error.clone(), self.ports.clone());
         let unhealthy = self.health.text(state == TaskState::Running);
         let (number, restarts, pid, listening) = (self.order.number, self.restarts, self.pid, self.listening.clone());
-        TaskSeen { number, state, exit, error, ports, restarts, pid, fetched, ready_for: None, listening, unhealthy }
+        let held_files = self.held_files.clone();
+        TaskSeen { number, state, exit, error, ports, restarts, pid, fetched, ready_for: None, listening, unhealthy, held_files }
     }
 
     /// Stops the task. If its processes are paused, resumes them first, because paused processes would not react to the signal. `failure`:

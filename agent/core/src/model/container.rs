@@ -1,11 +1,12 @@
-//! Tasks that run in a container: what a service declares, and what the configuration of its image contains.
+//! Tasks that run in a container: what a service declares.
 
 use super::{
     digest::Digest,
-    health::Health,
+    surroundings::Surroundings,
     units::{self, option},
 };
 use alloc::{
+    boxed::Box,
     collections::BTreeMap,
     format,
     string::{String, ToString},
@@ -14,6 +15,8 @@ use alloc::{
 };
 use core::fmt;
 use minicbor::{Decode, Encode};
+
+pub use super::image_config::ImageConfig;
 
 /// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the image of the folder `./web` could have
 /// the same name as the image made by `build: "./web"`.
@@ -78,6 +81,28 @@ pub struct ContainerSpec {
     /// part of the spec, so the state knows it for each task.
     #[n(22)]
     pub lease_ms: Option<u64>,
+    /// `None`: all of them are the defaults.
+    #[n(23)]
+    pub surroundings: Option<Box<Surroundings>>,
+    /// `None`: the image was not asked, because the service was declared with an earlier release.
+    #[n(24)]
+    pub image_volumes: Option<ImageVolumes>,
+    /// Services whose mounts this container gets too, as written in cluster.js: `app` or `app:ro`. `mounts` has the result.
+    #[n(25)]
+    pub volumes_from: Option<Vec<String>>,
+    /// Folders of the node that other services write to, and that overlap with folders of this container. They tie it to their node.
+    #[n(26)]
+    pub shares: Option<Vec<String>>,
+}
+
+/// The paths that an image declares with `VOLUME`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ImageVolumes {
+    #[n(0)]
+    At(#[n(0)] Vec<String>),
+    /// `image_volumes: false`: they are ordinary folders of the container.
+    #[n(1)]
+    Off,
 }
 
 /// A value in cluster.js: a text, or `secret("name")`.
@@ -122,7 +147,28 @@ impl ContainerSpec {
             files_max: None,
             files: BTreeMap::new(),
             lease_ms: None,
+            surroundings: None,
+            image_volumes: None,
+            volumes_from: None,
+            shares: None,
         }
+    }
+
+    /// Whether the runner of kind 7 would build another container than this one, because it skips the fields that it does not know.
+    pub fn needs_newer_runner(&self) -> bool {
+        self.surroundings.is_some() || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
+    }
+
+    /// Whether any of the fields that kind 8 added is set.
+    pub(super) fn has_fields_of_kind_8(&self) -> bool {
+        let has_fingerprint = |mount: &Mount| matches!(&mount.source, MountSource::Local(files) if files.fingerprint.is_some());
+        let is_set = self.image_volumes.is_some() || self.volumes_from.is_some() || self.shares.is_some();
+        is_set || self.needs_newer_runner() || self.mounts.iter().any(has_fingerprint)
+    }
+
+    /// Whether the service has Compose's defaults.
+    pub fn is_of_compose(&self) -> bool {
+        self.surroundings.as_ref().is_some_and(|surroundings| surroundings.compose)
     }
 
     /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
@@ -148,13 +194,22 @@ impl ContainerSpec {
             files_max,
             files,
             lease_ms,
+            surroundings,
+            image_volumes,
+            volumes_from,
+            shares,
         } = self;
+        let surroundings = surroundings.as_deref().cloned().unwrap_or_default();
+        let with_options = |path: &String| surroundings.tmpfs.get(path).map_or(path.clone(), |options| format!("{path}:{options}"));
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
             option("image", [image.to_string()]),
             option("entrypoint", entrypoint.clone().unwrap_or_default()),
             option("volumes", mounts.iter().map(Mount::to_string)),
-            option("tmpfs", tmpfs.clone()),
+            option("volumes_from", volumes_from.clone().unwrap_or_default()),
+            option("image_volumes", (*image_volumes == Some(ImageVolumes::Off)).then(|| "false".into())),
+            option("shares", shares.clone().unwrap_or_default()),
+            option("tmpfs", tmpfs.iter().map(with_options)),
             option("shm", shm_bytes.map(units::size)),
             flag("read_only", read_only),
             option("hostname", hostname.clone()),
@@ -166,9 +221,12 @@ impl ContainerSpec {
             flag("privileged", privileged),
             option("devices", devices.clone()),
             option("pids", pids_max.map(|max| max.to_string())),
-            option("limits.nofile", files_max.map(|max| max.to_string())),
             option("on_loss", lease_ms.map(units::duration)),
         ];
+        if !surroundings.limits.contains_key("nofile") {
+            options.push(option("limits.nofile", files_max.map(|max| max.to_string())));
+        }
+        options.extend(surroundings.options());
         options.extend(hosts.iter().map(|(name, address)| option(&format!("hosts.{name}"), [address.clone()])));
         options.extend(files.iter().map(|(path, content)| option(&format!("files.{path}"), [content.to_string()])));
         options
@@ -182,7 +240,7 @@ impl ContainerSpec {
     /// The mounted paths beside cluster.js for which `disco` has not supplied the content yet.
     pub fn missing_files(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
-            MountSource::Local(LocalFiles { path, packed: None, volume: None }) => Some(path.as_str()),
+            MountSource::Local(LocalFiles { path, packed: None, volume: None, .. }) => Some(path.as_str()),
             _ => None,
         })
     }
@@ -241,6 +299,47 @@ pub struct Mount {
     pub path: String,
     #[n(2)]
     pub read_only: bool,
+    /// What a new volume begins with. `None`: the files that the image has at this path.
+    #[n(3)]
+    pub filling: Option<Filling>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Filling {
+    /// `nocopy`.
+    #[n(0)]
+    Nothing,
+    /// The volume stands for a `VOLUME` of the image. It begins with what the service's running task has there, if there is one.
+    #[n(1)]
+    Task,
+}
+
+impl Mount {
+    pub fn new(source: MountSource, path: String, read_only: bool) -> Mount {
+        Mount { source, path, read_only, filling: None }
+    }
+
+    /// Which part of its volume a file or folder beside cluster.js is.
+    pub fn part(&self) -> Option<&Part> {
+        if let MountSource::Local(files) = &self.source { files.part.as_deref() } else { None }
+    }
+
+    /// Whether this mount's volume continues files that a task with the mounts of `before` has in its own container.
+    pub fn takes_over_from(&self, before: &ContainerSpec) -> bool {
+        match before.mounts.iter().find(|old| old.path == self.path) {
+            None => self.filling == Some(Filling::Task),
+            Some(old) => {
+                let is_own_copy = !old.read_only && old.source.volume().is_none() && old.source.as_declared() == self.source.as_declared();
+                is_own_copy && self.part().is_some_and(|part| part.is_file)
+            }
+        }
+    }
+}
+
+/// Whether the path `inner` is `outer`, or lies below it.
+pub fn contains(outer: &str, inner: &str) -> bool {
+    inner.strip_prefix(outer.trim_end_matches('/')).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -262,12 +361,37 @@ pub struct LocalFiles {
     /// The path as declared, like `./site`. In the state, the path begins with the project's name, like `blog/./site`.
     #[n(0)]
     pub path: String,
-    /// The packed content. `None`: the folder is empty, its volume exists already, or `FileList` does not have the path yet.
+    /// The packed content. `None`: the folder was not sent, or `FileList` does not have the path yet.
     #[n(1)]
     pub packed: Option<Packed>,
-    /// Set if a container writes to the folder: the volume that takes the folder's place. A new volume is initialized from `packed`.
+    /// The volume that holds the files, if a container writes to them or to files around them.
     #[n(2)]
     pub volume: Option<String>,
+    /// A digest of the content without its times, which differ after each checkout. While it stays the same, the service keeps `packed`.
+    #[n(3)]
+    pub fingerprint: Option<Digest>,
+    /// `None` although there is a volume: declared with an earlier release. Only a new volume then gets the content of `packed`.
+    #[n(4)]
+    pub part: Option<Box<Part>>,
+}
+
+/// Where a file or folder beside cluster.js lies in its volume. The node brings changes of the packed content there before a task starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Part {
+    /// The path for which the volume stands, as written in cluster.js.
+    #[n(0)]
+    pub root: String,
+    /// The path inside the volume; empty: the whole volume. The volume of a single file has that file under its name.
+    #[n(1)]
+    pub below: String,
+    #[n(2)]
+    pub is_file: bool,
+    /// The layer from which an earlier release has filled the volume. It tells which files the service has changed since.
+    #[n(3)]
+    pub first_layer: Option<Digest>,
+    /// The user has agreed that this content replaces files that a service has changed.
+    #[n(4)]
+    pub overwrite: bool,
 }
 
 /// The packed content of a file or folder. The image's layer contains it under the name `CONTENT`.
@@ -286,7 +410,12 @@ pub const CONTENT: &str = "content";
 
 impl LocalFiles {
     pub fn new(path: String) -> LocalFiles {
-        LocalFiles { path, packed: None, volume: None }
+        LocalFiles { path, packed: None, volume: None, fingerprint: None, part: None }
+    }
+
+    /// The path as cluster.js has it, without the name of the project.
+    pub fn written_path(&self) -> &str {
+        &self.path[self.path.find("./").unwrap_or(0)..]
     }
 
     /// The image in which the content is delivered to nodes.
@@ -319,42 +448,19 @@ impl MountSource {
     }
 }
 
-/// Formats the mount as written in cluster.js: `data:/var/lib/data:ro`. If the source is beside cluster.js and has not become a volume, the
+/// Formats the mount as written in cluster.js: `data:/var/lib/data:ro`. If the source is beside cluster.js, the
 /// first digits of its digest follow, so that `disco plan` shows when its content changes: `./site:/site:ro (4f0d2f8a91c3)`.
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}{}", self.source.as_declared(), self.path, if self.read_only { ":ro" } else { "" })?;
+        if self.filling == Some(Filling::Nothing) {
+            f.write_str(if self.read_only { ",nocopy" } else { ":nocopy" })?;
+        }
         match &self.source {
-            MountSource::Local(LocalFiles { packed: Some(packed), volume: None, .. }) => write!(f, " ({})", &packed.layer.hex()[..12]),
+            MountSource::Local(LocalFiles { packed: Some(packed), volume, part, .. }) if volume.is_none() || part.is_some() => {
+                write!(f, " ({})", &packed.layer.hex()[..12])
+            }
             _ => Ok(()),
         }
     }
-}
-
-/// What an image's configuration says about its containers (OCI image specification, "Image Configuration").
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct ImageConfig {
-    /// The digests of the unpacked layers (`rootfs.diff_ids`); the lowest layer comes first.
-    #[n(0)]
-    pub layers: Vec<Digest>,
-    #[n(1)]
-    pub entrypoint: Vec<String>,
-    #[n(2)]
-    pub command: Vec<String>,
-    /// `NAME=value`.
-    #[n(3)]
-    pub env: Vec<String>,
-    /// `user`, `user:group`, or their numbers; empty: root.
-    #[n(4)]
-    pub user: String,
-    #[n(5)]
-    pub cwd: String,
-    /// Like `SIGTERM`; empty: not given.
-    #[n(6)]
-    pub stop_signal: String,
-    /// Paths that the image declares as volumes.
-    #[n(7)]
-    pub volumes: Vec<String>,
-    #[n(8)]
-    pub health: Option<Health>,
 }

@@ -118,6 +118,6 @@ pub struct Now {
 
 /// A task's number. Numbers are assigned in ascending order across the whole cluster, and are never reused. Users see a task as
 /// `service.number`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct TaskNumber(#[n(0)] pub u64);

@@ -5,11 +5,13 @@
 //! new leader and a rollback all get exactly the files that belong to that version.
 
 use super::{
-    container::{FILES_SUFFIX, Image, Mount, MountSource, Packed, image_name},
+    container::{FILES_SUFFIX, Image, Mount, MountSource, Packed, Part, image_name},
+    digest::Digest,
     image,
     limits::NAME_BYTES_MAX,
+    local_volumes::{LocalVolumes, Roots},
     project::Project,
-    service::{Replicas, ServiceSpec},
+    service::ServiceSpec,
 };
 use alloc::{
     borrow::ToOwned,
@@ -32,9 +34,9 @@ pub fn is_image_name(name: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedFiles {
     pub path: String,
-    /// True if a container may write to the path. Such a folder becomes a volume.
+    /// True if the path lies in a volume, so that it need not exist.
     pub is_written: bool,
-    /// True if the folder's volume already exists, so that the folder's content is not needed.
+    /// True if that volume exists already, so that the services can run without the content.
     pub has_volume: bool,
 }
 
@@ -42,30 +44,41 @@ pub struct WantedFiles {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
     File(Packed),
-    /// `None`: the folder is empty, or its volume exists already.
+    /// `None`: the folder was not sent.
     Folder(Option<Packed>),
 }
 
 /// What `disco` has packed, by path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FileList(pub BTreeMap<String, Found>);
+pub struct FileList {
+    pub found: BTreeMap<String, Found>,
+    /// See `LocalFiles::fingerprint`.
+    pub fingerprints: BTreeMap<String, Digest>,
+    /// See `Part::overwrite`.
+    pub overwrite: BTreeSet<String>,
+}
 
 impl FileList {
     /// Reads the list from a project's modules. Lines that this release does not understand are left out, so their paths count as missing.
     pub fn of(modules: &BTreeMap<String, String>) -> FileList {
-        let line = |line: &str| {
-            let mut words = line.splitn(4, ' ');
-            let (kind, image, layer, path) = (words.next()?, words.next()?, words.next()?, words.next()?);
-            let packed = || Some(Packed { image: image.parse().ok()?, layer: layer.parse().ok()? });
-            let found = match kind {
-                "file" => Found::File(packed()?),
-                "folder" if image == "-" => Found::Folder(None),
-                "folder" => Found::Folder(Some(packed()?)),
-                _ => return None,
-            };
-            Some((path.to_owned(), found))
-        };
-        FileList(modules.get(LIST).map(|text| text.lines().filter_map(line).collect()).unwrap_or_default())
+        let mut list = FileList::default();
+        modules.get(LIST).into_iter().flat_map(|text| text.lines()).for_each(|line| _ = list.read(line));
+        list
+    }
+
+    fn read(&mut self, line: &str) -> Option<()> {
+        let mut words = line.splitn(4, ' ');
+        let (kind, image, layer, path) = (words.next()?, words.next()?, words.next()?, words.next()?.to_owned());
+        let packed = || Some(Packed { image: image.parse().ok()?, layer: layer.parse().ok()? });
+        match kind {
+            "file" => _ = self.found.insert(path, Found::File(packed()?)),
+            "folder" if image == "-" => _ = self.found.insert(path, Found::Folder(None)),
+            "folder" => _ = self.found.insert(path, Found::Folder(Some(packed()?))),
+            "fingerprint" => _ = self.fingerprints.insert(path, layer.parse().ok()?),
+            "overwrite" => _ = self.overwrite.insert(path),
+            _ => {}
+        }
+        Some(())
     }
 
     /// The images that hold the packed content, named as they are in the cluster.
@@ -76,7 +89,7 @@ impl FileList {
             }
             Found::Folder(None) => None,
         };
-        self.0.iter().filter_map(image).collect()
+        self.found.iter().filter_map(image).collect()
     }
 
     /// Returns the list as the text of the module `LIST`.
@@ -86,31 +99,47 @@ impl FileList {
             Found::Folder(Some(Packed { image, layer })) => format!("folder {image} {layer} {path}\n"),
             Found::Folder(None) => format!("folder - - {path}\n"),
         };
-        self.0.iter().map(line).collect()
+        let fingerprints = self.fingerprints.iter().map(|(path, digest)| format!("fingerprint - {digest} {path}\n"));
+        let overwrite = self.overwrite.iter().map(|path| format!("overwrite - - {path}\n"));
+        self.found.iter().map(line).chain(fingerprints).chain(overwrite).collect()
     }
 
-    /// Adds the packed content from this list to the mounts of one declaration's services. A folder that a container writes to becomes a
-    /// volume, even for the containers that only read it. Mounts whose paths are not in the list stay as they are.
+    /// Adds the packed content from this list to the mounts of one declaration's services, and gives volumes to those that are written
+    /// to. Mounts whose paths are not in the list stay as they are. `existing`: the project's volumes that stand for such paths. `None`:
+    /// the modules were applied with an earlier release, which knows neither shared nor edited folders.
     ///
     /// # Errors
     /// A sentence that names the service and the mistake.
-    pub fn resolve<'a>(&self, services: impl IntoIterator<Item = (&'a String, &'a mut ServiceSpec)>) -> Result<(), String> {
+    pub fn resolve<'a>(
+        &self,
+        services: impl IntoIterator<Item = (&'a String, &'a mut ServiceSpec)>,
+        existing: Option<&LocalVolumes>,
+    ) -> Result<(), String> {
         let mut services: Vec<_> = services.into_iter().collect();
         let written = written(services.iter().map(|(_, spec)| &**spec));
+        let roots = existing.map(|existing| Roots::new(services.iter().map(|(_, spec)| &**spec), existing));
         let mut names: BTreeMap<String, String> = BTreeMap::new();
         for (service, spec) in &mut services {
-            let single = matches!(spec.replicas, Replicas::Count(0 | 1));
+            let single = spec.has_one_task();
             for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
                 if let MountSource::Local(files) = &mut mount.source {
-                    match self.0.get(&files.path) {
-                        Some(Found::Folder(packed)) if written.contains(&files.path) => {
-                            (files.packed, files.volume) = (*packed, Some(volume_name(&files.path)));
+                    let (packed, is_file) = match self.found.get(&files.path) {
+                        Some(Found::File(packed)) => (Some(*packed), true),
+                        Some(Found::Folder(packed)) => (*packed, false),
+                        None => continue,
+                    };
+                    files.packed = packed;
+                    files.volume = (!is_file && written.contains(&files.path)).then(|| volume_name(&files.path));
+                    if let Some(roots) = &roots {
+                        files.fingerprint = self.fingerprints.get(&files.path).copied();
+                        if let Some(part) = roots.part_of(&files.path, is_file).filter(|_| single) {
+                            files.volume = Some(volume_name(&part.root));
+                            files.part = Some(Part { overwrite: self.overwrite.contains(&files.path), ..part }.into());
                         }
-                        Some(Found::Folder(None)) | None => continue,
-                        Some(Found::File(packed) | Found::Folder(Some(packed))) => files.packed = Some(*packed),
                     }
                 }
-                let (Some(volume), source) = (mount.source.volume(), mount.source.as_declared()) else { continue };
+                let Some(volume) = mount.source.volume() else { continue };
+                let source = mount.part().map_or(mount.source.as_declared(), |part| &part.root);
                 if source != volume && !single {
                     return Err(format!(
                         "service `{service}`: `replicas` is at most 1 with the folder {source}, because a container writes to it: then it \
@@ -153,7 +182,7 @@ mod tests {
     use super::*;
     use crate::model::{
         container::{ContainerSpec, LocalFiles},
-        digest::Digest,
+        service::Replicas,
     };
     use alloc::string::ToString;
 
@@ -166,7 +195,8 @@ mod tests {
             ("./empty", Found::Folder(None)),
             ("./", Found::Folder(Some(ONE))),
         ];
-        FileList(found.map(|(path, found)| (path.to_owned(), found)).into())
+        let (fingerprints, overwrite) = ([("./data".into(), ONE.layer)].into(), ["./a b.conf".into()].into());
+        FileList { found: found.map(|(path, found)| (path.to_owned(), found)).into(), fingerprints, overwrite }
     }
 
     /// The services `a`, `b` and so on, each with one mount: `SOURCE` or `SOURCE:ro`.
@@ -175,7 +205,7 @@ mod tests {
             let name = text.trim_end_matches(":ro").to_owned();
             let source = if name.starts_with('.') { MountSource::Local(LocalFiles::new(name)) } else { MountSource::Volume(name) };
             let mut container = ContainerSpec::new(Image { name: "nginx".into(), digest: None });
-            container.mounts.push(Mount { source, path: "/x".into(), read_only: text.ends_with(":ro") });
+            container.mounts.push(Mount::new(source, "/x".into(), text.ends_with(":ro")));
             ServiceSpec { container: Some(container.into()), replicas: Replicas::Count(copies), ..ServiceSpec::default() }
         };
         ('a'..).map(|name| name.to_string()).zip(mounts.iter().map(spec)).collect()
@@ -200,7 +230,7 @@ mod tests {
             (&["data", "./data:ro"], [None, file()].to_vec()),
         ] {
             let mut services = services(mounts, 1);
-            list().resolve(&mut services).expect("nothing is wrong");
+            list().resolve(&mut services, None).expect("nothing is wrong");
             let mounts = services.values().flat_map(|spec| &spec.container.as_ref().expect("each service has a container").mounts);
             let got: Vec<_> = mounts
                 .map(|mount| match &mount.source {
@@ -219,8 +249,33 @@ mod tests {
             (&["data", "./data"][..], 1, "service `b`: ./data and data would be the same volume `data`"),
             (&["./data"], 2, "`replicas` is at most 1 with the folder ./data"),
         ] {
-            let why = list().resolve(&mut services(mounts, copies)).expect_err(words);
-            assert!(why.contains(words), "{why}");
+            for existing in [None, Some(&LocalVolumes::new())] {
+                let why = list().resolve(&mut services(mounts, copies), existing).expect_err(words);
+                assert!(why.contains(words), "{why}");
+            }
+        }
+    }
+
+    #[test]
+    fn paths_that_overlap_are_parts_of_one_volume() {
+        let mut list = list();
+        list.found.extend([("./data/media".into(), Found::Folder(None)), ("./data/key".into(), Found::File(ONE))]);
+        list.found.insert("./data2".into(), Found::Folder(Some(ONE)));
+        for (mounts, existing, copies, expected) in [
+            ("./data ./data/media ./data/key:ro ./data2:ro", None, 1, "data/ data/media data/key -"),
+            ("./data:ro ./data/media ./data/key:ro", None, 1, "data/ data/media data/key"),
+            ("./data/media ./data/key", None, 1, "data_media/ data_key/key"),
+            ("./data/media", Some("./data"), 1, "data/media"),
+            ("./data:ro ./data/key:ro", Some("./data"), 1, "- -"),
+            ("./ ./data", None, 1, "folder/ folder/data"),
+            ("./data/key", None, 2, "-"),
+        ] {
+            let mut services = services(&mounts.split(' ').collect::<Vec<_>>(), copies);
+            let existing: LocalVolumes = existing.map(|path| (path.to_owned(), false)).into_iter().collect();
+            list.resolve(&mut services, Some(&existing)).expect("nothing is wrong");
+            let place = |mount: &Mount| Some(format!("{}/{}", mount.source.volume()?, mount.part()?.below));
+            let all = services.values().flat_map(|spec| &spec.container).flat_map(|container| &container.mounts);
+            assert_eq!(all.map(|mount| place(mount).unwrap_or("-".into())).collect::<Vec<_>>().join(" "), expected, "{mounts}");
         }
     }
 }

@@ -71,7 +71,7 @@ impl Project {
         if let Some(container) = &mut spec.container {
             container.image.name = self.image_name(&container.image.name);
         }
-        for name in &mut spec.avoid {
+        for name in spec.avoid.iter_mut().chain(spec.restart_with.iter_mut().flatten()) {
             *name = self.full_name(name);
         }
         for service in spec.links.iter_mut().flat_map(|links| links.values_mut()) {

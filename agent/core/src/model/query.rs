@@ -375,6 +375,8 @@ pub struct StatusView {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     pub services: Vec<ServiceView>,
+    /// How many tasks of removed services have not ended yet.
+    pub ending_tasks: u32,
     /// The first project comes first.
     pub projects: Vec<ProjectView>,
     pub rotation: Option<RotationView>,

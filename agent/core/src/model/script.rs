@@ -1,6 +1,8 @@
 //! What the cluster stores about a script: its modules, what it declared and what it registered.
 
-use super::{backup::Backups, digest::Digest, project::Project, service::ServiceSpec, settings::SettingsChange};
+use super::{
+    backup::Backups, digest::Digest, local_volumes::LocalVolumes, project::Project, service::ServiceSpec, settings::SettingsChange,
+};
 use alloc::{
     boxed::Box,
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -51,6 +53,10 @@ pub struct ScriptRecord {
     /// See [`Declaration::backups`].
     #[n(8)]
     pub backups: Option<Box<Backups>>,
+    /// The paths beside cluster.js that have volumes. `None`: the modules were last applied with a release before kind 8. They then keep
+    /// declaring what they declared there, so that an upgrade changes no service.
+    #[n(9)]
+    pub local_volumes: Option<LocalVolumes>,
 }
 
 impl ScriptRecord {
@@ -166,6 +172,10 @@ pub struct KnownImages {
     pub stay: bool,
     /// The images that users have pushed, by their full names. No registry is asked for them.
     pub pushed: BTreeMap<String, Digest>,
+    /// The `VOLUME`s of the images that the project's services run, by the images' names.
+    pub volumes: BTreeMap<String, (Digest, Vec<String>)>,
+    /// See `ScriptRecord::local_volumes`.
+    pub local_volumes: Option<LocalVolumes>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use alloc::{
 use core::ops::RangeInclusive;
 use minicbor::{Decode, Encode};
 
-pub use super::service_options::{PortSpec, Replicas, Restart, RestartPolicy, STOP_SIGNALS, Update};
+pub use super::service_options::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, STOP_SIGNALS, Update};
 
 /// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
 /// 100,000 on are reserved for the containers of login accounts (subuid(5)).
@@ -78,7 +78,7 @@ pub struct ServiceSpec {
     pub replicas: Replicas,
     #[n(7)]
     pub ports: Vec<PortSpec>,
-    /// How many bytes of memory a copy may use. Its node must have that much free.
+    /// How many bytes of memory a copy may use.
     #[n(8)]
     pub memory: Option<u64>,
     /// Thousandths of a core.
@@ -124,6 +124,12 @@ pub struct ServiceSpec {
     /// The domain names under which visitors reach the service.
     #[n(23)]
     pub public: Option<Box<Public>>,
+    /// `None`: the limits `memory` and `cpus_milli` are reserved.
+    #[n(24)]
+    pub reserve: Option<Reserve>,
+    /// The service restarts whenever one of these services is restarted or updated.
+    #[n(25)]
+    pub restart_with: Option<Vec<String>>,
 }
 
 impl Default for ServiceSpec {
@@ -153,6 +159,8 @@ impl Default for ServiceSpec {
             command_secrets: None,
             schedule: None,
             public: None,
+            reserve: None,
+            restart_with: None,
         }
     }
 }
@@ -166,6 +174,9 @@ impl ServiceSpec {
 
     /// The kind of a log command that contains this spec: the newest kind that introduced a field that is set here.
     pub fn kind(&self) -> u32 {
+        if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
+            return 8;
+        }
         let is_new = self.container.is_some()
             || self.env_secrets.is_some()
             || self.health.is_some()
@@ -178,6 +189,16 @@ impl ServiceSpec {
         if is_new { 7 } else { 2 }
     }
 
+    /// What a node must have free for one task.
+    pub fn reserved(&self) -> Reserve {
+        self.reserve.unwrap_or(Reserve { memory: self.memory, cpus_milli: self.cpus_milli })
+    }
+
+    /// Whether the service is declared with at most one copy.
+    pub fn has_one_task(&self) -> bool {
+        matches!(self.replicas, Replicas::Count(0 | 1))
+    }
+
     /// The names of the secrets that each task gets.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let files = self.container.iter().flat_map(|container| container.files.values());
@@ -186,15 +207,16 @@ impl ServiceSpec {
         self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).map(String::as_str)
     }
 
-    /// Returns the volumes and the writable node folders that the service mounts. This data binds the service to the node that stores it.
+    /// Returns the volumes and the written node folders that the service uses. This data binds the service to the node that stores it.
     /// Folders are left out if the service has several copies, because the copies use the same path on different nodes on purpose.
     pub fn data(&self) -> impl Iterator<Item = &str> {
-        let single = matches!(self.replicas, Replicas::Count(0 | 1));
+        let single = self.has_one_task();
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
-        mounts.filter_map(move |mount| match &mount.source {
+        let own = mounts.filter_map(move |mount| match &mount.source {
             MountSource::Node(path) if single && !mount.read_only => Some(path.as_str()),
             source => source.volume(),
-        })
+        });
+        own.chain(self.container.iter().flat_map(|container| container.shares.iter().flatten()).map(String::as_str))
     }
 
     /// Whether two copies can run on one node at the same time.
@@ -225,7 +247,7 @@ impl ServiceSpec {
         // The service's health check would fail, because this task does not run the service's program.
         let health = Some(Health { check: Some(Check::Off), ..Health::default() });
         // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
-        let (after, schedule, public) = (None, None, None);
+        let (after, schedule, public, restart_with) = (None, None, None, None);
         ServiceSpec {
             replicas,
             restart,
@@ -238,6 +260,7 @@ impl ServiceSpec {
             after,
             schedule,
             public,
+            restart_with,
             ..self.clone()
         }
     }
@@ -281,6 +304,8 @@ impl ServiceSpec {
             command_secrets,
             schedule,
             public,
+            reserve,
+            restart_with,
         } = self;
         let secret = |name: &String| Content::Secret(name.clone()).to_string();
         let mut command = command.clone();
@@ -294,11 +319,14 @@ impl ServiceSpec {
             option("external", external.clone()),
             option("memory", memory.map(units::size)),
             option("cpus", cpus_milli.map(|milli| units::cores(milli.into()))),
+            option("reserve.memory", reserve.and_then(|reserve| reserve.memory).map(units::size)),
+            option("reserve.cpus", reserve.and_then(|reserve| reserve.cpus_milli).map(|milli| units::cores(milli.into()))),
             option("ports", ports.iter().map(PortSpec::to_string)),
             option("place.avoid", avoid.clone()),
             option("restart.policy", [restart.policy.as_str().to_owned()]),
             option("restart.backoff", [units::duration(restart.backoff_ms)]),
             option("restart.max", restart.max.map(|max| max.to_string())),
+            option("restart.with", restart_with.clone().unwrap_or_default()),
             option("stop.signal", [signal_name(*stop_signal)]),
             option("stop.timeout", [units::duration(*stop_timeout_ms)]),
             option("update.order", [if update.start_first { "start-first" } else { "stop-first" }.to_owned()]),
@@ -340,9 +368,17 @@ impl ServiceSpec {
             update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 0 },
             after: None,
             public: None,
-            ..s.clone()
+            restart_with: None,
+            ..s.without_image_volumes()
         };
         process(self) == process(other) && self.data().eq(other.data())
+    }
+
+    /// The spec without what it knows about the `VOLUME`s of its image. All that follows from them is in the mounts.
+    pub fn without_image_volumes(&self) -> ServiceSpec {
+        let mut spec = self.clone();
+        spec.container.iter_mut().for_each(|container| container.image_volumes = None);
+        spec
     }
 }
 
@@ -387,6 +423,9 @@ pub struct ServiceRecord {
     /// If this version is a rollback after a stopped update: why that update stopped.
     #[n(10)]
     pub went_back: Option<String>,
+    /// If the service has one task: `TaskRecord::host` of all its tasks.
+    #[n(11)]
+    pub host: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

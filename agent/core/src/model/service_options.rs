@@ -1,4 +1,4 @@
-//! The options of a service that have types of their own: copies, ports, restarts and updates.
+//! The options of a service that have types of their own: copies, ports, restarts, updates and reservations.
 
 use core::fmt;
 use minicbor::{Decode, Encode};
@@ -88,4 +88,14 @@ pub struct Update {
     /// A roll-out that takes longer than this has failed.
     #[n(3)]
     pub deadline_ms: u64,
+}
+
+/// What placement sets aside for each task.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Reserve {
+    /// Bytes.
+    #[n(0)]
+    pub memory: Option<u64>,
+    #[n(1)]
+    pub cpus_milli: Option<u32>,
 }

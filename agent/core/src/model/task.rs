@@ -6,6 +6,7 @@ use super::{
     ids::NodeId,
     ingress::IngressTable,
     link::LinkTable,
+    local_volumes::Merge,
     node::NodeState,
     secret::{NodeSecrets, SecretValue, TaskSecrets},
     service::ServiceSpec,
@@ -16,7 +17,7 @@ use minicbor::{Decode, Encode};
 pub use super::{
     ids::TaskNumber,
     image::ImageNews,
-    task_seen::{Exit, TaskSeen, TaskState},
+    task_seen::{Exit, HeldFiles, TaskSeen, TaskState},
 };
 
 /// A task in the replicated state.
@@ -40,6 +41,43 @@ pub struct TaskRecord {
     /// True once the task has been running. From then on, restarts do not count as a failure of the update that created the task.
     #[n(7)]
     pub started: bool,
+    /// Set while the task's own files wait for its successor on the same node.
+    #[n(8)]
+    pub hands_over: Option<HandOver>,
+    /// The task whose files this task gets when it starts.
+    #[n(9)]
+    pub follows: Option<TaskNumber>,
+    /// The number at the end of the container's host name; 0: the name has none. `None`: the task's own number.
+    #[n(10)]
+    pub host: Option<u64>,
+    /// Set once the task's service is removed.
+    #[n(11)]
+    pub removed: Option<Box<Removed>>,
+    /// Set until the task has run, if volumes were waiting to be merged into its own when it was placed.
+    #[n(12)]
+    pub merges: Option<bool>,
+}
+
+/// What the successor of a container gets of its files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum HandOver {
+    /// The service is restarted: the successor continues with all files.
+    #[n(0)]
+    All,
+    /// The service is updated, and some of the files go into new volumes (`Mount::takes_over_from`).
+    #[n(1)]
+    Volumes,
+}
+
+/// What the state still knows about a task of a removed service.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Removed {
+    #[n(0)]
+    pub spec: ServiceSpec,
+    /// The tasks that were removed with it and depend on it. It keeps running until they have ended.
+    #[n(1)]
+    pub outlives: Vec<TaskNumber>,
 }
 
 /// Defines when a task is *healthy*. All other code uses these functions.
@@ -51,6 +89,16 @@ impl TaskRecord {
     /// The task runs and is healthy, or it ended as intended.
     fn does_its_job(&self) -> bool {
         matches!(self.seen.state, TaskState::Running | TaskState::Exited)
+    }
+
+    /// Whether the task's program was started at least once.
+    pub fn has_run(&self) -> bool {
+        self.started || self.seen.pid != 0 || matches!(self.seen.exit, Some(Exit::Code(_) | Exit::Signal(_)))
+    }
+
+    /// Whether processes of the task may still be at work, as far as its node can tell us.
+    pub fn is_alive(&self, node: Option<NodeState>) -> bool {
+        !self.seen.state.ended() && is_present(node)
     }
 
     /// Whether the task needs no replacement. Updates and placement use this. Paused and held tasks count as up, because a replacement
@@ -93,7 +141,7 @@ fn is_present(node: Option<NodeState>) -> bool {
 }
 
 /// A task that a node must run (or stop, if it is not `wanted`).
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TaskOrder {
     #[n(0)]
     pub number: TaskNumber,
@@ -132,6 +180,21 @@ pub struct TaskOrder {
     #[n(19)]
     #[cbor(default)]
     pub disks: Vec<u64>,
+    /// The task must stop, but not yet: tasks that depend on it are still ending.
+    #[n(20)]
+    #[cbor(default)]
+    pub lingers: bool,
+    /// The ended tasks on this node whose files the task takes over, the newest first.
+    #[n(21)]
+    #[cbor(default)]
+    pub follows: Vec<(TaskNumber, HandOver)>,
+    /// See `TaskRecord::host`.
+    #[n(22)]
+    pub host: Option<u64>,
+    /// The volumes that must be copied into volumes of the task before it starts.
+    #[n(23)]
+    #[cbor(default)]
+    pub merges: Vec<Merge>,
     /// The numbers of the volumes that already have content. The task must not start if the node lacks one of them.
     #[n(30)]
     #[cbor(default)]
@@ -148,6 +211,10 @@ pub struct NextImage {
     pub version: u64,
     #[n(2)]
     pub image: Image,
+    /// The next version needs a runner of kind 8 (`ContainerSpec::needs_newer_runner`). Without one, the current task must go on.
+    #[n(3)]
+    #[cbor(default)]
+    pub needs_newer_runner: bool,
 }
 
 /// What happens to a task while fewer than `min_nodes` nodes are alive.
@@ -270,6 +337,9 @@ pub enum TaskEvent {
     /// The TCP ports on which the running task listens in its own network. The runtime reports them when they have changed.
     #[n(20)]
     Listening(#[n(0)] Vec<u16>),
+    /// The changes that the task has started without. The runtime reports them before `Up`, if there are any.
+    #[n(21)]
+    HeldFiles(#[n(0)] Vec<HeldFiles>),
 }
 
 /// Requests to the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver answers each request with at least one

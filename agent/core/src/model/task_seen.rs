@@ -1,7 +1,7 @@
 //! What a node reports about one of its tasks.
 
 use super::ids::TaskNumber;
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// What the task's node last reported about the task.
@@ -36,6 +36,36 @@ pub struct TaskSeen {
     /// The error of a failed health check: why the task does not count as running yet, or why it was last restarted.
     #[n(10)]
     pub unhealthy: Option<String>,
+    #[n(11)]
+    pub held_files: Option<Vec<HeldFiles>>,
+}
+
+/// Changes of a file or folder beside cluster.js that the node has not brought into its volume, because they would replace or delete what
+/// a service has written there.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct HeldFiles {
+    /// As written in cluster.js.
+    #[n(0)]
+    pub path: String,
+    /// How many files would be lost.
+    #[n(1)]
+    pub count: u64,
+    /// The first of these files, with paths like `path`.
+    #[n(2)]
+    pub names: Vec<String>,
+}
+
+impl HeldFiles {
+    /// A report names at most this many files.
+    pub const NAMES_MAX: usize = 8;
+
+    /// The files, like `./conf/a, ./conf/b and 3 more`.
+    pub fn list(&self) -> String {
+        match self.count.saturating_sub(self.names.len() as u64) {
+            0 => self.names.join(", "),
+            more => format!("{} and {more} more", self.names.join(", ")),
+        }
+    }
 }
 
 impl TaskSeen {
@@ -59,6 +89,7 @@ impl TaskSeen {
             ready_for: None,
             listening: None,
             unhealthy: None,
+            held_files: None,
         }
     }
 }

@@ -27,7 +27,8 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
 
     let modules = BTreeMap::from([("cluster.js".to_owned(), "one".to_owned())]);
     world.ask(Principal::Admin, Op::Command(Command::ModulesPut(modules)));
-    let known = KnownImages { pushed: BTreeMap::from([("app:latest".into(), digest)]), ..KnownImages::default() };
+    let (pushed, local_volumes) = (BTreeMap::from([("app:latest".into(), digest)]), Some(BTreeMap::new()));
+    let known = KnownImages { pushed, local_volumes, ..KnownImages::default() };
     assert_eq!(world.calls.front().expect("the script is called").1.images, known);
 
     for (asked, is_pushed) in [(digest, true), (Digest::new([2; 32]), false)] {
@@ -70,21 +71,7 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
     let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
     let spec = ServiceSpec { container, ports: vec![PortSpec { port: 80, public: Some(8080), udp: false }], ..ServiceSpec::default() };
     let (number, service, volumes, link_ports) = (TaskNumber(7), "web".into(), vec![], Default::default());
-    let order = TaskOrder {
-        number,
-        service,
-        version: 1,
-        wanted: true,
-        spec,
-        hold: None,
-        user: None,
-        volumes,
-        link_ports,
-        drains: false,
-        sizes: Default::default(),
-        disks: Vec::new(),
-        filled: Vec::new(),
-    };
+    let order = TaskOrder { number, service, version: 1, wanted: true, spec, volumes, link_ports, ..TaskOrder::default() };
     let orders = |index| Orders { index, tasks: vec![order.clone()], ..Orders::default() };
     assert_eq!([handle(answered(orders(101))), handle(answered(orders(102)))], [(None, false); 2]);
     assert_eq!(handle(Input::Task { number, event: TaskEvent::Fetched }), (Some(0), true));

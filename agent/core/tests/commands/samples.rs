@@ -3,6 +3,8 @@
 
 #[path = "certificates.rs"]
 mod certificates;
+#[path = "specs.rs"]
+mod specs;
 
 use certificates::certificate_changes;
 use disco_core::model::{
@@ -12,25 +14,23 @@ use disco_core::model::{
     certificate::{CertificateAuthority, CertificateChange},
     change::LinkTarget,
     command::{Command, Joiner, ProjectChange, Proposal},
-    container::{ContainerSpec, Content, Image, LocalFiles, Mount, MountSource, Packed},
     copies::{CopyRecord, MoveStep},
     digest::Digest,
     disk::DiskChange,
     dns::DnsProvider,
-    health::{Check, Health, HttpCheck, Milestone},
+    health::{Check, HttpCheck, Milestone},
     ids::{ClusterId, NodeId, OperationId, RequestId},
     instance::{EndReason, InstanceDesired, InstanceState},
     node::{NodeState, Role},
     project::Project,
-    public::{Public, PublicName},
-    schedule::{DeclaredZone, Schedule},
     script::Declaration,
-    service::{PortSpec, Replicas, Restart, RestartPolicy, Rollout, ServiceSpec, Update},
+    service::{Replicas, RestartPolicy, Rollout, ServiceSpec},
     settings::{BelowMin, SettingsChange},
-    task::{Exit, TaskNumber, TaskSeen, TaskState},
+    task::{Exit, HeldFiles, TaskNumber, TaskSeen, TaskState},
     token::{Credential, TokenKey},
     volume::VolumeChange,
 };
+use specs::{container, full_spec, health, spec, spec_of_kind_7};
 use std::collections::BTreeMap;
 
 /// Defines `name()` and `samples()`. Each command has one sample per kind, oldest kind first. The last sample fills every field.
@@ -75,10 +75,10 @@ samples! {
     Leading: [Command::Leading(NodeId(1))],
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
-    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(full_spec(), notifying())],
+    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), notifying())],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
-    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(full_spec())],
+    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec())],
     ServiceScale: [Command::ServiceScale { name: "web".into(), replicas: 3 }],
     ServiceRestart: [Command::ServiceRestart("web".into())],
     ServiceRollback: [Command::ServiceRollback("web".into())],
@@ -87,7 +87,7 @@ samples! {
     TaskPlace: [Command::TaskPlace { service: "web".into(), version: 1, node: NodeId(2) }],
     TaskStop: [Command::TaskStop(TaskNumber(1))],
     TaskForget: [Command::TaskForget(TaskNumber(1))],
-    TaskSeen: [task_seen(TaskState::Running, Exit::Code(1), None), task_seen(TaskState::Starting, Exit::Code(1), Some(40))],
+    TaskSeen: [task_seen(TaskState::Running, Exit::Code(1), None), task_seen(TaskState::Starting, Exit::Code(1), Some(40)), holding_files()],
     RolloutEnded: [rolled(Rollout::Done)],
     NodePrefer: [Command::NodePrefer { node: NodeId(2), role: Role::Worker }],
     MinNodes: [Command::MinNodes { below: true, live: 1 }],
@@ -148,9 +148,9 @@ pub fn values() -> Vec<(&'static str, Command)> {
     let policies = values!(RestartPolicy: Always, OnFailure, Never);
     all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));
     let checks = values!(Check: Off, Command(vec!["up".into()]), Http(HttpCheck { port: 80, path: "/".into() }), Tcp(80));
-    let checked = |check| service_set(ServiceSpec { after: None, health: Some(health(check)), ..full_spec() });
+    let checked = |check| service_set(ServiceSpec { after: None, health: Some(health(check)), ..spec_of_kind_7() });
     all.extend(checks.map(|(name, value)| (name, checked(value))));
-    let after = |value| service_set(ServiceSpec { after: Some(BTreeMap::from([("db".into(), value)])), ..full_spec() });
+    let after = |value| service_set(ServiceSpec { after: Some(BTreeMap::from([("db".into(), value)])), ..spec_of_kind_7() });
     all.extend(values!(Milestone: Started, Healthy, Done).map(|(name, value)| (name, after(value))));
     all.extend(values!(Rollout: InProgress, Done, Stopped("exit code 1".into())).map(|(name, value)| (name, rolled(value))));
     let exits = values!(Exit: Code(1), Signal(9), Unknown);
@@ -342,100 +342,6 @@ fn join(credential: Credential) -> Command {
     Command::Join { credential, node: Box::new(node) }
 }
 
-/// A spec that fills every field.
-fn full_spec() -> ServiceSpec {
-    ServiceSpec {
-        command: vec!["/bin/web".into()],
-        cwd: Some("/srv".into()),
-        user: Some("web".into()),
-        stop_signal: 2,
-        stop_timeout_ms: 5_000,
-        env: texts("MODE"),
-        replicas: Replicas::Count(1),
-        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false }],
-        memory: Some(1 << 20),
-        cpus_milli: Some(500),
-        labels: texts("zone"),
-        avoid: vec!["db".into()],
-        restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: Some(3) },
-        grace_ms: 1_000,
-        update: Update { start_first: true, parallel: 1, rollback: true, deadline_ms: 60_000 },
-        container: Some(Box::new(container())),
-        env_secrets: Some(texts("PASSWORD")),
-        health: Some(health(Check::Http(HttpCheck { port: 80, path: "/up".into() }))),
-        after: Some(BTreeMap::from([("db".into(), Milestone::Healthy)])),
-        links: Some(texts("db")),
-        external: Some("10.0.0.9:5432".into()),
-        command_secrets: Some(BTreeMap::from([(0, "db".into())])),
-        schedule: Some(Box::new(schedule())),
-        public: Some(Box::new(public())),
-    }
-}
-
-fn local_files() -> MountSource {
-    let packed = Some(Packed { image: Digest::new([8; 32]), layer: Digest::new([9; 32]) });
-    MountSource::Local(LocalFiles { path: "./rows".into(), packed, volume: Some("rows".into()) })
-}
-
-fn health(check: Check) -> Health {
-    Health { check: Some(check), every_ms: Some(5_000), timeout_ms: Some(1_000), failures: Some(2), grace_ms: Some(60_000) }
-}
-
-fn public() -> Public {
-    let names = vec![PublicName { host: "example.org".into(), path: "/api".into() }];
-    Public { names, password: Some("db".into()), timeout_ms: Some(5_000), certificate: Some("db".into()) }
-}
-
-fn schedule() -> Schedule {
-    let zone = DeclaredZone { name: "Europe/Berlin".into(), rule: "CET-1CEST,M3.5.0,M10.5.0/3".into() };
-    Schedule { cron: "0 3 * * *".into(), zone: Some(zone), overlap: true }
-}
-
-fn container() -> ContainerSpec {
-    ContainerSpec {
-        image: Image { name: "postgres:16".into(), digest: Some(Digest::new([7; 32])) },
-        entrypoint: Some(vec!["/entry".into()]),
-        mounts: vec![
-            Mount { source: MountSource::Volume("data".into()), path: "/data".into(), read_only: false },
-            Mount { source: MountSource::Node("/mnt".into()), path: "/mnt".into(), read_only: true },
-            Mount { source: local_files(), path: "/rows".into(), read_only: false },
-        ],
-        tmpfs: vec!["/run".into()],
-        shm_bytes: Some(1 << 20),
-        read_only: true,
-        hostname: Some("db".into()),
-        init: true,
-        host_network: true,
-        host_pids: true,
-        capabilities_added: vec!["NET_ADMIN".into()],
-        capabilities_dropped: vec!["ALL".into()],
-        privileged: true,
-        devices: vec!["/dev/fuse".into()],
-        hosts: texts("registry"),
-        pids_max: Some(100),
-        files_max: Some(1024),
-        lease_ms: Some(60_000),
-        files: BTreeMap::from([("/a".into(), Content::Text("a".into())), ("/b".into(), Content::Secret("db".into()))]),
-    }
-}
-
-/// A spec that the latest release can write: all fields that have been added since that release are `None`.
-fn spec(replicas: Replicas, policy: RestartPolicy) -> ServiceSpec {
-    let full = ServiceSpec {
-        container: None,
-        env_secrets: None,
-        health: None,
-        after: None,
-        links: None,
-        external: None,
-        command_secrets: None,
-        schedule: None,
-        public: None,
-        ..full_spec()
-    };
-    ServiceSpec { replicas, restart: Restart { policy, ..full.restart }, ..full }
-}
-
 fn service_set(spec: ServiceSpec) -> Command {
     Command::ServiceSet { name: "web".into(), spec: Box::new(spec) }
 }
@@ -481,8 +387,17 @@ fn task_seen(state: TaskState, exit: Exit, fetched: Option<u8>) -> Command {
         fetched,
         ready_for: fetched.map(u64::from),
         unhealthy: fetched.map(|_| "exit code 1".into()),
+        held_files: None,
     };
     Command::TaskSeen { node: NodeId(2), tasks: vec![task] }
+}
+
+fn holding_files() -> Command {
+    let mut command = task_seen(TaskState::Starting, Exit::Code(1), Some(40));
+    if let Command::TaskSeen { tasks, .. } = &mut command {
+        tasks[0].held_files = Some(vec![HeldFiles { path: "./rows".into(), count: 2, names: vec!["./rows/a".into()] }]);
+    }
+    command
 }
 
 fn rolled(roll: Rollout) -> Command {

@@ -27,7 +27,21 @@ fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
         let number = TaskNumber(1);
         let seen = TaskSeen { state, ..TaskSeen::pending(number) };
         let service = String::from("web");
-        let task = TaskRecord { number, service, version: 1, node: NodeId(1), wanted: true, seen, placed_ms: 0, started: false };
+        let task = TaskRecord {
+            number,
+            service,
+            version: 1,
+            node: NodeId(1),
+            wanted: true,
+            seen,
+            placed_ms: 0,
+            started: false,
+            hands_over: None,
+            follows: None,
+            host: None,
+            removed: None,
+            merges: None,
+        };
         assert_eq!([task.is_up(), task.is_up_on(node), task.is_healthy(node)], expected, "{state:?} on {node:?}");
         let coming = matches!(state, TaskState::Pending | TaskState::Starting);
         assert_eq!((task.is_coming_on(node), task.is_coming_on(lost)), (coming, false), "{state:?}");

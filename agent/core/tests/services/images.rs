@@ -80,7 +80,7 @@ fn an_image_stays_on_the_managers_as_long_as_a_service_may_need_it() {
 fn with_mount(files: LocalFiles, read_only: bool) -> ServiceSpec {
     let mut spec = with_image("nginx:1", Digest::new([9; 32]));
     spec.replicas = Replicas::Count(1);
-    let mount = Mount { source: MountSource::Local(files), path: "/site".into(), read_only };
+    let mount = Mount { source: MountSource::Local(files), path: "/site".into(), read_only, filling: None };
     spec.container.as_mut().expect("the service has a container").mounts = vec![mount];
     spec
 }
@@ -91,7 +91,7 @@ fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_th
     let packed = |image: Digest| Packed { image, layer: Digest::new([7; 32]) };
     let modules = |image: Option<Digest>| {
         let found = |image| ("./site".to_owned(), Found::Folder(Some(packed(image))));
-        let list = FileList(image.into_iter().map(found).collect()).text();
+        let list = FileList { found: image.into_iter().map(found).collect(), ..FileList::default() }.text();
         Command::ModulesPut(BTreeMap::from([("cluster.js".into(), String::new()), (LIST.into(), list)]))
     };
     cluster.apply(modules(Some(OLD)));
@@ -113,7 +113,7 @@ fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_th
 }
 
 #[test]
-fn a_changed_folder_does_not_change_the_service_whose_volume_it_has_filled() {
+fn a_changed_folder_does_not_change_a_service_that_an_earlier_release_has_declared() {
     let mut cluster = Cluster::new(1);
     let declared = |content: Option<Digest>| {
         let packed = content.map(|image| Packed { image, layer: image });
@@ -122,7 +122,7 @@ fn a_changed_folder_does_not_change_the_service_whose_volume_it_has_filled() {
     };
     let keep = |cluster: &Cluster, content: Option<Digest>| {
         let mut declaration = declared(content);
-        cluster.state.keep_contents(&mut declaration);
+        cluster.state.complete(&disco_core::model::project::Project::FIRST, &mut declaration, false);
         declaration
     };
     cluster.set("db", declared(Some(OLD)).services.remove("db").expect("it is there"));

@@ -141,7 +141,7 @@ fn a_port_of_a_removed_service_is_free_once_its_tasks_have_ended() {
     cluster.set("www", on_port("b"));
     cluster.plan();
     assert_eq!(cluster.spread("www"), vec![0, 0, 0], "{:?}", cluster.problems());
-    assert!(cluster.problems()[0].contains("tasks of a removed service have not ended yet"), "{:?}", cluster.problems());
+    assert!(cluster.problems()[0].contains("port 80 is in use on each suitable node"), "{:?}", cluster.problems());
     cluster.settle();
     assert_eq!(cluster.spread("www"), vec![1, 1, 1]);
 }

@@ -24,7 +24,7 @@ use disco_core::{
 /// The spec of a container service with one copy and these volumes. Names that begin with `/` are folders of the node.
 pub fn with(program: &str, volumes: &[&str]) -> ServiceSpec {
     let source = |name: &str| if name.starts_with('/') { MountSource::Node(name.into()) } else { MountSource::Volume(name.into()) };
-    let mount = |name: &&str| Mount { source: source(name), path: format!("/in/{name}"), read_only: false };
+    let mount = |name: &&str| Mount { source: source(name), path: format!("/in/{name}"), read_only: false, filling: None };
     let image = Image { name: "redis".into(), digest: None };
     let container = ContainerSpec { mounts: volumes.iter().map(mount).collect(), ..ContainerSpec::new(image) };
     ServiceSpec { container: Some(Box::new(container)), ..spec(program, 1) }
@@ -85,8 +85,7 @@ fn only_services_that_share_a_volume_use_it_at_the_same_time() {
     // Rename the service from `db` to `base`.
     cluster.apply(Command::ServiceRemove("db".into()));
     cluster.set("base", with("b", &["data"]));
-    let ends = "tasks of a removed service have not ended yet on the nodes with enough room; its volume data is on n1";
-    assert_eq!((cluster.plan(), unplaced(&cluster, "base")), (vec![], ends.into()));
+    assert_eq!((cluster.plan(), unplaced(&cluster, "base")), (vec![], waits.into()));
     cluster.settle();
     assert_eq!(cluster.tasks("base"), ["1:b"]);
 
@@ -211,7 +210,7 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
     let mut new = with("b", &["data"]);
     new.container.as_deref_mut().expect("it has an image").image = new_image.clone();
     cluster.set("db", new);
-    let next = NextImage { task: TaskNumber(1), version: 2, image: new_image };
+    let next = NextImage { task: TaskNumber(1), version: 2, image: new_image, needs_newer_runner: false };
     assert_eq!((cluster.state.next_images_of(NodeId(1)), cluster.state.next_images_of(NodeId(2))), (vec![next], vec![]));
     let mut report = |state, ready_for| {
         let seen = TaskSeen { state, ready_for, ..TaskSeen::pending(TaskNumber(1)) };

@@ -92,7 +92,8 @@ fn read_container(text: &str) -> Option<Box<ContainerSpec>> {
         b'.' => MountSource::Local(LocalFiles { packed, ..LocalFiles::new(name) }),
         _ => MountSource::Volume(name),
     };
-    let mounts = parts.map(|name| Mount { path: format!("/in/{name}"), read_only: name == FILES, source: source(name) }).collect();
+    let mounts =
+        parts.map(|name| Mount { path: format!("/in/{name}"), read_only: name == FILES, source: source(name), filling: None }).collect();
     Some(Box::new(ContainerSpec { mounts, ..ContainerSpec::new(image) }))
 }
 

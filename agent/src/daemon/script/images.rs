@@ -11,9 +11,10 @@ use crate::{
         inbox::ReplicaHandle,
     },
     model::{
-        container::Image,
+        container::{Image, ImageVolumes},
         digest::Digest,
         image::{full_name, owner},
+        image_volumes,
         local_files::FileList,
         project::Project,
         script::KnownImages,
@@ -37,13 +38,26 @@ pub struct Registries<'a> {
 
 impl Registries<'_> {
     async fn resolve(&self, image: &Image) -> Result<Digest, String> {
-        // If the replica does not return a login, try without one: most images need none.
-        let login = self.replica.registry_login(self.project, image.registry()).await.ok().flatten();
-        self.images.resolve(&image.name, login.as_ref().and_then(Login::of)).await
+        self.images.resolve(&image.name, self.login(image).await).await
+    }
+
+    /// If the replica does not return a login, the caller tries without one: most images need none.
+    async fn login(&self, image: &Image) -> Option<Login> {
+        self.replica.registry_login(self.project, image.registry()).await.ok().flatten().as_ref().and_then(Login::of)
+    }
+
+    /// The `VOLUME`s of an image whose name is a full name.
+    async fn volumes(&self, image: &Image, known: &KnownImages) -> Result<Vec<String>, String> {
+        match known.volumes.get(&image.name) {
+            // `disco service update` may have changed the digest. Modules that were applied before must declare what they declared then.
+            Some((digest, paths)) if known.stay || Some(*digest) == image.digest => Ok(paths.clone()),
+            _ => self.images.volumes(image, self.login(image).await, known.pushed.contains_key(&full_name(&image.name))).await,
+        }
     }
 }
 
-/// Fills in the digests of the services' images and local files (files from the folder that contains cluster.js). If a registry does not
+/// Fills in the digests of the services' images and local files (files from the folder that contains cluster.js), and adds
+/// the volumes that follow from them. If a registry does not
 /// answer, an image that was resolved before keeps its previous digest.
 ///
 /// # Errors
@@ -55,13 +69,10 @@ pub async fn resolve<'a>(
     services: impl Iterator<Item = (&'a String, &'a mut ServiceSpec)>,
 ) -> Result<(), String> {
     let mut services: Vec<_> = services.collect();
-    files.resolve(services.iter_mut().map(|(name, spec)| (*name, &mut **spec)))?;
     let mut found: BTreeMap<String, Digest> = BTreeMap::new();
-    for (service, spec) in services {
+    let mut volumes: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
+    for (service, spec) in &mut services {
         let Some(container) = &mut spec.container else { continue };
-        if let Some(path) = container.missing_files().next().filter(|_| !registries.is_plan) {
-            return Err(format!("service `{service}`: the cluster does not have the files of {path} yet; `disco apply` sends them"));
-        }
         let image = &mut container.image;
         let name = registries.project.image_name(&image.name);
         let before = known.by_name.get(&name).copied();
@@ -88,8 +99,26 @@ pub async fn resolve<'a>(
                 (Err(why), None) => return Err(format!("service `{service}`: {why}")),
             },
         };
-        found.insert(name, now);
+        found.insert(name.clone(), now);
         image.digest = Some(now);
+        if known.local_volumes.is_some() && container.image_volumes.is_none() {
+            let image = Image { name, digest: Some(now) };
+            let paths = match volumes.get(&now) {
+                Some(paths) => paths.clone(),
+                None => registries.volumes(&image, known).await.map_err(|why| {
+                    format!("service `{service}`: cannot find out which folders of the image {} hold data: {why}", image.name)
+                })?,
+            };
+            volumes.insert(now, paths.clone());
+            container.image_volumes = Some(ImageVolumes::At(paths));
+        }
+    }
+    image_volumes::add(&mut services.iter_mut().map(|(name, spec)| (name.as_str(), &mut **spec)).collect())?;
+    files.resolve(services.iter_mut().map(|(name, spec)| (*name, &mut **spec)), known.local_volumes.as_ref())?;
+    for (service, spec) in services.iter().filter(|_| !registries.is_plan) {
+        if let Some(path) = spec.container.iter().flat_map(|container| container.missing_files()).next() {
+            return Err(format!("service `{service}`: the cluster does not have the files of {path} yet; `disco apply` sends them"));
+        }
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use super::{
     name::ImageName,
     order::{self, Login, Order, Report, Work},
     patience::Patience,
-    record::{Document, ImageRecord},
+    record::{Document, ImageRecord, volumes_of},
     registry::Registry,
 };
 use crate::{
@@ -121,6 +121,10 @@ impl Job {
             Work::Fetch { name, digest, login } => {
                 let name = ImageName { digest: Some(digest), ..name.parse()? };
                 Arc::new(self).fetch(name, digest, login).map(|()| Report::Done)
+            }
+            Work::Volumes { name, digest, login } => {
+                let registry = self.registry(ImageName { digest: Some(digest), ..name.parse()? }, login)?;
+                volumes_of(digest, |document| self.document(&registry, document)).map(Report::Volumes)
             }
             Work::Import { name } => archive::read(io::stdin().lock(), &self.store, name.as_deref()).map(Report::Resolved),
             Work::Read { digest } => self.store.learn(&digest).map(|_| Report::Done),

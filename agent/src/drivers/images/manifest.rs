@@ -160,7 +160,7 @@ pub fn parse(json: &[u8]) -> Result<Manifest, String> {
 ///
 /// # Errors
 /// The configuration is for another platform, does not match the manifest, or is too large.
-pub fn parse_config(json: &[u8], layers: usize, wanted: &Platform) -> Result<ImageConfig, String> {
+pub fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>) -> Result<ImageConfig, String> {
     #[derive(Deserialize)]
     struct Document {
         os: Option<String>,
@@ -187,7 +187,7 @@ pub fn parse_config(json: &[u8], layers: usize, wanted: &Platform) -> Result<Ima
     }
     let document: Document = serde_json::from_slice(json).map_err(|error| format!("its configuration is malformed: {error}"))?;
     // Some old builders leave the platform out.
-    if let (Some(os), Some(architecture)) = (document.os, document.architecture) {
+    if let (Some(os), Some(architecture), Some(wanted)) = (document.os, document.architecture, wanted) {
         let platform = Platform { os, architecture, variant: None };
         if !platform.architecture.is_empty() && !platform.is_like(wanted) {
             return Err(no_image_for(wanted, &platform.to_string()));
@@ -273,11 +273,11 @@ mod tests {
             (config(&long, 1), "at most"),
         ];
         for (json, words) in table {
-            let why = parse_config(json.as_bytes(), 1, &here).expect_err(&json);
+            let why = parse_config(json.as_bytes(), 1, Some(&here)).expect_err(&json);
             assert!(why.contains(words), "{why}");
         }
         let settings = r#"{"User":"app","Env":["A=1"],"Entrypoint":null,"Cmd":["run"],"WorkingDir":"/x","Volumes":{"/data":{}},"StopSignal":"SIGINT","Healthcheck":{"Test":["CMD","up"]}}"#;
-        let read = parse_config(config(settings, 1).as_bytes(), 1, &here).expect("the configuration is valid");
+        let read = parse_config(config(settings, 1).as_bytes(), 1, Some(&here)).expect("the configuration is valid");
         let texts = [&read.user, &read.env[0], &read.command[0], &read.cwd, &read.volumes[0], &read.stop_signal];
         assert_eq!(texts, ["app", "A=1", "run", "/x", "/data", "SIGINT"]);
         assert!(read.health.is_some());

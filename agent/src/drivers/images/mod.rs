@@ -145,6 +145,24 @@ impl Images {
         }
     }
 
+    /// Returns the paths that an image declares with `VOLUME`. `is_pushed`: no registry has the image, but every manager will.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub async fn volumes(&self, image: &Image, login: Option<Login>, is_pushed: bool) -> Result<Vec<String>, String> {
+        let (store, digest) = (self.store.clone(), image.digest.ok_or("the digest of the image is unknown")?);
+        if let Some(record) = helpers::unblock(move || store.record(&digest)).await {
+            return Ok(record.config.volumes);
+        }
+        if is_pushed {
+            return Ok(self.fetch(image, None, |_| {}).await?.volumes);
+        }
+        match self.child(RESOLVE_PATIENCE, Work::Volumes { name: image.name.clone(), digest, login }, |_| {}).await? {
+            Report::Volumes(paths) => Ok(paths),
+            _ => Err("its registry does not describe it".into()),
+        }
+    }
+
     /// Gets an image from another node or from its registry, unless this node already has it. Resumes where an earlier call left off. To
     /// cancel the download, drop the future. `progress` is called with the percentage that is done.
     pub async fn fetch(&self, image: &Image, login: Option<Login>, progress: impl Fn(u8)) -> Result<ImageConfig, String> {

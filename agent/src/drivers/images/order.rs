@@ -103,6 +103,16 @@ pub enum Work {
         #[n(0)]
         digest: Digest,
     },
+    /// Ask a registry which `VOLUME`s an image declares, without fetching its layers. The answer is `Volumes`.
+    #[n(5)]
+    Volumes {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        digest: Digest,
+        #[n(2)]
+        login: Option<Login>,
+    },
 }
 
 /// A message from the child to the daemon.
@@ -118,6 +128,8 @@ pub enum Report {
     /// The reason for the failure, as a message for the user.
     #[n(3)]
     Failed(#[n(0)] String),
+    #[n(4)]
+    Volumes(#[n(0)] Vec<String>),
 }
 
 /// Sends one message, as `runner::wire::send` does.

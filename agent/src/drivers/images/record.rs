@@ -45,7 +45,7 @@ impl ImageRecord {
                 Manifest::Image { config, layers } => {
                     let json = read(Document::Config(config.digest))?;
                     documents.push(Blob { digest: config.digest, bytes: json.len() as u64 });
-                    let config = parse_config(&json, layers.len(), &platform)?;
+                    let config = parse_config(&json, layers.len(), Some(&platform))?;
                     return Ok(ImageRecord { config, layers, documents }.without_repetitions());
                 }
             }
@@ -63,4 +63,20 @@ impl ImageRecord {
         self.config.layers = (0..digests.len()).filter(|index| is_last(*index)).map(|index| digests[index]).collect();
         self
     }
+}
+
+/// The `VOLUME`s of an image. The leader asks this for all nodes, so an image for another processor than its own must do as well.
+///
+/// # Errors
+/// A document cannot be read, or is malformed.
+pub fn volumes_of(mut digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<Vec<String>, String> {
+    for _ in 0..MANIFESTS_MAX {
+        match parse(&read(Document::Manifest(digest))?)? {
+            Manifest::Index(choices) => digest = choose(&choices, &Platform::here()).or_else(|why| choices.first().ok_or(why))?.blob.digest,
+            Manifest::Image { config, layers } => {
+                return Ok(parse_config(&read(Document::Config(config.digest))?, layers.len(), None)?.volumes);
+            }
+        }
+    }
+    Err("its indexes are nested too deeply".into())
 }

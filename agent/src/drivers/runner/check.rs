@@ -8,7 +8,7 @@ use super::{
     listening,
     message::Message,
     probe,
-    record::TaskFile,
+    record::{TaskFile, Tasks},
     wire::ExecOrder,
 };
 use crate::{
@@ -64,6 +64,16 @@ impl Checks {
         let (messages, spawner) = (messages.clone(), spawner.clone());
         let pid = (task.network.is_some() || task.is_relayed()).then_some(task.pid);
         Some(Checks { plan, secrets, passed, going_on: None, task: task.number(), pid, messages, spawner })
+    }
+
+    /// Takes the result of a check. The first pass is recorded on the disk.
+    pub async fn note(&mut self, number: TaskNumber, passed: bool, tasks: &Tasks) {
+        if passed && !std::mem::replace(&mut self.passed, true) {
+            let tasks = tasks.clone();
+            if let Err(error) = helpers::unblock(move || tasks.set_passed(number, true)).await {
+                log::warn!("cannot record that task {} is healthy: {error}", number.0);
+            }
+        }
     }
 
     pub fn limits(&self) -> HealthLimits {

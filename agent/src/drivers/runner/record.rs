@@ -1,5 +1,6 @@
 //! The files that the runner keeps for each task. `<number>/task` is the task's record. `<number>/out` is the pipe to which the task writes
-//! its output. `<number>/healthy` exists once a health check has passed.
+//! its output. `<number>/healthy` exists once a health check has passed. A container's own files are in the same folder, and so stay as
+//! long as the record.
 //!
 //! The runner writes the record before the program runs, and again when the task has ended. So after a crash, there is a record for every
 //! task that might still be running.
@@ -32,6 +33,8 @@ const RECORD_BYTES_MAX: u64 = 4 * limits::SERVICE_SPEC_BYTES_MAX as u64;
 
 /// The name of the file that exists once a health check has passed.
 const PASSED: &str = "healthy";
+/// The name of the file with the `HeldFiles` of a container's last start.
+pub const HELD: &str = "held";
 
 /// The file `task`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -210,7 +213,7 @@ impl Tasks {
                     found.odd.push(self.set_aside(number, "belongs to another node"))
                 }
                 Ok(Some(task)) => found.tasks.push(task),
-                // There is no record, so the task's start was interrupted before anything ran.
+                // There is no record, so the task's start was interrupted before anything ran or was taken over.
                 Ok(None) => {
                     let _ = layers::delete(&self.folder(number));
                 }
@@ -250,9 +253,18 @@ impl Tasks {
         self.folder(number).join(PASSED).exists()
     }
 
-    /// Deletes a task's folder. The task's log is in another folder and stays.
+    /// The event about the changed files that the container has started without, if there are any.
+    pub fn held_files(&self, number: TaskNumber) -> Option<TaskEvent> {
+        let bytes = plain_file::read(&self.folder(number).join(HELD), RECORD_BYTES_MAX).ok()?;
+        codec::decode(&bytes).ok().map(TaskEvent::HeldFiles)
+    }
+
+    /// Deletes a task's folder, with the container's own files. The task's log is in another folder and stays.
     pub fn forget(&self, number: TaskNumber) -> io::Result<()> {
-        layers::delete(&self.folder(number))
+        let folder = self.folder(number);
+        // A successor holds this lock while it copies the files into a volume.
+        let _locked = fs::File::open(&folder).and_then(|folder| folder.lock().map(|()| folder));
+        layers::delete(&folder)
     }
 
     fn numbers(&self) -> io::Result<Vec<u64>> {

@@ -50,7 +50,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
         }
         // The group is empty. If it cannot be removed, continue anyway: the other tasks must still be ended.
         let _ = leaf(&task).map(|leaf| cgroup::remove(&leaf));
-        container::clean(&folder.join(task.number().0.to_string()), &mut task);
+        container::clean(&mut task);
     }
     nodes.iter().for_each(|node| cgroup::remove_empty(node));
     if let Some(runner) = ProcessRecord::read(&folder.join(RUNNER_PID))? {

@@ -71,6 +71,8 @@ pub struct Stage {
     pub can_limit: bool,
     log: File,
     null: File,
+    /// Takes the place of `null` and `log` for the task's program.
+    terminal: Option<File>,
     cgroup: Option<PathBuf>,
 }
 
@@ -100,7 +102,7 @@ impl Stage {
                 Err(_) => {}
             }
         }
-        Ok(Stage { folder, output, can_limit, log, null, cgroup })
+        Ok(Stage { folder, output, can_limit, log, null, terminal: None, cgroup })
     }
 
     /// Writes a line to the task's log.
@@ -114,16 +116,23 @@ impl Stage {
         limited.is_some_and(|(cgroups, leaf)| cgroups.limit_processes(leaf, max))
     }
 
+    pub fn use_terminal(&mut self, terminal: File) {
+        self.terminal = Some(terminal);
+    }
+
     pub fn fork(&mut self, program: &Program) -> Result<HeldChild, String> {
-        let child = fork(program, [&self.null, &self.log, &self.log], &mut self.cgroup, self.can_limit)?;
+        // Close our copy of the terminal afterwards, so that its other end sees when the task has ended.
+        let terminal = self.terminal.take();
+        let stdio = terminal.as_ref().map_or([&self.null, &self.log, &self.log], |terminal| [terminal; 3]);
+        let child = fork(program, stdio, &mut self.cgroup, self.can_limit)?;
         spare_nothing(child.pid);
         Ok(child)
     }
 
     /// Forks one of Disco's helper processes for the task. The helper is outside the task's control group, but its output goes to the
     /// task's log.
-    pub fn fork_beside(&self, program: &Program) -> Result<HeldChild, String> {
-        HeldChild::fork(program, [&self.null, &self.log, &self.log], None).map_err(|error| format!("cannot fork: {error}"))
+    pub fn fork_beside(&self, program: &Program, input: Option<&File>) -> Result<HeldChild, String> {
+        HeldChild::fork(program, [input.unwrap_or(&self.null), &self.log, &self.log], None).map_err(|error| format!("cannot fork: {error}"))
     }
 
     /// Builds the task's record, and opens a handle to its first process. That process waits until the record is written.

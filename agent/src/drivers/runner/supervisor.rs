@@ -166,7 +166,7 @@ impl Supervisor {
                             running.has_begun = true;
                             running.go_on_checking();
                             let up = running.up(false);
-                            self.tell(number, up);
+                            self.means.tasks.held_files(number).into_iter().chain([up]).for_each(|event| self.tell(number, event));
                         }
                         (Ok(()), None) => {}
                         (Err(why), _) => {
@@ -195,7 +195,12 @@ impl Supervisor {
                     }
                 }
                 Message::Linked(number) => self.running.get(&number).iter().for_each(|running| running.let_run()),
-                Message::Checked(number, failure) => self.checked(number, failure).await,
+                Message::Checked(number, failure) => {
+                    if let Some(checks) = self.running.get_mut(&number).and_then(|running| running.checks.as_mut()) {
+                        checks.note(number, failure.is_none(), &self.means.tasks).await;
+                        self.tell(number, TaskEvent::Checked { failure });
+                    }
+                }
                 Message::Lost(number, Lost { lines, bytes }) => self.tell(number, TaskEvent::OutputLost { lines, bytes }),
                 Message::Idle { starts } if self.starts == starts && self.is_idle() => return Stopped::Idle,
                 Message::Idle { .. } => {}
@@ -302,10 +307,15 @@ impl Supervisor {
             };
             self.reply(Reply::Found { order: Box::new(task.order), event });
         }
-        self.reply(Reply::AllFound { has_leases: true });
+        self.reply(Reply::AllFound { has_leases: true, keeps_files: true });
         for (number, running) in &self.running {
             running.listening.iter().for_each(|ports| self.tell(*number, TaskEvent::Listening(ports.clone())));
-            running.checks.iter().flat_map(Checks::summary).for_each(|event| self.tell(*number, event));
+            running
+                .checks
+                .iter()
+                .flat_map(Checks::summary)
+                .chain(self.means.tasks.held_files(*number))
+                .for_each(|event| self.tell(*number, event));
         }
     }
 
@@ -461,17 +471,6 @@ impl Supervisor {
                 self.tell(number, task.map_or(TaskEvent::Ended(Exit::Unknown), |task| task.end()));
             }
         }
-    }
-
-    async fn checked(&mut self, number: TaskNumber, failure: Option<String>) {
-        let Some(checks) = self.running.get_mut(&number).and_then(|running| running.checks.as_mut()) else { return };
-        if failure.is_none() && !std::mem::replace(&mut checks.passed, true) {
-            let tasks = self.means.tasks.clone();
-            if let Err(error) = helpers::unblock(move || tasks.set_passed(number, true)).await {
-                log::warn!("cannot record that task {} is healthy: {error}", number.0);
-            }
-        }
-        self.tell(number, TaskEvent::Checked { failure });
     }
 
     async fn forget(&mut self, number: TaskNumber) {

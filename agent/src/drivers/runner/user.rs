@@ -149,21 +149,7 @@ mod tests {
     fn a_service_has_its_own_user_and_never_that_of_the_daemon_or_root() {
         let order = |name: Option<&str>, user| {
             let spec = ServiceSpec { user: name.map(str::to_owned), ..ServiceSpec::default() };
-            TaskOrder {
-                number: TaskNumber(1),
-                service: "web".into(),
-                version: 1,
-                wanted: true,
-                spec,
-                hold: None,
-                user,
-                volumes: vec![],
-                link_ports: Default::default(),
-                drains: false,
-                sizes: Default::default(),
-                disks: Vec::new(),
-                filled: Vec::new(),
-            }
+            TaskOrder { number: TaskNumber(1), service: "web".into(), version: 1, wanted: true, spec, user, ..TaskOrder::default() }
         };
         let daemon = find("daemon").unwrap_or_else(|_| numbered(1));
         let users = Users::OnePerService { daemon: daemon.clone() };

@@ -377,7 +377,7 @@ fn try_finish(task: &mut TaskFile, is_child: bool, seen: Option<Exit>, tasks: &T
             log::warn!("cannot remove the cgroup of task {}: {error}", task.id());
         }
     }
-    container::clean(&tasks.folder(task.number()), task);
+    container::clean(task);
     task.exit = Some(exit);
     if let Err(error) = tasks.update(task) {
         log::warn!("cannot record how task {} ended: {error}", task.id());

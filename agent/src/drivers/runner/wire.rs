@@ -393,6 +393,10 @@ pub enum Reply {
         #[n(0)]
         #[cbor(default)]
         has_leases: bool,
+        /// Whether the runner builds the containers of `ContainerSpec::needs_newer_runner`.
+        #[n(1)]
+        #[cbor(default)]
+        keeps_files: bool,
     },
     #[n(2)]
     Task {

@@ -3,7 +3,12 @@
 //! The runner is a separate process, and both the daemon and the runner may restart at any time. So calls that the runner has not confirmed
 //! are repeated on the next connection, and the runner begins each connection by reporting the state of all tasks.
 
-use super::{Place, Report, connect::connect, fetches::Fetches, has_records};
+use super::{
+    Place, Report,
+    connect::connect,
+    fetches::{Fetches, OLD_RUNNER},
+    has_records,
+};
 use crate::{
     drivers::{
         helpers, pki,
@@ -29,7 +34,7 @@ use std::{
     io::{self, ErrorKind},
     os::unix::net::UnixStream,
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -226,6 +231,14 @@ impl Client {
 
     async fn send(&mut self, writer: &mut &Async<UnixStream>, id: u64, call: TaskCall) -> io::Result<()> {
         match &call {
+            TaskCall::Start { order, .. }
+                if self.fetches.has_old_runner.load(Ordering::Relaxed)
+                    && order.spec.container.as_ref().is_some_and(|container| container.needs_newer_runner()) =>
+            {
+                self.open.remove(&id);
+                self.tell(order.number, TaskEvent::NotStarted { why: OLD_RUNNER.into() });
+                return Ok(());
+            }
             _ if self.has_leases => {}
             TaskCall::Lease { .. } => {
                 self.open.remove(&id);
@@ -249,7 +262,8 @@ impl Client {
         loop {
             match replies.recv().await {
                 Err(_) => return false,
-                Ok(Reply::AllFound { has_leases }) => {
+                Ok(Reply::AllFound { has_leases, keeps_files }) => {
+                    self.fetches.has_old_runner.store(!keeps_files, Ordering::Relaxed);
                     self.has_leases = has_leases;
                     break;
                 }
@@ -323,6 +337,7 @@ impl Client {
             TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. } => drop(self.known.insert(number, false)),
             // The other events do not say whether the task runs.
             TaskEvent::OutputLost { .. } | TaskEvent::Checked { .. } | TaskEvent::LacksSecrets | TaskEvent::Listening(_) => {}
+            TaskEvent::HeldFiles(_) => {}
             TaskEvent::Fetching(_) | TaskEvent::Fetched | TaskEvent::NotFetched { .. } | TaskEvent::Next { .. } => {}
         }
         (self.report)(Input::Task { number, event });

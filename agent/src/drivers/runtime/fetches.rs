@@ -12,7 +12,7 @@ use crate::{
         digest::Digest,
         io::Input,
         secret::SecretValue,
-        task::{ImageNews, TaskCall, TaskEvent, TaskNumber},
+        task::{ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber},
     },
 };
 use async_io::Timer;
@@ -22,7 +22,7 @@ use std::{
     fs,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicBool, AtomicU8, Ordering},
     },
     time::Duration,
 };
@@ -32,7 +32,11 @@ const KEPT_FOR: Duration = Duration::from_secs(3_600);
 /// Progress is reported only in steps of this many percent, because each report becomes an entry of the replicated log.
 const STEP: u8 = 20;
 
+pub(super) const OLD_RUNNER: &str = "the runner (the process that runs tasks) is too old for this service: `disco upgrade` replaces it";
+
 pub(super) struct Fetches {
+    /// Whether the runner would skip options of containers that are newer than itself.
+    pub has_old_runner: AtomicBool,
     images: Arc<Images>,
     place: Place,
     node: NodeInfo,
@@ -44,7 +48,17 @@ pub(super) struct Fetches {
 
 impl Fetches {
     pub fn new(images: Arc<Images>, place: Place, node: NodeInfo, spawner: Spawner, report: Report) -> Arc<Fetches> {
-        Arc::new(Fetches { images, place, node, spawner, report, used: Mutex::default(), begun: Mutex::default() })
+        let (has_old_runner, used, begun) = Default::default();
+        Arc::new(Fetches { has_old_runner, images, place, node, spawner, report, used, begun })
+    }
+
+    /// Like `begin`, for the next version of a running task. That task is stopped only once this has succeeded.
+    pub fn begin_next(self: &Arc<Fetches>, next: NextImage, login: Option<SecretValue>) {
+        if next.needs_newer_runner && self.has_old_runner.load(Ordering::Relaxed) {
+            let event = TaskEvent::Next { version: next.version, image: ImageNews::Failed(OLD_RUNNER.into()) };
+            return (self.report)(Input::Task { number: next.task, event });
+        }
+        self.begin(next.task, Some(next.version), next.image, login, Vec::new());
     }
 
     /// Starts to fetch an image in the background. Later reports either that the image is ready for the runner, or why the fetch failed. If

@@ -79,7 +79,7 @@ impl Runtime {
     pub fn carry_out(&self, call: TaskCall) {
         let call = match call {
             TaskCall::Fetch { number, image, login, files } => return self.fetches.begin(number, None, image, login, files),
-            TaskCall::FetchNext { next, login } => return self.fetches.begin(next.task, Some(next.version), next.image, login, Vec::new()),
+            TaskCall::FetchNext { next, login } => return self.fetches.begin_next(next, login),
             call => call,
         };
         // Sending fails only if the client's async task has ended. That happens only when the daemon is stopping, so the call no longer

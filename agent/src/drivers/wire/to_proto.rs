@@ -160,6 +160,7 @@ pub fn status(view: StatusView) -> v1::Status {
         learners: view.learners.into_iter().map(|member| member.0).collect(),
         open_ports: Some(open_ports(open_port::open_ports(view.services.iter().map(|service| service.record.spec())))),
         services: view.services.into_iter().map(|service| self::service(service, &places)).collect(),
+        ending_tasks: view.ending_tasks,
         script_version: first.version,
         script_applied: first.applied,
         script_error: first.error,
@@ -252,6 +253,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         next_run_ms: runs.and_then(|runs| runs.next_ms).unwrap_or_default(),
         public: record.spec().public.iter().flat_map(|public| &public.names).map(PublicName::to_string).collect(),
         runs: runs.map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect()).unwrap_or_default(),
+        restart_with: record.spec().restart_with.clone().unwrap_or_default(),
         desired,
         running,
         healthy: tasks.iter().filter(|task| task.wanted && task.healthy()).count() as u32,
@@ -283,6 +285,13 @@ fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v
         Some(Exit::Unknown) | None => (None, None),
     };
     v1::Task {
+        held_files: record
+            .seen
+            .held_files
+            .iter()
+            .flatten()
+            .map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() })
+            .collect(),
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
         id: format!("{}.{}", record.service, record.number.0),
         node: record.node.to_string(),
@@ -312,7 +321,15 @@ pub fn plan_reply(
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
     let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
-    v1::PlanReply { changes: changes.into_iter().map(out).collect(), error, local_images, local_files, open_ports, disks }
+    v1::PlanReply {
+        knows_compose: true,
+        changes: changes.into_iter().map(out).collect(),
+        error,
+        local_images,
+        local_files,
+        open_ports,
+        disks,
+    }
 }
 
 fn open_ports(ports: BTreeSet<OpenPort>) -> v1::OpenPorts {

@@ -88,11 +88,23 @@ others have changed in the cluster's AWS resources.",
     Spec {
         words: &["apply"],
         operands: &[],
-        flags: &[YES, switch("rollback", "return to the modules that were applied before"), NO_WAIT],
+        flags: &[
+            YES,
+            switch("rollback", "return to the modules that were applied before"),
+            switch("overwrite", "let changed files replace what services have written to them"),
+            NO_WAIT,
+        ],
         summary: "send cluster.js and its modules to the cluster, and apply it",
         about: "Shows the plan and asks, then waits until every changed service runs as declared or has failed. The exit status is 1 if a
 service has failed or the script fails; a failed script changes nothing. If you interrupt the wait, the cluster continues.",
-        parse: |w| Ok(Command::Apply { yes: w.switch("yes"), rollback: w.switch("rollback"), wait: !w.switch("no-wait") }),
+        parse: |w| {
+            Ok(Command::Apply {
+                yes: w.switch("yes"),
+                rollback: w.switch("rollback"),
+                wait: !w.switch("no-wait"),
+                overwrite: w.switch("overwrite"),
+            })
+        },
     },
 ];
 
@@ -141,8 +153,9 @@ mod tests {
             ("status", Command::Status { watch: false, stale: false }),
             ("status --watch --stale", Command::Status { watch: true, stale: true }),
             ("plan", Command::Plan),
-            ("apply", Command::Apply { yes: false, rollback: false, wait: true }),
-            ("apply --yes --rollback --no-wait", Command::Apply { yes: true, rollback: true, wait: false }),
+            ("apply", Command::Apply { yes: false, rollback: false, wait: true, overwrite: false }),
+            ("apply --yes --rollback --no-wait", Command::Apply { yes: true, rollback: true, wait: false, overwrite: false }),
+            ("apply --overwrite", Command::Apply { yes: false, rollback: false, wait: true, overwrite: true }),
             ("init --image", Command::Init { image: true, provider: "local".into(), compose: None, eject: false }),
             (
                 "init compose.yaml --eject",

@@ -95,6 +95,7 @@ pub enum Command {
         yes: bool,
         rollback: bool,
         wait: bool,
+        overwrite: bool,
     },
     Project(ProjectCommand),
     Service(ServiceCommand),

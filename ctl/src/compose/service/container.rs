@@ -31,7 +31,14 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         service.set("capabilities", capabilities);
     }
     if let Some(node) = service.get("devices") {
-        let devices = node.items()?.iter().map(device).collect::<Result<Vec<_>, _>>()?;
+        let mut devices = Vec::new();
+        for item in node.items()? {
+            let (path, rights) = device(item)?;
+            if rights.is_some_and(|rights| !rights.contains('w')) {
+                service.unprotected.push(item.place.error(format!("`{}` can write to {path}: a device cannot be read-only", service.name)));
+            }
+            devices.push(path);
+        }
         service.set("devices", devices);
     }
     if let Some(node) = service.get("shm_size") {
@@ -52,7 +59,6 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     {
         return Err(node.place.error("`ipc` is not supported: no container shares its memory with others"));
     }
-    security(service)?;
     limits(service)
 }
 
@@ -102,43 +108,29 @@ fn build_folder(service: &Service, node: &Node) -> Result<String, String> {
     }
 }
 
-/// `/dev/ttyUSB0`, `/dev/ttyUSB0:/dev/ttyUSB0:rwm`, or the long form.
-fn device(node: &Node) -> Result<String, String> {
-    let (source, target) = match &node.value {
+/// `/dev/ttyUSB0`, `/dev/ttyUSB0:/dev/ttyUSB0:rwm`, or the long form. Returns its path and its rights.
+fn device(node: &Node) -> Result<(String, Option<String>), String> {
+    let (source, target, rights) = match &node.value {
         Value::Map(map) => {
             let text = |name: &str| map.get(name).map(Node::string).transpose();
             let source = text("source")?.ok_or_else(|| node.place.error("a device needs a `source`"))?;
-            (source.clone(), text("target")?.unwrap_or(source))
+            (source.clone(), text("target")?.unwrap_or(source), text("permissions")?)
         }
         _ => {
             let text = node.string()?;
             let mut parts = text.split(':');
             let source = parts.next().unwrap_or_default().to_owned();
-            (source.clone(), parts.next().map_or(source, str::to_owned))
+            (source.clone(), parts.next().map_or(source, str::to_owned), parts.next().map(str::to_owned))
         }
     };
     if !source.starts_with("/dev/") {
         return Err(node.place.error(format!("`{source}` is not supported: a device is a path like /dev/ttyUSB0")));
     }
     if source == target {
-        Ok(source)
+        Ok((source, rights))
     } else {
         Err(node.place.error(format!("the device {source} cannot have another path in the container")))
     }
-}
-
-fn security(service: &mut Service) -> Result<(), String> {
-    let Some(node) = service.get("security_opt") else { return Ok(()) };
-    for (place, text) in node.texts()? {
-        let option = text.text.replace('=', ":");
-        // Disco uses neither AppArmor nor SELinux, and does not forbid new privileges. So an option that turns off or configures one of
-        // these features needs no warning.
-        let is_satisfied = option.starts_with("label:") || option == "apparmor:unconfined" || option == "no-new-privileges:false";
-        if !is_satisfied {
-            service.shared.notes.warn(place, format!("`security_opt: {option}` of `{}` has no effect", service.name));
-        }
-    }
-    Ok(())
 }
 
 fn limits(service: &mut Service) -> Result<(), String> {
@@ -152,19 +144,10 @@ fn limits(service: &mut Service) -> Result<(), String> {
     {
         service.set("cpus", node.number::<f64>()?);
     }
-    let Some(Value::Map(limits)) = service.get("ulimits").map(|node| &node.value) else { return Ok(()) };
-    for entry in &limits.0 {
-        if entry.name != "nofile" {
-            service.shared.notes.warn(&entry.place, format!("the limit `{}` of `{}` has no effect", entry.name, service.name));
-            continue;
-        }
-        let soft = match &entry.value.value {
-            Value::Map(both) => both.get("soft").or(both.get("hard")).unwrap_or(&entry.value),
-            _ => &entry.value,
-        };
-        let files: i64 = soft.number()?;
-        // -1: no limit.
-        service.set("limits", json!({ "nofile": if files < 0 { 1_048_576 } else { files.min(1_048_576) } }));
+    if let Some(node) = service.get("mem_reservation")
+        && node.size()? > 0
+    {
+        service.set_in("reserve", "memory", size(node.size()?));
     }
     Ok(())
 }

@@ -4,7 +4,7 @@
 use super::Service;
 use super::container::{restart, size};
 use crate::compose::yaml::{Node, Value};
-use serde_json::{Map as Options, json};
+use serde_json::{Map as Options, Value as Json, json};
 
 pub fn read(service: &mut Service) -> Result<(), String> {
     // Without `restart`, Compose never restarts a container. A cluster, however, must restart a container whose node is lost. So the
@@ -24,7 +24,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
     };
     if let Some(policy) = policy {
-        service.set("restart", policy);
+        set_restart(service, policy);
     }
     if let Some(node) = service.get("scale") {
         service.set("replicas", node.number::<u32>()?);
@@ -72,6 +72,14 @@ fn copies(service: &mut Service) -> Result<(), String> {
     }
 }
 
+/// Keeps `restart.with`, which comes from `depends_on`.
+fn set_restart(service: &mut Service, mut restart: Json) {
+    if let Some(with) = service.options.get("restart").and_then(|known| known.get("with")) {
+        restart["with"] = with.clone();
+    }
+    service.set("restart", restart);
+}
+
 fn mode(service: &mut Service, node: &Node) -> Result<(), String> {
     match node.string()?.as_str() {
         "replicated" => Ok(()),
@@ -80,7 +88,7 @@ fn mode(service: &mut Service, node: &Node) -> Result<(), String> {
             Ok(())
         }
         "replicated-job" => {
-            service.set("restart", restart("on-failure", None, None));
+            set_restart(service, restart("on-failure", None, None));
             Ok(())
         }
         other => Err(node.place.error(format!("`mode: {other}` is not supported: only replicated, global and replicated-job are"))),
@@ -95,11 +103,14 @@ fn resources(service: &mut Service, node: &Node) -> Result<(), String> {
                 ("limits", "memory") => service.set("memory", size(value.size()?)),
                 ("limits", "cpus") => service.set("cpus", value.number::<f64>()?),
                 ("limits", "pids") => service.set("pids", value.number::<u32>()?),
+                ("reservations", "memory") if value.size()? > 0 => service.set_in("reserve", "memory", size(value.size()?)),
+                ("reservations", "cpus") if value.number::<f64>()? > 0.0 => service.set_in("reserve", "cpus", value.number::<f64>()?),
+                ("reservations", "memory" | "cpus") => {}
                 (_, "devices") => {
                     return Err(value.place.error(format!("`{}` needs a graphics processor, which containers cannot use", service.name)));
                 }
                 _ => {
-                    let why = format!("`{kind}.{field}` of `{}` has no effect: only limits count", service.name);
+                    let why = format!("`{kind}.{field}` of `{}` has no effect", service.name);
                     service.shared.notes.warn(&value.place, why);
                 }
             }
@@ -126,7 +137,7 @@ fn restart_policy(service: &mut Service, node: &Node) -> Result<(), String> {
             _ => service.shared.notes.warn(&value.place, format!("`restart_policy.{field}` of `{}` has no effect", service.name)),
         }
     }
-    service.set("restart", restart(policy, max, delay));
+    set_restart(service, restart(policy, max, delay));
     Ok(())
 }
 

@@ -5,11 +5,13 @@
 
 mod container;
 mod deploy;
+mod given;
 mod health;
 mod mounts;
 mod network;
 mod ports;
 mod process;
+mod surroundings;
 
 use super::load::{ReadText, plain_path};
 use super::notes::Notes;
@@ -70,7 +72,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("external_links", Refused("let both stacks join a network that is `external`")),
     ("extra_hosts", Read),
     ("gpus", Refused("containers cannot use graphics processors")),
-    ("group_add", Lost("the user has only the groups of the image")),
+    ("group_add", Read),
     ("healthcheck", Read),
     ("hostname", Read),
     ("image", Read),
@@ -83,7 +85,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("logging", Lost("`disco logs` keeps the last 4 MiB of each task")),
     ("mac_address", Lost("the node chooses the hardware address")),
     ("mem_limit", Read),
-    ("mem_reservation", Lost("only the limit of memory counts")),
+    ("mem_reservation", Read),
     ("mem_swappiness", Lost("the node decides about swapping")),
     ("memswap_limit", Lost("the node decides about swapping")),
     ("models", Refused("there are no language models")),
@@ -109,20 +111,20 @@ const FIELDS: &[(&str, Effect)] = &[
     ("secrets", Read),
     ("security_opt", Read),
     ("shm_size", Read),
-    ("stdin_open", Lost("nobody can type into a service; use `disco exec`")),
+    ("stdin_open", Read),
     ("stop_grace_period", Read),
     ("stop_signal", Read),
     ("storage_opt", Lost("the size of a container's files has no limit")),
-    ("sysctls", Lost("containers have the settings of their node's kernel")),
+    ("sysctls", Read),
     ("tmpfs", Read),
-    ("tty", Lost("a service has no terminal; use `disco exec`")),
+    ("tty", Read),
     ("ulimits", Read),
     ("use_api_socket", Refused(mounts::NO_DOCKER)),
     ("user", Read),
     ("userns_mode", Lost("containers have the users of their node")),
     ("uts", Lost("a container has a host name of its own")),
     ("volumes", Read),
-    ("volumes_from", Refused("name the same volumes in both services")),
+    ("volumes_from", Read),
     ("working_dir", Read),
 ];
 
@@ -151,6 +153,8 @@ pub struct Service<'a> {
     /// The declaration, in the form that `cluster.service` expects.
     pub options: Options<String, Json>,
     pub member: Member,
+    /// The protections that the service asks for and does not get, as messages.
+    pub unprotected: Vec<String>,
 }
 
 /// The networks of a service, and the names under which other services reach it there.
@@ -176,14 +180,24 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
     let Value::Map(fields) = &entry.value.value else {
         return Err(entry.place.error(format!("the service `{}` needs fields like `image`", entry.name)));
     };
-    let mut service =
-        Service { shared, name: &entry.name, place: &entry.place, fields, options: Options::new(), member: Member::default() };
+    let mut service = Service {
+        shared,
+        name: &entry.name,
+        place: &entry.place,
+        fields,
+        options: Options::new(),
+        member: Member::default(),
+        unprotected: Vec::new(),
+    };
     service.check()?;
+    service.set("compose", true);
     process::read(&mut service)?;
     container::read(&mut service)?;
+    network::read(&mut service)?;
     ports::read(&mut service)?;
     mounts::read(&mut service)?;
-    network::read(&mut service)?;
+    given::read(&mut service)?;
+    surroundings::read(&mut service)?;
     health::read(&mut service)?;
     deploy::read(&mut service)?;
     Ok(service)
@@ -214,6 +228,20 @@ impl<'a> Service<'a> {
 
     fn set(&mut self, option: &str, value: impl Into<Json>) {
         self.options.insert(option.to_owned(), value.into());
+    }
+
+    /// Sets one field of an option that is an object.
+    fn set_in(&mut self, option: &str, field: &str, value: impl Into<Json>) {
+        self.options.entry(option).or_insert_with(|| Options::new().into())[field] = value.into();
+    }
+
+    /// Fails if the service `name` does not exist, or if none of its profiles is active.
+    fn must_run(&self, name: &str, place: &Place) -> Result<(), String> {
+        if self.shared.active.iter().any(|active| active == name) {
+            return Ok(());
+        }
+        self.defined("services", name, place)?;
+        Err(place.error(format!("`{}` needs the service `{name}`, whose profile is not active (COMPOSE_PROFILES)", self.name)))
     }
 
     /// An entry of one of the file's sections, like `volumes`.

@@ -1,8 +1,8 @@
-//! What a service mounts into its container: volumes, folders, files, secrets and configurations.
+//! What a service mounts into its container: volumes, folders, files, and folders in memory.
 
-use super::{Service, plain_name};
-use crate::compose::load::plain_path;
+use super::{Service, full_name, plain_name};
 use crate::compose::yaml::{Node, Place, Value};
+use agent::model::surroundings::Tmpfs;
 use serde_json::{Map as Options, Value as Json, json};
 
 pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";
@@ -16,17 +16,28 @@ struct Mount {
     /// The mount's `type`. If it is `None`, the form of `source` decides whether the mount is a volume or a folder.
     kind: Option<String>,
     read_only: bool,
+    no_copy: bool,
+    /// The options of a tmpfs.
+    options: Vec<String>,
+}
+
+enum Named {
+    /// The source in the declaration.
+    Source(String),
+    /// The options of a tmpfs.
+    InMemory(String),
 }
 
 pub fn read(service: &mut Service) -> Result<(), String> {
-    let (mut volumes, mut in_memory) = (Vec::new(), Vec::new());
+    let (mut volumes, mut tmpfs) = (Vec::new(), Vec::new());
     for item in service.get("volumes").map_or(Ok(&[][..]), Node::items)? {
         let mount = if let Value::Map(_) = item.value { long(service, item)? } else { short(service, &item.place, &item.string()?)? };
         if !mount.target.starts_with('/') {
             return Err(item.place.error(format!("`{}` is not an absolute path in the container", mount.target)));
         }
         if mount.kind.as_deref() == Some("tmpfs") {
-            in_memory.push(mount.target);
+            let options: Vec<&str> = mount.options.iter().map(String::as_str).chain(mount.read_only.then_some("ro")).collect();
+            tmpfs.push(in_memory(&mount.target, &options.join(","), &item.place)?);
             continue;
         }
         let is_path = mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
@@ -37,39 +48,53 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             path if is_path => service.path(path, &item.place)?,
             "" => format!("{}-{}{}", service.shared.stack, service.name, plain_name(&mount.target)),
             name => match volume(service, name, &item.place)? {
-                Some(source) => source,
-                None => {
-                    in_memory.push(mount.target);
+                Named::Source(source) => source,
+                Named::InMemory(options) => {
+                    tmpfs.push(in_memory(&mount.target, &options, &item.place)?);
                     continue;
                 }
             },
         };
-        volumes.push(format!("{source}:{}{}", mount.target, if mount.read_only { ":ro" } else { "" }));
+        let options = match (mount.read_only, mount.no_copy) {
+            (true, true) => ":ro,nocopy",
+            (true, false) => ":ro",
+            (false, true) => ":nocopy",
+            (false, false) => "",
+        };
+        volumes.push(format!("{source}:{}{options}", mount.target));
     }
     for (place, text) in service.get("tmpfs").map_or(Ok(Vec::new()), Node::texts)? {
         let (path, options) = text.text.split_once(':').unwrap_or((&text.text, ""));
-        if !options.is_empty() {
-            service.shared.notes.warn(place, format!("`{options}` has no effect on the in-memory folder {path}"));
-        }
-        in_memory.push(path.to_owned());
+        tmpfs.push(in_memory(path, options, place)?);
     }
     if !volumes.is_empty() {
         service.set("volumes", volumes);
     }
-    if !in_memory.is_empty() {
-        service.set("tmpfs", in_memory);
+    if !tmpfs.is_empty() {
+        service.set("tmpfs", tmpfs);
     }
-    let mut files = Options::new();
-    for section in ["secrets", "configs"] {
-        for item in service.get(section).map_or(Ok(&[][..]), Node::items)? {
-            let (path, content) = file(service, section, item)?;
-            files.insert(path, content);
-        }
+    service.get("volumes_from").map_or(Ok(()), |node| volumes_from(service, node))
+}
+
+fn volumes_from(service: &mut Service, node: &Node) -> Result<(), String> {
+    let mut sources = Vec::new();
+    for (place, text) in node.texts()? {
+        let (name, mode) = match text.text.split(':').collect::<Vec<_>>()[..] {
+            [name] | [name, "rw"] => (name, ""),
+            [name, "ro"] => (name, ":ro"),
+            _ => return Err(place.error(format!("`{}` is not a service of this file, like `app` or `app:ro`", text.text))),
+        };
+        service.must_run(name, place)?;
+        sources.push(format!("{}{mode}", full_name(service.shared.stack, name)));
     }
-    if !files.is_empty() {
-        service.set("files", files);
-    }
+    service.set("volumes_from", sources);
     Ok(())
+}
+
+/// An entry of the option `tmpfs`.
+fn in_memory(path: &str, options: &str, place: &Place) -> Result<String, String> {
+    Tmpfs::parse(options).map_err(|why| place.error(format!("the tmpfs at {path}: {why}")))?;
+    Ok(if options.is_empty() { path.to_owned() } else { format!("{path}:{options}") })
 }
 
 /// `TARGET`, `SOURCE:TARGET` or `SOURCE:TARGET:OPTIONS`.
@@ -87,7 +112,8 @@ fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> 
             "ro" => mount.read_only = true,
             // These options can safely be ignored: Disco has no SELinux labels, and `cached` and `delegated` are for Docker on a Mac.
             "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" => {}
-            "nocopy" | "shared" | "rshared" | "slave" | "rslave" => {
+            "nocopy" => mount.no_copy = true,
+            "shared" | "rshared" | "slave" | "rslave" => {
                 service.shared.notes.warn(place, format!("`{option}` of {target} in `{}` has no effect", service.name));
             }
             other => return Err(place.error(format!("`{other}` is not a volume option"))),
@@ -121,6 +147,9 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
                     match option {
                         "subpath" => return Err(value.place.error("`subpath` is not supported: use a volume of its own")),
                         "create_host_path" | "selinux" => {}
+                        "nocopy" => mount.no_copy = value.boolean()?,
+                        "size" => mount.options.push(format!("size={}", value.size()?)),
+                        "mode" => mount.options.push(format!("mode={:o}", value.mode()?)),
                         _ => service.shared.notes.warn(&value.place, format!("`{option}` of a volume of `{}` has no effect", service.name)),
                     }
                 }
@@ -135,12 +164,12 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
     }
 }
 
-/// Looks up a named volume in the top-level `volumes` section, and returns its source for the declaration. `None`: the volume is in memory.
-fn volume(service: &Service, name: &str, place: &Place) -> Result<Option<String>, String> {
+/// Looks up a named volume in the top-level `volumes` section, and returns what it stands for.
+fn volume(service: &Service, name: &str, place: &Place) -> Result<Named, String> {
     let node = service.defined("volumes", name, place)?;
     let own = format!("{}-{}", service.shared.stack, plain_name(name));
     if node.is_null() {
-        return Ok(Some(own));
+        return Ok(Named::Source(own));
     }
     let (mut options, mut is_external, mut named) = (Options::new(), false, None);
     for (field, value) in node.fields(&["name", "external", "driver", "driver_opts", "labels"])? {
@@ -164,61 +193,12 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Option<String>
     let full = named.unwrap_or_else(|| if is_external { plain_name(name) } else { own });
     let option = |name: &str| options.get(name).and_then(Json::as_str).unwrap_or_default();
     match (option("type"), option("device")) {
-        ("", "") => Ok(Some(full)),
-        ("tmpfs", _) => Ok(None),
-        ("none" | "", device) if option("o").contains("bind") => service.path(device, &node.place).map(Some),
+        ("", "") => Ok(Named::Source(full)),
+        // Unlike `tmpfs`, such a volume may hold programs.
+        ("tmpfs", _) => Ok(Named::InMemory(format!("exec,{}", option("o")).trim_end_matches(',').to_owned())),
+        ("none" | "", device) if option("o").contains("bind") => service.path(device, &node.place).map(Named::Source),
         (kind, _) => Err(node
             .place
             .error(format!("the volume `{name}` is on `{kind}`, which is not supported: mount it on the node, and name its folder"))),
     }
-}
-
-/// Returns the path in the container and the content of a secret or configuration.
-fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json), String> {
-    let (mut source, mut target) = (String::new(), None);
-    match &item.value {
-        Value::Text(text) => source.clone_from(&text.text),
-        _ => {
-            for (field, value) in item.fields(&["source", "target", "uid", "gid", "mode"])? {
-                match field {
-                    "source" => source = value.string()?,
-                    "target" => target = Some(value.string()?),
-                    _ => service
-                        .shared
-                        .notes
-                        .warn(&value.place, format!("`{field}` has no effect: every user of `{}` can read the file", service.name)),
-                }
-            }
-        }
-    }
-    let place = &item.place;
-    let folder = if section == "secrets" { "/run/secrets/" } else { "/" };
-    let path = match target {
-        Some(path) if path.starts_with('/') => path,
-        name => format!("{folder}{}", name.as_deref().unwrap_or(&source)),
-    };
-    let secrets = service.shared.secrets;
-    for (field, value) in
-        service.defined(section, &source, place)?.fields(&["file", "environment", "content", "external", "name", "labels"])?
-    {
-        let content = match field {
-            "file" => {
-                let path = value.string()?;
-                let text = (service.shared.read)(&plain_path(&value.place.file.folder.join(&path)));
-                let text = text.map_err(|e| value.place.error(format!("cannot read {path}: {e}")))?;
-                if section == "secrets" { secrets.keep(&source, service.name, &text) } else { json!(text) }
-            }
-            "environment" => {
-                let name = value.string()?;
-                let text =
-                    service.shared.variables.get(&name).ok_or_else(|| value.place.error(format!("the variable {name} is not set")))?;
-                secrets.keep(&name, service.name, text)
-            }
-            "content" => secrets.value(value.text()?, service.name, &source),
-            "external" if section == "secrets" && value.boolean()? => json!({ "secret": source }),
-            _ => continue,
-        };
-        return Ok((path, content));
-    }
-    Err(place.error(format!("`{source}` in `{section}` needs a `file`, `environment` or `content`")))
 }

@@ -26,7 +26,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if let Some(node) = service.get("links") {
         for (place, text) in node.texts()? {
             let (target, alias) = text.text.split_once(':').unwrap_or((&text.text, &text.text));
-            must_run(service, target, place)?;
+            service.must_run(target, place)?;
             service.member.calls.push((alias.to_owned(), target.to_owned()));
         }
     }
@@ -132,40 +132,38 @@ fn network(service: &Service, name: &str, place: &Place, names: Vec<String>) -> 
 
 fn after(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("depends_on") else { return Ok(()) };
-    let mut after = Options::new();
+    let (mut after, mut with) = (Options::new(), Vec::new());
     let mut add = |name: &str, condition: &str| after.insert(super::full_name(service.shared.stack, name), json!(condition));
     if let Value::Map(entries) = &node.value {
         for Entry { name, place, value } in &entries.0 {
-            let (mut condition, mut required) = ("started", true);
+            let (mut condition, mut required, mut restarts) = ("started", true, false);
             for (field, value) in if value.is_null() { Vec::new() } else { value.fields(&["condition", "required", "restart"])? } {
                 match field {
                     "condition" => condition = self::condition(value)?,
                     "required" => required = value.boolean()?,
-                    _ if value.boolean()? => {
-                        service.shared.notes.warn(
-                            &value.place,
-                            format!("`restart` has no effect: `{}` keeps running when `{name}` restarts", service.name),
-                        );
-                    }
-                    _ => {}
+                    _ => restarts = value.boolean()?,
                 }
             }
-            match must_run(service, name, place) {
+            match service.must_run(name, place) {
                 Err(_) if !required => {}
                 known => {
                     known?;
                     add(name, condition);
+                    with.extend(restarts.then(|| super::full_name(service.shared.stack, name)));
                 }
             }
         }
     } else {
         for (place, name) in node.texts()? {
-            must_run(service, &name.text, place)?;
+            service.must_run(&name.text, place)?;
             add(&name.text, "started");
         }
     }
     if !after.is_empty() {
         service.set("after", after);
+    }
+    if !with.is_empty() {
+        service.set_in("restart", "with", with);
     }
     Ok(())
 }
@@ -179,13 +177,4 @@ fn condition(node: &Node) -> Result<&'static str, String> {
             .place
             .error(format!("`{other}` is not a condition: use one of service_started, service_healthy, service_completed_successfully"))),
     }
-}
-
-/// Fails if the service `name` does not exist, or if none of its profiles is active.
-fn must_run(service: &Service, name: &str, place: &Place) -> Result<(), String> {
-    if service.shared.active.iter().any(|active| active == name) {
-        return Ok(());
-    }
-    service.defined("services", name, place)?;
-    Err(place.error(format!("`{}` needs the service `{name}`, whose profile is not active (COMPOSE_PROFILES)", service.name)))
 }

@@ -25,6 +25,11 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             Value::Map(_) => long(item)?,
             _ => short(&item.place, &item.string()?)?,
         };
+        if service.options.contains_key("network") && entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside) {
+            let why = format!("`ports` of `{}` has no effect: in the node's network, its own ports are the node's", service.name);
+            service.shared.notes.warn(entry.place, why);
+            continue;
+        }
         let address = entry.address.as_deref().map(|address| {
             address.trim_matches(['[', ']']).parse::<IpAddr>().map_err(|_| entry.place.error(format!("`{address}` is not an IP address")))
         });
@@ -35,10 +40,12 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 continue;
             }
             Some(address) if !address.is_unspecified() => {
-                service
-                    .shared
-                    .notes
-                    .warn(entry.place, format!("the port is published at all addresses of the nodes, not only at {address}"));
+                let why = format!(
+                    "port {} of `{}` is open at all addresses of the nodes, not only at {address}",
+                    entry.inside.start(),
+                    service.name
+                );
+                service.unprotected.push(entry.place.error(why));
             }
             _ => {}
         }

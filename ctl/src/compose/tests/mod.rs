@@ -5,7 +5,7 @@
 //! - `=>` the declaration; for a whole file, one line for each service. If the case has only fields, the result omits the default options
 //!   of `app`.
 //! - `$$` a secret and its value
-//! - `??` a warning, and `!!` the error. Both begin with a line number in the case, or with `FILE:LINE` for another file.
+//! - `??` a warning, `!?` a missing protection, and `!!` the error. They begin with a line number in the case, or with `FILE:LINE` for another file.
 //!
 //! A line `-- NAME` begins another file of the case. The file `environment` lists the environment variables of `disco`.
 
@@ -28,7 +28,7 @@ const TABLES: [(&str, &str); 7] = [
     ("deploy.txt", include_str!("deploy.txt")),
 ];
 const FILE: &str = "s.yaml";
-const RESULTS: [&str; 4] = ["=>", "$$", "??", "!!"];
+const RESULTS: [&str; 5] = ["=>", "$$", "??", "!?", "!!"];
 
 struct Case<'a> {
     /// The lines of each file. The Compose file comes first.
@@ -87,12 +87,15 @@ impl<'a> Case<'a> {
         let mut lines: Vec<String> = stack.services.iter().map(|(name, options)| self.declaration(name, options)).collect();
         lines.extend(stack.secrets.iter().map(|(name, value)| format!("$$ {name} = {}", value.escape_debug())));
         lines.extend(stack.warnings.iter().map(|warning| format!("?? {}", self.message(warning))));
+        lines.extend(stack.unprotected.iter().map(|(_, why)| format!("!? {}", self.message(why))));
         lines
     }
 
     fn declaration(&self, name: &str, options: &Map<String, Value>) -> String {
         if self.is_whole_file() {
-            return format!("=> {name}: {}", one_line(&options.clone().into()));
+            let mut options = options.clone();
+            assert_eq!(options.remove("compose"), Some(true.into()), "each service has Compose's defaults");
+            return format!("=> {name}: {}", one_line(&options.into()));
         }
         let bare = Case::new("").read().expect("a service needs only an image");
         let own: Map<String, Value> = options

@@ -11,6 +11,7 @@ pub mod tokens;
 use crate::compose::{self, Stack, is_compose};
 use crate::folder::context::Context;
 use crate::folder::files::read_whole;
+use crate::folder::guard::outside;
 use crate::terminal::message::Failure;
 use crate::terminal::out::Out;
 use crate::terminal::text::plain;
@@ -19,14 +20,17 @@ use agent::drivers::script::{CALLERS_ENV, is_built_in, read_file, resolve};
 use agent::model::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
 use agent::model::local_files::{FileList, LIST};
 use agent::model::project::Project;
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::env;
 use std::ffi::OsString;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The entry module of a cluster's script.
 pub const ENTRY: &str = "cluster.js";
+/// The way out if a service asks for a protection that Disco cannot give.
+pub const DO_WITHOUT: &str = "if the service can do without this protection, take it out of the Compose file";
 /// Size limit for a Compose file, and for each file that it names.
 const COMPOSE_BYTES_MAX: u64 = 1024 * 1024;
 /// If the modules are too large, the error names this many of the largest ones.
@@ -41,6 +45,10 @@ pub struct Modules {
     pub secrets: BTreeMap<String, String>,
     /// Warnings about the parts of the Compose files that have no effect.
     warnings: Vec<String>,
+    /// See `Stack::unprotected`.
+    unprotected: Vec<(String, String)>,
+    /// Whether a Compose file is among the modules.
+    pub has_stacks: bool,
 }
 
 impl Modules {
@@ -58,6 +66,7 @@ impl Modules {
         let text = read_file(&context.folder, ENTRY).map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
         let (mut secrets, mut warnings, mut volumes) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
+        let (mut unprotected, mut has_stacks) = (Vec::new(), false);
         let mut open = VecDeque::from([ENTRY.to_owned()]);
         while let Some(importer) = open.pop_front() {
             for import in imports::imports(&modules[&importer]) {
@@ -87,6 +96,8 @@ impl Modules {
                     modules.insert(name, compose::script::module(&stack));
                     secrets.extend(stack.secrets);
                     warnings.extend(stack.warnings);
+                    unprotected.extend(stack.unprotected);
+                    has_stacks = true;
                 } else {
                     modules.insert(name.clone(), text);
                     open.push_back(name);
@@ -95,7 +106,7 @@ impl Modules {
             }
         }
         check(&modules)?;
-        Ok(Modules { texts: modules, secrets, warnings })
+        Ok(Modules { texts: modules, secrets, warnings, unprotected, has_stacks })
     }
 
     /// Prints the warnings about the parts of the Compose files that have no effect.
@@ -103,9 +114,32 @@ impl Modules {
         self.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
     }
 
+    /// Refuses a new service that asks for a protection which Disco cannot give. A service that runs already is no safer for a refusal, so
+    /// it gets a warning. `runs` takes the name of a service.
+    ///
+    /// # Errors
+    /// There is such a new service.
+    pub fn check_protections(&self, out: Out, runs: impl Fn(&str) -> bool) -> Result<(), Failure> {
+        for (service, why) in &self.unprotected {
+            if !runs(service) {
+                let failure = Failure::negative(format!("service `{service}` would run without a protection that it asks for"));
+                return Err(failure.because(why.clone()).hint(DO_WITHOUT));
+            }
+            out.say(format!("warning: {}", plain(why)));
+        }
+        Ok(())
+    }
+
     /// Adds the list of the packed files (`cluster/local_files.rs`) as a module.
     pub fn name_files(&mut self, files: &FileList) {
         self.texts.insert(LIST.to_owned(), files.text());
+    }
+
+    /// Notes in that list that the content of these paths may replace what services have written.
+    pub fn overwrite(&mut self, paths: impl IntoIterator<Item = String>) {
+        let mut files = FileList::of(&self.texts);
+        files.overwrite.extend(paths);
+        self.name_files(&files);
     }
 
     /// A digest of the names and source texts, which identifies this set of modules. The digest does not include the list of the packed
@@ -161,13 +195,19 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 /// # Errors
 /// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
 pub fn stack(context: &Context, name: &str) -> Result<Stack, Failure> {
+    let others = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
+        others.borrow_mut().extend(outside(&context.folder, path)?);
         let bytes = read_whole(path, COMPOSE_BYTES_MAX)?;
         String::from_utf8(bytes).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text"))
     };
     let variable = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
     let environment = env::vars_os().filter_map(variable).collect();
-    compose::read(&context.folder, name, environment, &read).map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))
+    let stack = compose::read(&context.folder, name, environment, &read);
+    let mut stack = stack.map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))?;
+    let named = |path: PathBuf| format!("{name} reads {}, which is outside of the project folder", path.display());
+    stack.warnings.extend(others.into_inner().into_iter().map(named));
+    Ok(stack)
 }
 
 /// Returns the project that a command applies to. This is the value of `--project` if given, and otherwise the project of this folder's

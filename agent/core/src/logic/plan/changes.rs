@@ -1,10 +1,12 @@
 //! Lists what `disco apply` would change, so that the user can check the changes first (`disco plan`).
 
+use super::kept_data;
 use crate::{
     logic::state::{State, rough},
     model::{
         backup::Backups,
         limits::COPY_RATE,
+        local_volumes::Merge,
         notice,
         project::Project,
         query::PlannedChange,
@@ -31,20 +33,27 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
             add('~', "cluster".into(), details.join(", "));
         }
     }
-    let unused: Vec<&str> = unused_volumes(state, project, declaration).collect();
+    let merges = state.merges_for(project, declaration);
+    let unused: Vec<&str> =
+        unused_volumes(state, project, declaration).filter(|name| !merges.iter().any(|merge| merge.from == *name)).collect();
     for (name, spec) in &declaration.services {
-        let empty = empty_volumes(state, project, spec, &unused);
+        let empty = empty_volumes(state, project, name, spec, &unused, &merges);
         let subject = format!("service {}", project.short_name(name));
+        let data = kept_data::notes(state, project, declaration, name);
         let waits = state.missing_secret(name, spec).map(|why| format!("it waits, because {why}"));
         match state.services.get(name) {
             None => {
                 let detail = format!("{} of `{}`", replicas(spec.replicas, None), program(spec));
-                add('+', subject, [detail].into_iter().chain(waits).chain(empty).collect::<Vec<_>>().join("; "));
+                add('+', subject, [detail].into_iter().chain(waits).chain(empty).chain(data).collect::<Vec<_>>().join("; "));
             }
             Some(known) => {
                 let details = differences(known, spec);
                 if !details.is_empty() {
-                    add('~', subject, [details.join(", ")].into_iter().chain(waits).chain(empty).collect::<Vec<_>>().join("; "));
+                    add(
+                        '~',
+                        subject,
+                        [details.join(", ")].into_iter().chain(waits).chain(empty).chain(data).collect::<Vec<_>>().join("; "),
+                    );
                 }
             }
         }
@@ -58,6 +67,11 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
             many => format!("{many} tasks stop"),
         };
         add('-', format!("service {}", project.short_name(name)), stop);
+    }
+    for Merge { from, into, below, .. } in &merges {
+        let (from, into) = (project.short_name(from), project.short_name(into));
+        let detail = format!("its services stop, and its files are copied to /{below} in the volume `{into}`; then it is given up");
+        add('~', format!("volume {from}"), detail);
     }
     for (key, value) in &declaration.keys {
         let subject = format!("key {key}");
@@ -99,8 +113,10 @@ fn unused_volumes<'a>(state: &'a State, project: &Project, declaration: &Declara
 
 /// Warns if the service gets a new, empty volume while an existing volume is no longer used. This often means that the user has changed the
 /// volume's name by mistake.
-fn empty_volumes(state: &State, project: &Project, spec: &ServiceSpec, unused: &[&str]) -> Option<String> {
-    let new = spec.data().filter(|name| !name.starts_with('/') && state.volume(name).is_none());
+fn empty_volumes(state: &State, project: &Project, service: &str, spec: &ServiceSpec, unused: &[&str], merges: &[Merge]) -> Option<String> {
+    let continued = state.donor(service, spec).into_iter().flat_map(|(_, mounts)| mounts).filter_map(|mount| mount.source.volume());
+    let filled: Vec<&str> = continued.chain(merges.iter().map(|merge| merge.into.as_str())).collect();
+    let new = spec.data().filter(|name| !name.starts_with('/') && state.volume(name).is_none() && !filled.contains(name));
     let list = |names: Vec<&str>| names.into_iter().map(|name| format!("`{}`", project.short_name(name))).collect::<Vec<_>>().join(", ");
     let new: Vec<&str> = new.collect();
     let is = if unused.len() == 1 { "is" } else { "are" };
@@ -153,7 +169,7 @@ fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Vec<String> {
     }
     compare(&old.options(), &new.options(), &mut found);
     // Sizes are rounded, so two different specs may have the same text.
-    if found.is_empty() && old != new {
+    if found.is_empty() && old.without_image_volumes() != new.without_image_volumes() {
         found.push("spec changes".into());
     }
     found

@@ -16,6 +16,7 @@ mod dns_records;
 mod images;
 mod instances;
 mod joiners;
+mod kept_data;
 mod launches;
 mod liveness;
 mod losses;

@@ -441,8 +441,10 @@ impl Observed {
             if let Some(version) = rolls(name) {
                 let since = self.rolling.entry(name.clone()).or_insert((version, now));
                 // The deadline of an update does not include the time to fetch images, because a large image could use up all of the time
-                // by itself.
-                if state.tasks_of(name).any(|task| task.wanted && task.seen.fetched.is_some()) {
+                // by itself. Nor does it include the updates of the other members of a quorum.
+                if state.tasks_of(name).any(|task| task.wanted && task.seen.fetched.is_some())
+                    || state.awaits_its_turn(&state.services[name])
+                {
                     *since = (version, now);
                 }
             }

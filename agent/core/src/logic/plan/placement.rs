@@ -9,12 +9,15 @@ use crate::{
         ids::NodeId,
         limits::{ORDERS_BYTES_MAX, TASKS_PER_NODE_MAX, VOLUMES_MAX},
         node::NodeRecord,
-        service::ServiceSpec,
+        service::{Reserve, ServiceSpec},
         task::{TaskRecord, TaskState},
         units::{cores, size},
     },
 };
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 /// The free resources of the nodes. They shrink as tasks are placed within one plan.
 #[derive(Clone)]
@@ -28,7 +31,7 @@ pub struct FreeCapacity<'a> {
 #[derive(Clone)]
 struct Slot<'a> {
     node: &'a NodeRecord,
-    /// Negative if the memory limits of the node's tasks add up to more than the node has.
+    /// Negative if the reservations of the node's tasks add up to more than the node has.
     memory_free: i128,
     cpus_free_milli: i128,
     /// Fixed ports in use; the flag is true for UDP.
@@ -36,8 +39,8 @@ struct Slot<'a> {
     tasks: usize,
     /// The volumes that tasks on this node still use, as pairs of service name and volume name.
     volumes: Vec<(&'a str, &'a str)>,
-    /// True if tasks of a removed service still run on the node. The state no longer contains their spec, so it is not known which
-    /// resources they use.
+    /// True if tasks still run on the node whose service an earlier release has removed. The state no longer contains their spec, so it is
+    /// not known which resources they use.
     is_unclear: bool,
     /// Size of the orders that the node gets for its tasks, in bytes.
     orders_bytes: usize,
@@ -72,7 +75,7 @@ impl<'a> FreeCapacity<'a> {
         let Some(slot) = self.slots.get_mut(&task.node) else { return };
         slot.tasks += 1;
         let state: &'a State = self.state;
-        let spec = state.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
+        let spec = state.spec_of(task);
         match spec {
             Some(spec) => slot.orders_bytes += spec.weight(),
             None => slot.is_unclear |= !task.seen.state.ended(),
@@ -94,7 +97,11 @@ impl<'a> FreeCapacity<'a> {
             return Err(why);
         }
         let node = match self.node_of_volumes(spec)? {
-            None => self.choose(service, version, spec, among)?,
+            None => {
+                let near = self.node_of_neighbours(spec).filter(|_| among.is_none());
+                near.and_then(|node| self.choose(service, version, spec, Some(node)).ok())
+                    .map_or_else(|| self.choose(service, version, spec, among), Ok)?
+            }
             Some(node) => self.choose(service, version, spec, Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?,
         };
         let slot = self.slots.get_mut(&node).expect("it was chosen among the slots");
@@ -120,7 +127,7 @@ impl<'a> FreeCapacity<'a> {
     pub fn without(&mut self, task: &'a TaskRecord) {
         let Some(slot) = self.slots.get_mut(&task.node).filter(|_| !task.seen.state.ended()) else { return };
         let state: &'a State = self.state;
-        if let Some(spec) = state.services.get(&task.service).and_then(|service| service.specs.get(&task.version)) {
+        if let Some(spec) = state.spec_of(task) {
             slot.tasks -= 1;
             slot.orders_bytes -= spec.weight();
             slot.give_back(&task.service, spec);
@@ -141,7 +148,8 @@ impl<'a> FreeCapacity<'a> {
     /// # Errors
     /// The volumes are on different nodes, or their node does not accept tasks.
     pub fn node_of_volumes(&self, spec: &ServiceSpec) -> Result<Option<NodeId>, String> {
-        let mut found = spec.data().filter_map(|name| Some((name, *self.volumes.get(name)?)));
+        let merged = self.state.merges_into(spec).map(|merge| merge.from.as_str());
+        let mut found = spec.data().chain(merged).filter_map(|name| Some((name, *self.volumes.get(name)?)));
         let Some((first, node)) = found.next() else { return Ok(None) };
         if let Some((second, other)) = found.find(|(_, other)| *other != node) {
             let name = |node: NodeId| self.state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
@@ -151,6 +159,21 @@ impl<'a> FreeCapacity<'a> {
             return Err(format!("its volume {first} is on {}", self.state.why_not_there(node)));
         }
         Ok(Some(node))
+    }
+
+    /// The node of a volume that is tied to the new volumes of this spec through other services. If `a` and `b` share a volume, and `b` and
+    /// `c` share another one, `b` can run only if `a` and `c` have the same node.
+    fn node_of_neighbours(&self, spec: &ServiceSpec) -> Option<NodeId> {
+        let mut open: Vec<&str> = spec.data().collect();
+        let mut seen: BTreeSet<&str> = open.iter().copied().collect();
+        while let Some(name) = open.pop() {
+            if let Some(node) = self.volumes.get(name) {
+                return Some(*node);
+            }
+            let users = self.state.services.values().map(|service| service.spec()).filter(|spec| spec.data().any(|data| data == name));
+            open.extend(users.flat_map(ServiceSpec::data).filter(|data| seen.insert(*data)));
+        }
+        None
     }
 
     /// Returns a text that names the volume that ties the service to this node.
@@ -164,7 +187,8 @@ impl<'a> FreeCapacity<'a> {
     fn is_in_use(&self, slot: &Slot, service: &str, spec: &ServiceSpec) -> bool {
         let declares = |user: &str, name: &str| self.state.services.get(user).is_some_and(|s| s.spec().data().any(|data| data == name));
         let blocks = |(user, name): &(&str, &str)| spec.data().any(|data| data == *name) && (*user == service || !declares(user, name));
-        slot.volumes.iter().any(blocks)
+        let is_merged = |(_, name): &(&str, &str)| self.state.merges_into(spec).any(|merge| merge.from == *name);
+        slot.volumes.iter().any(|used| blocks(used) || is_merged(used))
     }
 
     fn choose(&self, service: &str, version: u64, spec: &ServiceSpec, among: Option<NodeId>) -> Result<NodeId, String> {
@@ -201,20 +225,21 @@ impl<'a> FreeCapacity<'a> {
                 size(ORDERS_BYTES_MAX as u64)
             ));
         }
-        if spec.memory.is_some() || spec.cpus_milli.is_some() || !spec.may_overlap() {
+        let reserved = spec.reserved();
+        if reserved != Reserve::default() || !spec.may_overlap() {
             fit.retain(|s| !s.is_unclear);
             if fit.is_empty() {
                 return Err("tasks of a removed service have not ended yet on the nodes with enough room".into());
             }
         }
-        if let Some(memory) = spec.memory {
+        if let Some(memory) = reserved.memory {
             let most = fit.iter().max_by_key(|s| s.memory_free).map(|s| (s.memory_free, s.node.name.clone()));
             fit.retain(|s| s.memory_free >= memory.into());
             if let Some((free, name)) = most.filter(|_| fit.is_empty()) {
                 return Err(format!("no node has {} free (most is {}, on {name})", size(memory), size(positive(free))));
             }
         }
-        if let Some(cpus) = spec.cpus_milli {
+        if let Some(cpus) = reserved.cpus_milli {
             let most = fit.iter().max_by_key(|s| s.cpus_free_milli).map(|s| (s.cpus_free_milli, s.node.name.clone()));
             fit.retain(|s| s.cpus_free_milli >= cpus.into());
             if let Some((free, name)) = most.filter(|_| fit.is_empty()) {
@@ -227,13 +252,20 @@ impl<'a> FreeCapacity<'a> {
                 return Err(format!("port {port} is in use on each suitable node"));
             }
         }
+        let fellows: BTreeSet<&str> = self.state.fellows(service, spec).map(|fellow| fellow.name.as_str()).collect();
+        // If the only task has stopped first, its node has the new image, or most of its layers.
+        let is_ready = |task: &&TaskRecord| spec.has_one_task() && !task.wanted && task.version != version && !spec.update.start_first;
+        let ready = self.state.tasks_of(service).find(is_ready).map(|task| task.node);
         let best = fit.into_iter().min_by_key(|s| {
             let avoided = s.runs.keys().any(|(name, _)| spec.avoid.iter().any(|avoid| avoid == name));
             let same = s.runs.get(&(service, version)).copied().unwrap_or(0);
             // For a new disk, prefer a zone with a second node to which the disk can move.
             let is_near = |other: &NodeId| *other != s.node.id && self.state.disk_zone(*other) == self.state.disk_zone(s.node.id);
             let is_alone = disks > 0 && !self.slots.keys().any(is_near);
-            (is_alone, avoided, same, s.tasks, Reverse(s.memory_free), s.node.id)
+            let fellows = s.runs.keys().filter(|(name, _)| fellows.contains(name)).count();
+            // Tasks that are ending do not count: the choice may hold for good.
+            let wanted: usize = s.runs.values().sum();
+            (is_alone, avoided, same, fellows, ready != Some(s.node.id), wanted, s.tasks, Reverse(s.memory_free), s.node.id)
         });
         Ok(best.expect("the last filter left at least one node").node.id)
     }
@@ -242,16 +274,16 @@ impl<'a> FreeCapacity<'a> {
 impl<'a> Slot<'a> {
     fn take(&mut self, service: &'a str, spec: &'a ServiceSpec) {
         self.volumes.extend(spec.data().map(|name| (service, name)));
-        self.memory_free -= i128::from(spec.memory.unwrap_or(0));
-        self.cpus_free_milli -= i128::from(spec.cpus_milli.unwrap_or(0));
+        self.memory_free -= i128::from(spec.reserved().memory.unwrap_or(0));
+        self.cpus_free_milli -= i128::from(spec.reserved().cpus_milli.unwrap_or(0));
         self.ports.extend(fixed_ports(spec));
     }
 
     /// The reverse of `take`.
     fn give_back(&mut self, service: &'a str, spec: &'a ServiceSpec) {
         remove_each(&mut self.volumes, spec.data().map(|name| (service, name)));
-        self.memory_free += i128::from(spec.memory.unwrap_or(0));
-        self.cpus_free_milli += i128::from(spec.cpus_milli.unwrap_or(0));
+        self.memory_free += i128::from(spec.reserved().memory.unwrap_or(0));
+        self.cpus_free_milli += i128::from(spec.reserved().cpus_milli.unwrap_or(0));
         remove_each(&mut self.ports, fixed_ports(spec));
     }
 }

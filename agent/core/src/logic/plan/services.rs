@@ -8,6 +8,7 @@
 //! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
 //! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
 //!   to return.
+//! - A task that hands its files over (`state/hand_over.rs`) stops first, and its successor gets its node.
 
 use super::{
     Decision, PlanInput,
@@ -16,7 +17,7 @@ use super::{
     standing::{bound, has_failed, is_over, keeps_ending, trouble},
 };
 use crate::{
-    logic::state::has_labels,
+    logic::state::{State, has_labels},
     model::{
         command::Command,
         ids::NodeId,
@@ -25,10 +26,12 @@ use crate::{
         task::{TaskRecord, TaskState},
     },
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
 pub const TASKS_MOVE_AFTER_MS: u64 = 5_000;
+
+const ENDING: &str = "the task that it replaces has not ended yet";
 
 /// Why copies are missing, by service.
 pub type Unplaced = BTreeMap<String, Vec<String>>;
@@ -46,6 +49,8 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
     forget_old_tasks(input, decisions);
     let mut room = FreeCapacity::new(input.state);
     let mut unplaced = Unplaced::new();
+    // The services of which this plan stops a task.
+    let mut taken_out = BTreeSet::new();
     if input.state.destroying {
         return unplaced;
     }
@@ -68,6 +73,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
             continue;
         }
         let mut look = ServicePlan::new(input, service, &room);
+        look.member_out = member_out(input.state, service, &taken_out);
         let waits = input.state.waits_for_others(service);
         look.unplaced.extend(waits.clone());
         match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
@@ -79,12 +85,22 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
             (None, Replicas::EveryNode) => look.plan_every_node(&mut room),
         }
         look.check_rollout();
+        taken_out.extend(look.commands.iter().any(|command| matches!(command, Command::TaskStop(_))).then_some(service.name.as_str()));
         decisions.extend(look.commands.into_iter().map(Decision::Propose));
         if !look.unplaced.is_empty() {
             unplaced.insert(service.name.clone(), look.unplaced);
         }
     }
     unplaced
+}
+
+/// Why the service must keep running for now: it would take more members out of a quorum than `update.parallel` allows.
+fn member_out(state: &State, service: &ServiceRecord, taken_out: &BTreeSet<&str>) -> Option<String> {
+    let members =
+        Some(service).filter(|service| service.roll == Rollout::InProgress).into_iter().flat_map(|service| state.members(service));
+    let mut out = members.filter(|member| state.is_out(member) || taken_out.contains(member.name.as_str()));
+    let last = out.nth(service.spec().update.parallel.max(1) as usize - 1)?;
+    Some(format!("it waits for the update of {}, which has the same image and may be in a quorum with it", last.name))
 }
 
 /// Forgets unwanted tasks that have ended, and marks the tasks of lost nodes as unwanted, so that they are replaced.
@@ -96,6 +112,7 @@ fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
             // A finished task does not run again, even if its node is gone.
             None if task.wanted && is_over(input.state, task) => continue,
             None => Command::TaskForget(task.number),
+            Some(_) if !task.wanted && input.state.is_kept_for_successor(task) => continue,
             Some(_) if !task.wanted && task.seen.state.ended() => Command::TaskForget(task.number),
             Some(node) if task.wanted && input.is_given_up(node) && !is_over(input.state, task) && bound(input.state, task).is_none() => {
                 Command::TaskStop(task.number)
@@ -124,6 +141,11 @@ struct ServicePlan<'a> {
     unplaced: Vec<String>,
     desired: usize,
     start_first: bool,
+    /// The stopped tasks that must end before their successors are placed.
+    ending: Vec<&'a TaskRecord>,
+    /// The ended tasks whose successors get their files, and so their nodes.
+    predecessors: Vec<&'a TaskRecord>,
+    member_out: Option<String>,
 }
 
 impl<'a> ServicePlan<'a> {
@@ -136,10 +158,21 @@ impl<'a> ServicePlan<'a> {
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
         let target = if stopped { older.or(service.last_completed).filter(|v| service.specs.contains_key(v)) } else { None };
         let target = target.unwrap_or(service.version);
-        let (start_first, desired) =
-            (service.spec().update.start_first && service.spec().may_start_first(), state.desired(service) as usize);
-        let mut look =
-            ServicePlan { input, service, target, stays: vec![], leaves: vec![], commands: vec![], unplaced: vec![], desired, start_first };
+        let stops_first = !service.spec().update.start_first || state.tasks_of(&service.name).any(|task| state.is_kept_for_successor(task));
+        let mut look = ServicePlan {
+            input,
+            service,
+            target,
+            stays: vec![],
+            leaves: vec![],
+            commands: vec![],
+            unplaced: vec![],
+            desired: state.desired(service) as usize,
+            start_first: !stops_first && service.spec().may_start_first(),
+            ending: state.tasks_of(&service.name).filter(|task| stops_first && !task.wanted && state.is_alive(task)).collect(),
+            predecessors: state.predecessors(&service.name).collect(),
+            member_out: None,
+        };
         // The capacity that remains after reserving room for the tasks that must move.
         let mut moved = None;
         for task in tasks {
@@ -174,8 +207,14 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn place(&mut self, room: &mut FreeCapacity<'a>, among: Option<NodeId>) -> bool {
-        match room.place(&self.service.name, self.target, self.spec(), among) {
+        let mut place = |among| room.place(&self.service.name, self.target, self.spec(), among);
+        let before = self.predecessors.iter().map(|task| task.node).find(|node| among.is_none_or(|among| among == *node));
+        // If another service has taken the room meanwhile, the copy starts afresh elsewhere. Volumes would tie it to its node.
+        match before.and_then(|node| place(Some(node)).ok()).map_or_else(|| place(among), Ok) {
             Ok(node) => {
+                if let Some(at) = self.predecessors.iter().position(|task| task.node == node) {
+                    self.predecessors.remove(at);
+                }
                 self.commands.push(Command::TaskPlace { service: self.service.name.clone(), version: self.target, node });
                 true
             }
@@ -217,6 +256,7 @@ impl<'a> ServicePlan<'a> {
                     stopped += 1;
                 }
                 Err(why) => self.stays(task, &why),
+                Ok(_) if task.is_up() && self.member_out.is_some() => self.unplaced.extend(self.member_out.clone()),
                 Ok(_) if self.lacks_next_image(task) => self.stays(task, "its node does not have the new image yet"),
                 Ok(_) => {
                     self.stop(task);
@@ -252,8 +292,12 @@ impl<'a> ServicePlan<'a> {
         let mut coming = stays - up - ending;
         // Place all missing copies immediately, regardless of the limit on parallel replacements.
         let missing = self.desired.saturating_sub(stays + self.leaves.len());
+        let awaited = missing.min(self.ending.len());
+        if awaited > 0 {
+            self.unplaced.push(ENDING.into());
+        }
         let mut placed = true;
-        for _ in 0..missing {
+        for _ in awaited..missing {
             placed = self.place(room, None);
             if !placed {
                 break;
@@ -264,6 +308,9 @@ impl<'a> ServicePlan<'a> {
             // If a missing copy is merely waiting for an old task to end, count that copy as `coming`. Otherwise, the plan would stop the
             // next old task too early.
             coming += self.input.state.tasks_of(&self.service.name).filter(|task| !task.wanted && !task.seen.state.ended()).count();
+        }
+        if placed {
+            coming += awaited;
         }
         if stays > self.desired {
             self.drop_surplus();
@@ -329,13 +376,14 @@ impl<'a> ServicePlan<'a> {
             self.stop(task);
         }
         let on = |tasks: &[&'a TaskRecord], node: NodeId| tasks.iter().copied().filter(|t| t.node == node).collect::<Vec<_>>();
-        let mut coming = stays.iter().filter(|t| !t.is_up()).count();
+        let mut coming = stays.iter().filter(|t| !t.is_up()).count() + self.ending.len() + self.predecessors.len();
         for node in &open {
             let (new, old) = (on(&stays, node.id), on(&leaves, node.id));
             for surplus in new.iter().skip(1) {
                 self.stop(surplus);
             }
             match (new.first(), old.first()) {
+                (None, None) if self.ending.iter().any(|task| task.node == node.id) => self.unplaced.push(ENDING.into()),
                 (None, None) => {
                     coming += 1;
                     self.place(room, Some(node.id));

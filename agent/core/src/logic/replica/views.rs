@@ -134,6 +134,7 @@ impl Replica {
             voters: if group.is_joint() { group.outgoing } else { group.voters },
             learners: group.learners,
             services: self.services(),
+            ending_tasks: self.state.tasks.values().filter(|task| task.removed.is_some() && self.state.is_alive(task)).count() as u32,
             projects: self.projects(),
             wrong_clocks: self.wrong_clocks(),
             volumes: self.volumes(),

@@ -68,6 +68,9 @@ impl State {
                     ));
                 }
             }
+            if let Some(other) = spec.restart_with.iter().flatten().find(|other| !all.contains_key(other.as_str())) {
+                return Err(format!("service `{}`: `restart.with` names `{}`, which is no service", short(name), short(other)));
+            }
             if let Some(circle) = circle(&all, name) {
                 let names: Vec<String> = circle.into_iter().map(short).collect();
                 return Err(format!("these services would wait for each other for ever: {}", names.join(" -> ")));

@@ -5,7 +5,7 @@
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
-    container::{ContainerSpec, Image, MountSource},
+    container::{ContainerSpec, Image, ImageVolumes},
     digest::Digest,
     ids::NodeId,
     image::{PushedImage, full_name},
@@ -13,7 +13,6 @@ use crate::model::{
     local_files::FileList,
     node::{NodeRecord, NodeState},
     project::Project,
-    script::Declaration,
     service::{ServiceRecord, ServiceSpec},
 };
 use std::collections::BTreeMap;
@@ -74,6 +73,16 @@ impl State {
         images.filter_map(|image| Some((image.name.clone(), image.digest?)))
     }
 
+    /// See `KnownImages::volumes`.
+    pub fn volumes_of_images(&self, project: &Project) -> BTreeMap<String, (Digest, Vec<String>)> {
+        let own = self.services.values().filter(|service| project.owns(&service.name));
+        let known = |container: &ContainerSpec| match &container.image_volumes {
+            Some(ImageVolumes::At(paths)) => Some((container.image.name.clone(), (container.image.digest?, paths.clone()))),
+            _ => None,
+        };
+        own.filter_map(|service| known(service.spec().container.as_ref()?)).collect()
+    }
+
     /// Whether this pushed image is referenced by any stored version of a service or of a project's modules.
     pub fn needs_image(&self, name: &str) -> bool {
         let mut specs = self.services.values().flat_map(|service| service.specs.values());
@@ -100,26 +109,6 @@ impl State {
     fn files_of_modules(&self) -> impl Iterator<Item = Image> {
         let sets = self.projects().filter_map(|project| Some((project, &self.script_of(project)?.sets)));
         sets.flat_map(|(project, sets)| sets.iter().flat_map(|set| FileList::of(&set.files).images(project)))
-    }
-
-    /// If a container writes to a folder that was uploaded together with cluster.js, that folder becomes a volume. The volume gets the
-    /// folder's content only once, when it is created. Once the volume exists, the service's spec therefore keeps referring to the original
-    /// content, and later changes to the folder do not count as changes to the service.
-    pub fn keep_contents(&self, declaration: &mut Declaration) {
-        for (name, spec) in &mut declaration.services {
-            let known = self.services.get(name).and_then(|service| service.spec().container.as_deref());
-            for mount in spec.container.iter_mut().flat_map(|container| &mut container.mounts) {
-                if let MountSource::Local(files) = &mut mount.source
-                    && files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some())
-                {
-                    let mut before = known.iter().flat_map(|container| &container.mounts);
-                    files.packed = before.find_map(|mount| match &mount.source {
-                        MountSource::Local(before) if before.volume == files.volume => before.packed,
-                        _ => None,
-                    });
-                }
-            }
-        }
     }
 
     /// Returns the nodes other than `me` that should have the files of this image. These are the nodes that run a task with the image. For

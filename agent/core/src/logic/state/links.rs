@@ -15,9 +15,11 @@ impl State {
     pub fn links_of(&self, node: NodeId) -> LinkTable {
         let mut table = LinkTable::default();
         let wanted = || self.tasks.values().filter(|task| task.wanted);
-        let here: BTreeSet<&str> = wanted().filter(|task| task.node == node).map(|task| task.service.as_str()).collect();
+        let serving = self.tasks.values().filter(|task| task.node == node && (task.wanted || self.lingers(task)));
+        let here: BTreeSet<&str> = serving.map(|task| task.service.as_str()).collect();
         let mut callers: BTreeMap<(&str, &str), BTreeSet<NodeId>> = BTreeMap::new();
-        for task in wanted() {
+        // A task that is told to stop keeps its links, because it may save its work in another service.
+        for task in self.tasks.values().filter(|task| task.wanted || self.is_alive(task)) {
             let links = self.spec_of(task).and_then(|spec| spec.links.as_ref());
             for (index, (name, target)) in links.into_iter().flatten().enumerate() {
                 if here.contains(target.as_str()) {
@@ -80,7 +82,7 @@ impl State {
         let ports = spec.into_iter().flat_map(|spec| &spec.ports);
         let published = ports.filter(|port| port.public.is_some() && !port.udp).map(|port| port.port);
         let visited = spec.filter(|spec| spec.public.is_some()).and_then(|spec| self.first_port(spec));
-        let answering = |is_wanted| self.tasks_of(service).filter(move |task| task.wanted == is_wanted);
+        let answering = |is_wanted| self.tasks_of(service).filter(move |task| (task.wanted || self.lingers(task)) == is_wanted);
         let mut endpoints: Vec<Endpoint> = answering(true).filter_map(|task| self.endpoint(task)).collect();
         // A new task may be running but not listening yet. Until it listens, visitors are sent to the tasks that it replaces.
         if visited.is_some_and(|port| !endpoints.iter().any(|endpoint| endpoint.ports.contains_key(&port))) {
@@ -99,10 +101,6 @@ impl State {
         };
         let own_network = task.seen.listening.is_some();
         Some(Endpoint { task: task.number, node: task.node, address: node.address.clone(), ports, own_network })
-    }
-
-    fn spec_of(&self, task: &TaskRecord) -> Option<&ServiceSpec> {
-        self.services.get(&task.service)?.specs.get(&task.version)
     }
 
     /// Computes `TaskOrder::link_ports`: for each link, the first port of its target.

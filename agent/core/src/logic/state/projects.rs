@@ -102,9 +102,7 @@ impl State {
         self.projects.take_if(|projects| projects.is_empty());
         self.kv_bytes -= record.kv.iter().map(|(key, kept)| (key.len() + kept.value.len()) as u64).sum::<u64>();
         let services: Vec<String> = self.services.keys().filter(|name| project.owns(name)).cloned().collect();
-        for name in services {
-            self.service_remove(&name);
-        }
+        self.remove_services(&services);
         self.drop_secrets_of(project);
         self.event("script.reloaded", project.name(), "the project was removed, with its services and keys");
         Outcome::Done

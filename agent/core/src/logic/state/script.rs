@@ -30,6 +30,7 @@ impl State {
             return refused;
         }
         let pushed_ms = self.stamp_ms;
+        self.adopt_rules_of_kind_8(project);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         // If the modules are identical to the newest version, replace that version instead of adding one, so that a rollback still leads to
         // different modules. The modules are nevertheless applied again, which undoes changes that users made by hand.
@@ -50,6 +51,15 @@ impl State {
         Outcome::Done
     }
 
+    /// See `ScriptRecord::local_volumes`.
+    fn adopt_rules_of_kind_8(&mut self, project: &Project) {
+        if self.allows(8)
+            && let Some(script) = self.script_mut(project)
+        {
+            script.local_volumes.get_or_insert_default();
+        }
+    }
+
     /// Makes the script's `leader()` hook run once for the newly activated modules, even if the leader stays the same.
     fn call_leader_again(&mut self, project: &Project) {
         // Earlier releases (before kind 7) call the hook only after an election.
@@ -66,6 +76,7 @@ impl State {
                 script.version = before;
                 script.error.clear();
                 self.call_leader_again(project);
+                self.adopt_rules_of_kind_8(project);
                 Outcome::Done
             }
             None => Outcome::refused("not_found", NO_EARLIER_MODULES.into()),
@@ -102,9 +113,8 @@ impl State {
         let images = (!images.is_empty()).then_some(images);
         let own = self.services.keys().filter(|name| project.owns(name) && single_of(name).is_none());
         let removed: Vec<String> = own.filter(|name| !declaration.services.contains_key(*name)).cloned().collect();
-        for name in removed {
-            self.service_remove(&name);
-        }
+        let merged = if self.allows(8) { self.begin_merges(project, &declaration) } else { Vec::new() };
+        self.remove_services(&removed);
         for (name, mut spec) in declaration.services {
             // A declaration overrides any number of copies that a user has set by hand.
             if let Some(service) = self.services.get_mut(&name) {
@@ -115,6 +125,7 @@ impl State {
             }
             self.set_spec(name, spec);
         }
+        merged.iter().for_each(|name| self.forget_earlier_versions(name));
         for (key, value) in &declaration.keys {
             if self.key(project, key).is_none_or(|record| record.value != value.as_bytes()) {
                 self.kv_put(project, index, key.clone(), value.clone().into_bytes());
@@ -157,6 +168,9 @@ impl State {
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
         self.check_disks(project, declaration)?;
+        if self.allows(8) {
+            self.check_together(project, declaration)?;
+        }
         let (mut count, mut bytes) = (self.keys_count(), self.kv_bytes);
         for (key, value) in &declaration.keys {
             if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {

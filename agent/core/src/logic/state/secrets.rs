@@ -1,6 +1,6 @@
 //! Secrets, in encrypted form. Only managers have the key.
 
-use super::{State, apply::Outcome, events::bounded};
+use super::{State, apply::Outcome, events::bounded, services::Cause};
 use crate::model::{
     limits::{NAME_BYTES_MAX, SECRET_BYTES_MAX, SECRETS_BYTES_MAX, SECRETS_MAX},
     project::Project,
@@ -52,7 +52,7 @@ impl State {
         let has_begun = |s: &ServiceRecord| s.roll != Rollout::InProgress || self.tasks_of(&s.name).any(|task| task.version == s.version);
         let users = self.services.values().filter(|service| names(&service.name, service.spec(), &key) && has_begun(service));
         for service in users.map(|service| service.name.clone()).collect::<Vec<_>>() {
-            self.replace_tasks(&service, &format!("the secret `{}` was set", key.name));
+            self.replace_tasks(&service, &format!("the secret `{}` was set", key.name), Cause::Secret);
         }
         Outcome::Done
     }

@@ -7,7 +7,7 @@ use super::{State, apply::Outcome, events::bounded, projects::no_project};
 use crate::model::{
     change::LinkTarget,
     codec,
-    container::Image,
+    container::{Filling, Image},
     limits::{
         COMMAND_ARGUMENTS_MAX, EVENT_TEXT_BYTES_MAX, LABELS_MAX, LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX, SERVICE_SPEC_BYTES_MAX,
         SERVICES_MAX, TASKS_MAX,
@@ -19,6 +19,17 @@ use crate::model::{
     task::{TaskRecord, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Why a service gets a new version.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// Its spec has changed.
+    Change,
+    /// The same containers start again, with their files.
+    Restart,
+    /// A secret has changed. The containers are made anew, because they may have written the old value into their files.
+    Secret,
+}
 
 impl State {
     /// The number of copies wanted now. A number set by hand overrides the declared number. For `every-node`, this is the number of
@@ -70,7 +81,7 @@ impl State {
         match self.services.get(&name) {
             Some(known) if *known.spec() == spec => {}
             Some(_) => {
-                let version = self.add_version(&name, spec, true);
+                let version = self.add_version(&name, spec, Cause::Change);
                 self.event("service.updated", &name, &format!("version {version}"));
             }
             None => {
@@ -89,6 +100,7 @@ impl State {
                     runs: None,
                     renewed: None,
                     went_back: None,
+                    host: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
@@ -98,15 +110,15 @@ impl State {
     }
 
     /// Adds the next version, and returns its number. If the change does not affect a task's process, the task moves to the new version
-    /// without a restart. If `carry_over` is false, all tasks are replaced instead.
-    fn add_version(&mut self, name: &str, spec: ServiceSpec, carry_over: bool) -> u64 {
+    /// without a restart. For any other `cause`, all tasks are replaced.
+    fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: Cause) -> u64 {
         let remembers_restart = self.allows(7);
         let Some(service) = self.services.get_mut(name) else { return 0 };
         if service.roll == Rollout::Done && *service.spec() != spec {
             service.last_completed = Some(service.version);
         }
         let next = service.version + 1;
-        if carry_over {
+        if cause == Cause::Change {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
                 if service.specs.get(&task.version).is_some_and(|runs| runs.runs_alike(&spec)) {
                     task.version = next;
@@ -123,7 +135,28 @@ impl State {
         service.specs.insert(next, spec);
         (service.roll, service.went_back) = (Rollout::InProgress, None);
         self.drop_unused_specs(name);
+        if self.allows(8) {
+            self.mark_hand_overs(name, cause == Cause::Restart);
+            self.restart_dependents(name);
+        }
         next
+    }
+
+    /// Restarts the services that ask for it with `restart.with`, if tasks of this service are being replaced. A service whose own tasks
+    /// are being replaced needs no restart, so a circle ends.
+    fn restart_dependents(&mut self, name: &str) {
+        let has = |service: &ServiceRecord, is_newest: bool| {
+            self.tasks_of(&service.name).any(|task| task.wanted && (task.version == service.version) == is_newest)
+        };
+        if !self.services.get(name).is_some_and(|service| has(service, false)) {
+            return;
+        }
+        let asks = |other: &&ServiceRecord| other.spec().restart_with.iter().flatten().any(|with| with == name) && has(other, true);
+        let is_permanent = |other: &&ServiceRecord| other.spec().schedule.is_none() && other.name != name;
+        let others: Vec<String> = self.services.values().filter(is_permanent).filter(asks).map(|other| other.name.clone()).collect();
+        for other in others {
+            self.replace_tasks(&other, &format!("it restarts with {name}"), Cause::Restart);
+        }
     }
 
     /// Drops the specs that are no longer needed. Keeps only the newest spec, the specs of existing tasks, the spec that was rolled out
@@ -155,7 +188,11 @@ impl State {
         if replicas > 1
             && let Some(volume) = service.spec().data().next()
         {
-            let why = format!("service `{name}` runs at most once: only one task may write to its volume {volume}");
+            let mounts = service.spec().container.iter().flat_map(|container| &container.mounts);
+            let is_of_image =
+                mounts.filter(|mount| mount.source.volume() == Some(volume)).any(|mount| mount.filling == Some(Filling::Task));
+            let way = if is_of_image { "; declare its `replicas` instead, or `image_volumes: false`" } else { "" };
+            let why = format!("service `{name}` runs at most once: only one task may write to its volume {volume}{way}");
             return Outcome::refused("invalid", why);
         }
         if replicas > 1 && service.spec().schedule.is_some() {
@@ -177,18 +214,18 @@ impl State {
             Some(_) => {}
         }
         let why = self.reworded("restart of all tasks".into(), "restarts".into());
-        self.replace_tasks(name, &why);
+        self.replace_tasks(name, &why, Cause::Restart);
         Outcome::Done
     }
 
     /// Creates a version with the same spec, so that new tasks replace all tasks of the service.
-    pub(super) fn replace_tasks(&mut self, name: &str, why: &str) {
+    pub(super) fn replace_tasks(&mut self, name: &str, why: &str, cause: Cause) {
         let Some(spec) = self.services.get(name).map(|service| service.spec().clone()) else { return };
         if spec.schedule.is_some() || single_of(name).is_some() {
             // The next run of a schedule begins with a new task anyway. `disco run` never replaces its task.
             return;
         }
-        let version = self.add_version(name, spec, false);
+        let version = self.add_version(name, spec, cause);
         self.event("service.updated", name, &format!("version {version}: {why}"));
     }
 
@@ -200,7 +237,7 @@ impl State {
         let spec = service.specs.get(&target).expect("a rollback target is a kept spec").clone();
         // Earlier releases (before kind 7) do not keep the reason.
         let why = if let Rollout::Stopped(why) = &service.roll { Some(why.clone()).filter(|_| self.allows(7)) } else { None };
-        let version = self.add_version(name, spec, true);
+        let version = self.add_version(name, spec, Cause::Change);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
         let text = self.reworded(format!("version {version}: rolled back to version {target}{because}"), before);
@@ -260,17 +297,6 @@ impl State {
         if let Some(service) = self.services.get_mut(&single) {
             service.replicas_by_hand = Some(1);
         }
-        Outcome::Done
-    }
-
-    pub(super) fn service_remove(&mut self, name: &str) -> Outcome {
-        if self.services.remove(name).is_none() {
-            return no_service(name);
-        }
-        for task in self.tasks.values_mut().filter(|t| t.service == name) {
-            task.wanted = false;
-        }
-        self.event("service.updated", name, "removed");
         Outcome::Done
     }
 
@@ -367,7 +393,7 @@ pub(super) fn check_service(project: &Project, name: &str, spec: &ServiceSpec) -
         if !project.owns(volume) || !service::is_name(&project.short_name(volume)) {
             return Err(format!("service `{name}`: `{}` is no volume of its project", bounded(volume, NAME_BYTES_MAX)));
         }
-        if !matches!(spec.replicas, Replicas::Count(0 | 1)) {
+        if !spec.has_one_task() {
             return Err(format!("service `{name}`: `replicas` is at most 1, because only one task may write to its volume {volume}"));
         }
     }

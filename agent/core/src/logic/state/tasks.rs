@@ -3,10 +3,10 @@
 use super::{State, apply::Outcome};
 use crate::model::{
     ids::NodeId,
-    limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, TASKS_MAX, TASKS_PER_NODE_MAX},
-    service::{Rollout, ServiceSpec, single_of},
+    limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_MAX, TASKS_PER_NODE_MAX},
+    service::{Reserve, Rollout, ServiceSpec, single_of},
     settings::BelowMin,
-    task::{Exit, Hold, NextImage, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
+    task::{Exit, HeldFiles, Hold, NextImage, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
 };
 
 impl State {
@@ -21,8 +21,27 @@ impl State {
             let (number, version, hold, drains) = (task.number, task.version, self.hold(), self.drains(task));
             let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
             let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
+            let (lingers, follows, host, merges) = (self.lingers(task), self.line_of(task), task.host, self.merges_of(task));
             let filled = self.filled_volumes(&spec);
-            TaskOrder { number, service, version, wanted, spec, hold, user, volumes, link_ports, drains, sizes, disks, filled }
+            TaskOrder {
+                number,
+                service,
+                version,
+                wanted,
+                spec,
+                hold,
+                user,
+                volumes,
+                link_ports,
+                drains,
+                sizes,
+                disks,
+                lingers,
+                follows,
+                host,
+                merges,
+                filled,
+            }
         };
         // A new task waits for its disks.
         let is_due = |order: &TaskOrder| !order.wanted || order.disks.iter().all(|number| self.is_usable(*number));
@@ -50,10 +69,15 @@ impl State {
         // create it here at any moment.
         let is_shared = |name| self.users_of_volume(name).any(|user| user != service.name);
         let stays_here = next.data().any(|name| self.volume(name).map_or_else(|| is_shared(name), |volume| volume.node == task.node));
-        let needs_room = next.memory.is_some() || next.cpus_milli.is_some() || next.has_public_port();
-        let is_here = image(service.specs.get(&task.version)?).as_ref() == Some(&new);
-        let next = NextImage { task: task.number, version: service.version, image: new };
-        (is_replaced && (stays_here || needs_room) && !is_here).then_some(next)
+        let needs_room = next.reserved() != Reserve::default() || next.has_public_port();
+        let runs = service.specs.get(&task.version)?;
+        let is_here = image(runs).as_ref() == Some(&new);
+        let is_newer = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.needs_newer_runner());
+        let needs_newer_runner = is_newer(next) && !is_newer(runs);
+        // Compose's services stop first. Their successors mostly get the same node, and should not wait there for a download.
+        let stops_first = !next.update.start_first && next.container.as_ref().is_some_and(|container| container.is_of_compose());
+        let next = NextImage { task: task.number, version: service.version, image: new, needs_newer_runner };
+        (is_replaced && (needs_newer_runner || ((stays_here || needs_room || stops_first) && !is_here))).then_some(next)
     }
 
     /// `next_image` of each task on this node.
@@ -84,6 +108,11 @@ impl State {
         seen.ports.retain(|declared, _| spec.is_some_and(|spec| spec.ports.iter().any(|port| port.port == *declared)));
         seen.listening = seen.listening.map(|ports| ports.into_iter().take(LISTENING_PORTS_MAX).collect());
         seen.error = super::events::bounded(&seen.error, EVENT_TEXT_BYTES_MAX);
+        for files in seen.held_files.iter_mut().flatten() {
+            files.names.truncate(HeldFiles::NAMES_MAX);
+            files.names.iter_mut().chain([&mut files.path]).for_each(|name| *name = super::events::bounded(name, EVENT_TEXT_BYTES_MAX));
+        }
+        seen.held_files.iter_mut().for_each(|all| all.truncate(MOUNTS_MAX));
         seen.unhealthy = seen.unhealthy.map(|why| super::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
         seen
     }
@@ -106,6 +135,7 @@ impl State {
         if self.tasks.len() >= TASKS_MAX || self.tasks.values().filter(|t| t.node == node).count() >= TASKS_PER_NODE_MAX {
             return Outcome::refused("limit", format!("a cluster has at most {TASKS_MAX} tasks, a node {TASKS_PER_NODE_MAX}"));
         }
+        let merges = service.specs.get(&version).and_then(|spec| self.merges_into(spec).next()).map(|_| true);
         if let Some(spec) = service.specs.get(&version).cloned()
             && let Err(refused) = self.place_volumes(&spec, node)
         {
@@ -114,7 +144,23 @@ impl State {
         self.last_task += 1;
         let number = TaskNumber(self.last_task);
         let seen = TaskSeen::pending(number);
-        let record = TaskRecord { number, service: name, version, node, wanted: true, seen, placed_ms: self.stamp_ms, started: false };
+        let (follows, host) = self.inherit(&name, node);
+        let (placed_ms, hands_over, removed) = (self.stamp_ms, None, None);
+        let record = TaskRecord {
+            number,
+            service: name,
+            version,
+            node,
+            wanted: true,
+            seen,
+            placed_ms,
+            started: false,
+            hands_over,
+            follows,
+            host,
+            removed,
+            merges,
+        };
         self.tasks.insert(number, record);
         Outcome::Done
     }
@@ -140,6 +186,7 @@ impl State {
         }
         let (service, node) = (task.service.clone(), task.node);
         self.give_up_run(&service, number, node);
+        self.fix_host(&service);
         self.tasks.remove(&number);
         self.drop_unused_specs(&service);
         self.update_service_health();
@@ -157,6 +204,10 @@ impl State {
             let (ended, runs) =
                 (has_ended(&before, &task.seen), task.seen.state == TaskState::Running && before.state != TaskState::Running);
             let (now, wanted, service) = (task.seen.clone(), task.wanted, task.service.clone());
+            if task.has_run() {
+                self.finish_hand_over(now.number);
+                self.finish_merges(now.number);
+            }
             self.run_ended(&service, &now);
             self.mark_volumes_of(now.number);
             let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone());

@@ -11,6 +11,7 @@ use crate::model::{
     disk::DiskRecord,
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
+    local_volumes::Merge,
     service::{ServiceRecord, ServiceSpec},
     volume::{GivenUpVolume, VolumeRecord},
 };
@@ -47,6 +48,9 @@ pub struct Volumes {
     #[n(6)]
     #[cbor(default)]
     pub disks: BTreeMap<u64, DiskRecord>,
+    /// The volumes whose files have yet to be copied into another volume.
+    #[n(20)]
+    pub merges: Option<Vec<Merge>>,
 }
 
 impl State {
@@ -117,7 +121,8 @@ impl State {
     /// # Errors
     /// One of them is on another node, there are too many, or the node cannot take their disks.
     pub(super) fn place_volumes(&mut self, spec: &ServiceSpec, node: NodeId) -> Result<(), Outcome> {
-        if let Some(name) = spec.data().find(|name| self.volume(name).is_some_and(|volume| volume.node != node)) {
+        let merged = self.merges_into(spec).map(|merge| merge.from.as_str());
+        if let Some(name) = spec.data().chain(merged).find(|name| self.volume(name).is_some_and(|volume| volume.node != node)) {
             return Err(Outcome::refused("stale", format!("volume {name} is on another node")));
         }
         if let Some(why) = self.waits_for_move(spec) {
@@ -131,21 +136,25 @@ impl State {
         if disks > 0 {
             self.check_takes_disks(node, disks).map_err(|why| Outcome::refused("stale", why))?;
         }
-        let made_ms = self.stamp_ms;
-        let volumes = self.volumes.get_or_insert_default();
-        if volumes.by_name.len() + new.len() > VOLUMES_MAX {
+        if self.volumes().count() + new.len() > VOLUMES_MAX {
             return Err(Outcome::refused("limit", too_many_volumes()));
         }
-        for name in &new {
-            volumes.last += 1;
-            volumes.by_name.insert((*name).to_owned(), VolumeRecord { node, made_ms, number: volumes.last, is_filled: None });
-        }
-        let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
-        for name in new {
-            self.add_disk(name, self.volume(name).map_or(0, |volume| volume.number), node);
-            self.event("volume.created", name, &format!("on {on}"));
-        }
+        new.into_iter().for_each(|name| self.make_volume(name, node));
         Ok(())
+    }
+
+    /// Creates the volume, unless it exists.
+    pub(super) fn make_volume(&mut self, name: &str, node: NodeId) {
+        if self.volume(name).is_some() {
+            return;
+        }
+        let volumes = self.volumes.get_or_insert_default();
+        volumes.last += 1;
+        let number = volumes.last;
+        volumes.by_name.insert(name.to_owned(), VolumeRecord { node, made_ms: self.stamp_ms, number, is_filled: None });
+        self.add_disk(name, number, node);
+        let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
+        self.event("volume.created", name, &format!("on {on}"));
     }
 
     /// Gives up a volume at a user's request. If `used` is set, does so even if services use the volume. These services then restart with

@@ -52,6 +52,9 @@ pub enum Errand {
     /// Test whether this folder can hold the files of running containers.
     #[n(4)]
     Try(#[n(0)] String),
+    /// Keep running outside the container and copy the output of its terminal.
+    #[n(5)]
+    Terminal,
 }
 
 /// What the relay of one container does.
@@ -99,8 +102,27 @@ pub fn receive(mut from: &UnixStream) -> io::Result<Errand> {
     codec::decode(&bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
 }
 
-/// Waits until the child has executed the program. If that takes very long, for example because a large volume is being filled, the
-/// container counts as started. The child then writes any later error to the task's log.
+/// The child sends this byte when the container's files are complete. No error message begins with it.
+pub const BUILT: u8 = 0;
+
+/// Waits until the child has built the container. There is no time limit: filling a volume takes as long as its data needs.
+///
+/// # Errors
+/// The reason why the child has failed.
+pub async fn built(from: &Async<UnixStream>) -> Result<(), String> {
+    let mut text = vec![0];
+    if (&*from).read_exact(&mut text).await.is_err() {
+        return Err("the process that builds it has ended".into());
+    }
+    if text == [BUILT] {
+        return Ok(());
+    }
+    let _ = from.take(ANSWER_BYTES_MAX).read_to_end(&mut text).await;
+    Err(String::from_utf8_lossy(&text).into_owned())
+}
+
+/// Waits until the child has executed the program. If that takes very long, the program counts as started. The child then writes any
+/// later error to the task's log.
 ///
 /// # Errors
 /// The reason why the child has failed.

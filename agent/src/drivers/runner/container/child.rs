@@ -1,7 +1,7 @@
 //! `discod __container`: a child of the runner that sets up a container and then executes a program in it.
 //!
 //! The child either starts in new namespaces and builds the container from the inside, or enters an existing container. It has only one
-//! thread. For `Errand::Relay` and `Errand::Try`, it does the work itself and executes no other program.
+//! thread. For `Errand::Relay`, `Errand::Terminal` and `Errand::Try`, it does the work itself and executes no other program.
 
 use super::{
     channel::{self, Errand},
@@ -10,6 +10,7 @@ use super::{
     plan::{Network, Plan},
     relay, root,
     rootless::attempt,
+    terminal,
     trouble::cannot,
     veth,
 };
@@ -23,7 +24,10 @@ use std::{
     ffi::OsString,
     fs::File,
     io::{self, Read, Write},
-    os::{fd::AsFd, unix::net::UnixStream},
+    os::{
+        fd::{AsFd, AsRawFd},
+        unix::net::UnixStream,
+    },
     process::{ExitCode, exit},
 };
 
@@ -51,6 +55,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         Errand::Enter { first, process } => enter(first, ALL).and_then(|()| Err(become_process(&process))),
         Errand::EnterAsUser { first, process } => enter_as_user(first).and_then(|()| Err(become_process(&process))),
         Errand::Relay(order) => relay::run(&order, &control),
+        Errand::Terminal => terminal::read(),
         Errand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
     let Err(why) = done;
@@ -85,15 +90,32 @@ fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, String> {
             link_rules::make().map_err(cannot("make the rules for its links (nftables)"))?;
         }
     }
-    root::build(&plan.root, &plan.process.cwd)?;
-    let null = File::open("/dev/null").map_err(cannot("open /dev/null"))?;
-    syscall::replace_stdio(null.as_fd(), 0).map_err(cannot("replace its input"))?;
+    let around = &plan.root.surroundings;
+    for (name, value) in &around.sysctls {
+        // The node's /proc shows the settings of this process's namespaces.
+        let path = format!("/proc/sys/{}", name.replace('.', "/"));
+        let written = File::options().write(true).open(path).and_then(|mut file| file.write_all(value.as_bytes()));
+        written.map_err(cannot(format!("set {name} to `{value}`")))?;
+    }
+    let silence = around.stdin_open.then(silence).transpose().map_err(cannot("make its input"))?;
+    root::build(&plan.root, &plan.process)?;
+    if !around.tty {
+        let input = silence.map_or_else(|| File::open("/dev/null"), Ok).map_err(cannot("open /dev/null"))?;
+        syscall::replace_stdio(input.as_fd(), 0).map_err(cannot("replace its input"))?;
+    }
+    let _ = (&*control).write_all(&[channel::BUILT]);
     // Wait for the byte with which the runner lets the program start. If the connection closes instead, the runner died before the task had
     // a record.
     if (&*control).read_exact(&mut [0]).is_err() {
         exit(1);
     }
     Err(become_process(&plan.process))
+}
+
+/// An input that never ends: a pipe whose reader is also its writer.
+fn silence() -> io::Result<File> {
+    let (reader, _writer) = io::pipe()?;
+    File::options().read(true).write(true).open(format!("/proc/self/fd/{}", reader.as_raw_fd()))
 }
 
 /// `first`: the id of the container's first process, as this process sees it.

@@ -1,14 +1,9 @@
 //! Drops the rights that a process in a container must not have, and then executes the image's program.
 
-use super::{
-    plan::Process,
-    seccomp,
-    trouble::cannot,
-    users::{self, Who},
-};
-use crate::drivers::{
-    plain_file,
-    syscall::{self, Fork, Resource, become_init, become_program, filter_calls, set_defaults},
+use super::{plan::Process, seccomp, trouble::cannot, users::Who};
+use crate::{
+    drivers::syscall::{self, Fork, Resource, become_init, become_program, filter_calls, set_defaults},
+    model::surroundings::{LIMITS, Limit, OPEN_FILES_MAX},
 };
 use rustix::{
     fs::{Gid, Uid, fchown},
@@ -17,7 +12,7 @@ use rustix::{
     termios::isatty,
     thread::{
         CapabilitySet, CapabilitySets, capabilities, capability_is_in_bounding_set, clear_ambient_capability_set,
-        remove_capability_from_bounding_set, set_capabilities, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
+        remove_capability_from_bounding_set, set_capabilities, set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid,
     },
 };
 use std::{
@@ -26,8 +21,11 @@ use std::{
     path::Path,
 };
 
-/// The size limit for the image's /etc/passwd and /etc/group.
-const USERS_BYTES_MAX: u64 = 1 << 20;
+/// In the order of `LIMITS`.
+const RESOURCES: [Resource; LIMITS.len()] = {
+    use Resource::*;
+    [As, Core, Cpu, Data, Fsize, Locks, Memlock, Msgqueue, Nice, Nofile, Nproc, Rss, Rtprio, Rttime, Sigpending, Stack]
+};
 
 /// No process can have this pid (proc(5), pid_max). If the init process is given this pid as its child, it never sees that child exit, and
 /// only reaps orphaned processes.
@@ -53,14 +51,13 @@ pub fn become_process(process: &Process) -> String {
 }
 
 fn confine(process: &Process) -> Result<Who, String> {
-    let read = |path| match plain_file::read(Path::new(path), USERS_BYTES_MAX) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(cannot(format!("read the image's {path}"))(error)),
-        read => Ok(String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()),
-    };
-    let who = users::find(&process.user, &read("/etc/passwd")?, &read("/etc/group")?)?;
+    let who = Who::of(process)?;
     set_limits(process)?;
     drop_capabilities(process.capabilities).map_err(cannot("give up its capabilities"))?;
-    if !process.privileged {
+    if process.no_new_privileges {
+        set_no_new_privs(true).map_err(cannot("forbid new privileges"))?;
+    }
+    if process.is_filtered {
         // This needs CAP_SYS_ADMIN, so do it before switching to the program's user.
         filter_calls(&seccomp::filter(process.capabilities)).map_err(cannot("filter its system calls"))?;
     }
@@ -79,15 +76,23 @@ fn confine(process: &Process) -> Result<Who, String> {
 }
 
 fn set_limits(process: &Process) -> Result<(), String> {
-    let set = |resource, limit| setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) });
     let wrong = || cannot("set its limits");
-    match set(Resource::Nofile, process.files_max) {
-        // Raising the limit needs CAP_SYS_RESOURCE. Root may lack this capability in a virtual machine or a container.
-        Err(Errno::PERM) => set(Resource::Nofile, syscall::limit(Resource::Nofile).maximum.unwrap_or(process.files_max)).map_err(wrong())?,
-        done => done.map_err(wrong())?,
+    for (name, resource) in LIMITS.into_iter().zip(RESOURCES) {
+        let Some(limit) = process.limits.get(name) else { continue };
+        let set = |most: Option<u64>| {
+            let within = |limit: Option<u64>| limit.into_iter().chain(most).min();
+            let Limit { soft, hard } = *limit;
+            setrlimit(resource, Rlimit { current: within(soft), maximum: within(hard) })
+        };
+        match set((resource == Resource::Nofile).then_some(OPEN_FILES_MAX)) {
+            // Raising a limit needs CAP_SYS_RESOURCE. Root may lack this capability in a virtual machine or a container.
+            Err(Errno::PERM) => set(syscall::limit(resource).maximum).map_err(wrong())?,
+            done => done.map_err(wrong())?,
+        }
     }
     if let Some(bytes) = process.data_bytes_max {
-        set(Resource::Data, bytes).map_err(wrong())?;
+        let bytes = syscall::limit(Resource::Data).current.into_iter().chain([bytes]).min();
+        setrlimit(Resource::Data, Rlimit { current: bytes, maximum: bytes }).map_err(wrong())?;
     }
     if process.nice != 0 {
         setpriority_process(None, process.nice).map_err(wrong())?;

@@ -1,32 +1,59 @@
 //! Attaches volumes and folders of the node to a container.
 
 use super::{
+    copy::{self, Seen},
     cover::hide,
-    plan::{Attached, Places, Source},
+    parts::{OpenMerge, OpenPart, Place},
+    plan::{Places, Root},
+    planned_mounts::{Attached, Content, Source},
     trouble::cannot,
-    volumes::{self, Unfilled},
+    users::Who,
+    volumes::{self, First, Unfilled},
 };
 use crate::{
-    drivers::{runner::layers, syscall::restrict_mounts},
-    model::container::CONTENT,
+    drivers::{
+        runner::{layers, record::HELD},
+        syscall::restrict_mounts,
+    },
+    model::{codec, container::CONTENT, task::HeldFiles},
 };
 use rustix::{
-    fs::{CWD, Mode, OFlags},
+    fs::{CWD, Mode, OFlags, ResolveFlags, openat2},
+    io::Errno,
     mount::{MoveMountFlags, OpenTreeFlags, mount_bind, move_mount, open_tree},
 };
 use std::{
-    fs,
-    os::fd::{AsRawFd, OwnedFd},
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, Write},
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::fs::MetadataExt,
+    },
     path::{Path, PathBuf},
 };
 
-/// A subfolder of the task's folder. It holds private copies of the files that the container may change.
+/// A subfolder of the task's folder. It holds the container's own copies of files from beside cluster.js.
 pub const COPIES: &str = "copies";
 
-/// A mount whose source on the node has been opened.
+/// All mounts of a container, with their sources on the node opened.
+pub struct Opened<'a> {
+    /// As in the plan: outer folders come first.
+    pub mounts: Vec<Open<'a>>,
+    volumes: BTreeMap<&'a Source, Volume>,
+    /// See [`COPIES`]. `None`: no mount needs it.
+    copies: Option<OwnedFd>,
+    /// The file that tells the runner which changes were not delivered. `None`: no mount is a part.
+    held: Option<File>,
+}
+
 pub struct Open<'a> {
     mount: &'a Attached,
-    source: Opened,
+    /// `None`: the image's own folder, or a part that [`fill`] has not prepared yet.
+    tree: Option<OwnedFd>,
+    /// Parts that the container must not see, relative to the source.
+    hidden: Vec<PathBuf>,
+    part: Option<OpenPart<'a>>,
 }
 
 impl Open<'_> {
@@ -36,24 +63,15 @@ impl Open<'_> {
     }
 }
 
-enum Opened {
-    Tree {
-        tree: OwnedFd,
-        is_folder: bool,
-        /// Parts that the container must not see, relative to the source.
-        hidden: Vec<PathBuf>,
-        unfilled: Option<New>,
-    },
-    Image,
-}
-
-/// A new volume.
-struct New {
-    volume: Unfilled,
-    /// A second mount of the volume, through which it is filled.
+/// What [`fill`] needs of a volume.
+struct Volume {
+    /// A further mount of the volume, through which it is filled.
     seen: OwnedFd,
-    /// The folder from which the volume is filled. `None`: it is filled from the image.
-    content: Option<OwnedFd>,
+    /// A new volume, what it begins with, and the path of its first mount.
+    unfilled: Option<(Unfilled, First, PathBuf)>,
+    /// A mount of the folder with its notes, if it has parts.
+    notes: Option<OwnedFd>,
+    merges: Vec<OpenMerge>,
 }
 
 /// The folders that belong to a runner and its daemon. They hold keys, and sockets that give full control of the node.
@@ -69,36 +87,98 @@ pub fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<PathBuf> {
     own
 }
 
-/// Opens the sources of all mounts. Call it before `pivot_root`.
-pub fn open<'a>(mounts: &'a [Attached], places: &Places) -> Result<Vec<Open<'a>>, String> {
-    let mut sorted: Vec<&Attached> = mounts.iter().collect();
-    // Opening a new volume locks it. Sort the mounts, so that all containers take these locks in the same order and cannot deadlock.
-    sorted.sort_by(|one, other| one.source.cmp(&other.source));
-    let (mut opened, mut last) = (Vec::new(), None::<(&Source, OwnedFd)>);
-    for mount in sorted {
-        let source = match &mount.source {
-            source if last.as_ref().is_some_and(|(last, _)| *last == source) => {
-                let tree = tree(&last.as_ref().expect("it was just compared").1)?;
-                Opened::Tree { tree, is_folder: true, hidden: Vec::new(), unfilled: None }
-            }
-            Source::Volume { project, name } => {
-                let (folder, unfilled) = volumes::open(&places.volumes, project, name)?;
-                let content = || mount.filled_from.as_ref().map(|layer| tree(&content_of(places, layer)?)).transpose();
-                let unfilled =
-                    unfilled.map(|volume| Ok::<_, String>(New { volume, seen: tree(&folder)?, content: content()? })).transpose()?;
-                let tree = tree(&folder)?;
-                last = Some((&mount.source, folder));
-                Opened::Tree { tree, is_folder: true, hidden: Vec::new(), unfilled }
-            }
-            Source::Node(path) => of_node(Path::new(path), &places.own)?,
-            Source::Layer(layer) => of_layer(places, layer, mount)?,
-            Source::Image => Opened::Image,
-        };
-        opened.push(Open { mount, source });
+/// Opens the sources of all mounts. Call it before `pivot_root`. `before`: the files of `Root::before`.
+pub fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -> Result<Opened<'a>, String> {
+    let Root { mounts, places, .. } = root;
+    // Opening a new volume locks it. The map sorts the volumes, so that all containers take these locks in the same order.
+    let firsts: BTreeMap<&Source, &Attached> = mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
+    let (mut folders, mut volumes) = (BTreeMap::new(), BTreeMap::new());
+    for (source, mount) in firsts {
+        if let Source::Volume { project, name } = source {
+            let (folder, volume) = open_volume(root, mount, (project, name), before)?;
+            folders.insert(source, folder);
+            volumes.insert(source, volume);
+        }
     }
-    // As in the plan: outer folders come first.
-    opened.sort_by_key(|open| mounts.iter().position(|mount| mount == open.mount));
-    Ok(opened)
+    let open = |mount: &'a Attached| {
+        let mut open = Open { mount, tree: None, hidden: Vec::new(), part: open_part(root, mount)? };
+        match &mount.source {
+            Source::Volume { .. } if open.part.is_none() => open.tree = Some(tree(&folders[&mount.source])?),
+            Source::Node(path) => {
+                (open.tree, open.hidden) = of_node(Path::new(path), &places.own).map(|(tree, hidden)| (Some(tree), hidden))?
+            }
+            Source::Layer(layer) => open.tree = Some(tree(&content_of(places, layer)?)?),
+            Source::Volume { .. } | Source::Image => {}
+        }
+        Ok(open)
+    };
+    let mounts = mounts.iter().map(open).collect::<Result<Vec<_>, String>>()?;
+    let (copies, held) = (format!("{}/{COPIES}", places.task), format!("{}/{HELD}", places.task));
+    let copies = mounts.iter().any(|open| matches!(open.mount.source, Source::Layer(_))).then(|| {
+        tree(&fs::create_dir_all(&copies).and_then(|()| File::open(&copies)).map_err(cannot("make a folder for its files"))?.into())
+    });
+    let held = mounts.iter().any(|open| open.part.is_some()).then(|| File::create(held).map_err(cannot("make a file in its folder")));
+    Ok(Opened { mounts, volumes, copies: copies.transpose()?, held: held.transpose()? })
+}
+
+/// `mount`: the first mount of the volume.
+fn open_volume(
+    root: &Root,
+    mount: &Attached,
+    (project, name): (&str, &str),
+    before: Option<&OwnedFd>,
+) -> Result<(OwnedFd, Volume), String> {
+    let places = &root.places;
+    let (folder, unfilled) = volumes::open(&places.volumes, project, name)?;
+    let first = || match &mount.content {
+        Content::Nothing | Content::Part { .. } => Ok(First::Nothing),
+        Content::Once(layer) => Ok(First::Packed(tree(&content_of(places, layer)?)?)),
+        Content::Image => {
+            let Some(files) = before.filter(|_| root.before.iter().any(|before| before.paths.contains_key(&mount.path))) else {
+                return Ok(First::Image);
+            };
+            let (flags, resolve) =
+                (OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS);
+            match openat2(files, &*mount.path, flags, Mode::empty(), resolve) {
+                Err(Errno::NOENT | Errno::NOTDIR) => Ok(First::Image),
+                opened => tree(&opened.map_err(cannot(format!("open {} of its predecessor", mount.path)))?).map(First::Earlier),
+            }
+        }
+    };
+    let unfilled = unfilled.map(|volume| Ok::<_, String>((volume, first()?, PathBuf::from(&mount.path)))).transpose()?;
+    let notes = matches!(mount.content, Content::Part { .. }).then(|| tree(&volumes::open_notes(&places.volumes, project, name)?));
+    let mut merges = Vec::new();
+    for (source, below) in &mount.merges {
+        // A volume that no container has ever filled has nothing to give.
+        if let Source::Volume { project, name } = source
+            && let (files, None) = volumes::open(&places.volumes, project, name)?
+        {
+            let notes = tree(&volumes::open_notes(&places.volumes, project, name)?)?;
+            merges.push(OpenMerge { name: name.clone(), files: tree(&files)?, notes, below: below.clone() });
+        }
+    }
+    let volume = Volume { seen: tree(&folder)?, unfilled, notes: notes.transpose()?, merges };
+    Ok((folder, volume))
+}
+
+fn open_part<'a>(root: &Root, mount: &'a Attached) -> Result<Option<OpenPart<'a>>, String> {
+    let Content::Part { part, written, layer } = &mount.content else { return Ok(None) };
+    let files = |layer: &str| tree(&content_of(&root.places, layer)?);
+    let before = root.before.as_ref().and_then(|before| Some((&before.folder, before.paths.get(&mount.path)?.clone()?)));
+    let own_copy = before.as_ref().and_then(|(folder, _)| File::open(format!("{folder}/{COPIES}/{}", copy_name(&mount.path))).ok());
+    let first = if own_copy.is_some() { before.map(|(_, layer)| layer) } else { part.first_layer.map(|layer| layer.hex()) };
+    Ok(Some(OpenPart {
+        part,
+        written,
+        layer: layer.as_deref().map(|layer| Ok::<_, String>((layer, files(layer)?))).transpose()?,
+        first: first.and_then(|layer| files(&layer).ok()),
+        own_copy: own_copy.map(|file| tree(&file.into())).transpose()?,
+    }))
+}
+
+/// The name of a copy in [`COPIES`]. `/a/b` and `/a_b` must get different names.
+fn copy_name(path: &str) -> String {
+    path.replace('_', "_u").replace('/', "_s")
 }
 
 /// Opens the file or folder that a layer holds. The layer was packed from local files next to cluster.js.
@@ -108,27 +188,8 @@ fn content_of(places: &Places, layer: &str) -> Result<OwnedFd, String> {
     opened.map_err(|_| format!("layer {layer} with its files is not on this node: start the task again"))
 }
 
-/// Layers are shared between containers. So if the mount is writable, the container gets its own copy of the file. The copy is deleted with
-/// the container.
-fn of_layer(places: &Places, layer: &str, mount: &Attached) -> Result<Opened, String> {
-    let mut content = content_of(places, layer)?;
-    let (own, path) = (format!("/proc/self/fd/{}", content.as_raw_fd()), &mount.path);
-    let is_folder = Path::new(&own).is_dir();
-    if !mount.read_only {
-        if is_folder {
-            return Err(format!("the folder for {path} can only be attached with `:ro`"));
-        }
-        let folder = format!("{}/{COPIES}", places.task);
-        // `/a/b` and `/a_b` must get different names.
-        let copy = format!("{folder}/{}", path.replace('_', "_u").replace('/', "_s"));
-        let copied = fs::create_dir_all(&folder).and_then(|()| fs::copy(&own, &copy));
-        copied.map_err(cannot(format!("copy the file for {path}")))?;
-        content = rustix::fs::open(copy, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(cannot("open it"))?;
-    }
-    Ok(Opened::Tree { tree: tree(&content)?, is_folder, hidden: Vec::new(), unfilled: None })
-}
-
-fn of_node(path: &Path, own: &[String]) -> Result<Opened, String> {
+/// Returns a mount of the folder, and the paths in it that must be hidden.
+fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), String> {
     let shown = path.display();
     if !path.exists() {
         // The missing folder will be created. First check that it would not be inside one of Disco's own folders.
@@ -142,7 +203,7 @@ fn of_node(path: &Path, own: &[String]) -> Result<Opened, String> {
     let real = fs::read_link(format!("/proc/self/fd/{}", source.as_raw_fd())).map_err(cannot(format!("find {shown}")))?;
     refuse_own(&real, own, path)?;
     let hidden = own.iter().filter_map(|own| Path::new(own).strip_prefix(&real).ok()).map(Path::to_owned).collect();
-    Ok(Opened::Tree { tree: tree(&source)?, is_folder: real.is_dir(), hidden, unfilled: None })
+    Ok((tree(&source)?, hidden))
 }
 
 fn refuse_own(real: &Path, own: &[String], path: &Path) -> Result<(), String> {
@@ -158,25 +219,84 @@ fn tree(source: &OwnedFd) -> Result<OwnedFd, String> {
     open_tree(source, "", copy | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE).map_err(cannot("copy a mount of this node"))
 }
 
-/// Fills a new volume, either with local files that were next to cluster.js, or with the files that the image has at the volume's path.
-/// Call it after `pivot_root`, and before any mount is attached.
-pub fn fill(open: &mut Open<'_>) -> Result<(), String> {
-    match &mut open.source {
-        Opened::Tree { unfilled, .. } => {
-            unfilled.take().map_or(Ok(()), |new| new.volume.fill(&new.seen, Path::new(&open.mount.path), new.content))
+/// Fills new volumes, delivers files from beside cluster.js, and lets the container's user `who` use them. Call it after `pivot_root`,
+/// and before any mount is attached.
+pub fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> Result<(), String> {
+    let mut held = Vec::new();
+    for (source, volume) in std::mem::take(&mut opened.volumes) {
+        let mut parts: Vec<_> = opened.mounts.iter_mut().filter(|open| open.mount.source == *source && open.part.is_some()).collect();
+        if volume.unfilled.is_none() && parts.is_empty() {
+            continue;
         }
-        Opened::Image => Ok(()),
+        let seen = Seen::new(&volume.seen).map_err(cannot("open a volume"))?;
+        volume.unfilled.map_or(Ok(()), |(unfilled, first, at)| unfilled.fill(&seen, &at, first))?;
+        let Some(notes) = &volume.notes else { continue };
+        let notes = Seen::new(notes).map_err(cannot("open the notes of a volume"))?;
+        let _locked = File::open(&*notes).and_then(|folder| folder.lock().map(|()| folder)).map_err(cannot("lock a volume"))?;
+        for merge in &volume.merges {
+            merge.carry_out(&seen, &notes).map_err(cannot(format!("copy the volume `{}` into its new place", merge.name)))?;
+        }
+        parts.sort_by_key(|open| open.part.as_ref().map(|part| part.part.below.len()));
+        for open in parts {
+            let Some(part) = open.part.take() else { continue };
+            let writer = who.filter(|_| !open.mount.read_only);
+            let (written, place) = (part.written, Place { volume: &seen, notes: &notes, at: Path::new(&open.mount.path), writer });
+            let (tree, files) = part.prepare(&place).map_err(cannot(format!("bring {written} into its volume")))?;
+            open.tree = Some(tree);
+            held.extend(files);
+        }
     }
+    if let Some(mut file) = opened.held.take().filter(|_| !held.is_empty()) {
+        file.write_all(&codec::encode::<Vec<HeldFiles>>(&held)).map_err(cannot("note which files are not delivered"))?;
+    }
+    let Some(copies) = opened.copies.take() else { return Ok(()) };
+    let copies = Seen::new(&copies).map_err(cannot("open the folder for its files"))?;
+    for open in opened.mounts.iter_mut().filter(|open| matches!(open.mount.source, Source::Layer(_))) {
+        let Some(layer) = open.tree.take() else { continue };
+        let from = Seen::new(&layer).map_err(cannot(format!("open the files for {}", open.mount.path)))?;
+        let own = own_copy(&from, open.mount, &copies, who).map_err(cannot(format!("copy the files for {}", open.mount.path)))?;
+        open.tree = Some(tree(&own.into())?);
+    }
+    Ok(())
+}
+
+/// Layers are shared between containers. So a container gets a copy of its own if it may write to a file, or if its user could not read
+/// all files. The copy stays with the container's own files. Returns what is to be mounted.
+fn own_copy(from: &Path, mount: &Attached, copies: &Path, who: Option<&Who>) -> io::Result<File> {
+    let (about, to) = (fs::metadata(from)?, copies.join(copy_name(&mount.path)));
+    if !mount.read_only && about.is_dir() {
+        return Err(io::Error::other("the folder can only be attached with `:ro`"));
+    }
+    let rights = if mount.read_only { 4 } else { 6 };
+    let lacking = who.filter(|who| who.uid != 0 && !to.exists() && !may_all(who, rights, from).unwrap_or(true));
+    if !to.exists() && (lacking.is_some() || !mount.read_only) {
+        let new = copies.join("new");
+        let _ = fs::remove_dir_all(&new).or_else(|_| fs::remove_file(&new));
+        if about.is_dir() { fs::create_dir(&new).and_then(|()| copy::folder(from, &new)) } else { copy::one(from, &new, &about) }?;
+        lacking.map_or(Ok(()), |who| copy::give(&new, Some(about.uid()), (who.uid, who.gid)))?;
+        copy::sync(&new).and_then(|()| fs::rename(&new, &to))?;
+    }
+    File::open(if to.exists() { &to } else { from })
+}
+
+fn may_all(who: &Who, rights: u32, path: &Path) -> io::Result<bool> {
+    let about = fs::symlink_metadata(path)?;
+    let may = who.may(rights | u32::from(about.is_dir()), (about.uid(), about.gid(), about.mode()));
+    if may && about.is_dir() {
+        return fs::read_dir(path)?.try_fold(true, |all, entry| Ok(all && may_all(who, rights, &entry?.path())?));
+    }
+    Ok(may)
 }
 
 /// Attaches an open mount. Call it after `pivot_root`.
 pub fn attach(open: Open<'_>) -> Result<(), String> {
     let Attached { path, read_only, .. } = open.mount;
-    let Opened::Tree { tree, is_folder, hidden, .. } = open.source else {
+    let Open { tree: Some(tree), hidden, .. } = open else {
         fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
         return mount_bind(&**path, &**path).map_err(cannot(format!("keep {path} writable")));
     };
-    make_place(Path::new(path), is_folder)?;
+    let tree = File::from(tree);
+    make_place(Path::new(path), tree.metadata().map_err(cannot(format!("open what belongs at {path}")))?.is_dir())?;
     // This needs Linux 5.12. Older kernels cannot make the submounts of a folder read-only.
     restrict_mounts(&tree, *read_only, false).map_err(cannot(format!("protect {path}")))?;
     // Follow a symbolic link at the target path, as Docker does. For example, /var/run is a link in many images.

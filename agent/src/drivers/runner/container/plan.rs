@@ -3,17 +3,21 @@
 //!
 //! Images rely on Docker's rules for entrypoints, commands and variables, so this module follows the same rules.
 
-use super::{capabilities, volumes::names_of};
+use super::{
+    capabilities,
+    planned_mounts::{Attached, Earlier, inside, mounts},
+};
 use crate::{
     drivers::runner::{
         stage::{link_variables, marks},
         wire::NodeInfo,
     },
     model::{
-        container::{ContainerSpec, Content, ImageConfig, Mount, MountSource},
+        container::{ContainerSpec, Content, ImageConfig},
         link::{link_address, link_address_on_node},
         secret::{self, SecretValue, TaskSecrets},
         service::{ServiceSpec, single_of},
+        surroundings::{FileRights, Limit, Surroundings, check_sysctl},
         task::TaskOrder,
     },
 };
@@ -74,6 +78,10 @@ pub struct Root {
     /// The runner is not root, and the container is in a user namespace.
     #[n(13)]
     pub is_rootless: bool,
+    #[n(14)]
+    pub surroundings: Surroundings,
+    #[n(15)]
+    pub before: Option<Earlier>,
 }
 
 /// A file whose content comes from the declaration.
@@ -83,6 +91,8 @@ pub struct GivenFile {
     pub path: String,
     #[cbor(n(1), with = "minicbor::bytes")]
     pub bytes: Vec<u8>,
+    #[n(2)]
+    pub rights: FileRights,
 }
 
 /// Leaves out the content, which may be a secret.
@@ -127,40 +137,6 @@ pub enum Network {
     Relayed,
 }
 
-/// A folder or file from outside of the image.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Attached {
-    #[n(0)]
-    pub source: Source,
-    #[n(1)]
-    pub path: String,
-    #[n(2)]
-    pub read_only: bool,
-    /// The layer from which a new volume is filled. `None`: the volume is filled from the image's folder.
-    #[n(3)]
-    pub filled_from: Option<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum Source {
-    #[n(0)]
-    Volume {
-        #[n(0)]
-        project: String,
-        #[n(1)]
-        name: String,
-    },
-    /// An absolute path on the node.
-    #[n(1)]
-    Node(#[n(0)] String),
-    /// The image's own folder, which stays writable while the rest of the image is read-only.
-    #[n(2)]
-    Image,
-    /// The file or folder in the layer with this name. The layer was packed from local files next to cluster.js.
-    #[n(3)]
-    Layer(#[n(0)] String),
-}
-
 /// A program in a container, and its rights.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Process {
@@ -176,10 +152,12 @@ pub struct Process {
     pub user: String,
     #[n(4)]
     pub capabilities: u64,
+    /// Whether its system calls are filtered.
     #[n(5)]
-    pub privileged: bool,
+    pub is_filtered: bool,
+    /// By the names in `surroundings::LIMITS`.
     #[n(6)]
-    pub files_max: u64,
+    pub limits: BTreeMap<String, Limit>,
     /// RLIMIT_DATA, if no control group can limit the memory.
     #[n(7)]
     pub data_bytes_max: Option<u64>,
@@ -191,6 +169,11 @@ pub struct Process {
     /// There is no program: the process waits until it is killed.
     #[n(10)]
     pub waits: bool,
+    /// Further groups of the user: names or numbers.
+    #[n(11)]
+    pub groups: Vec<String>,
+    #[n(12)]
+    pub no_new_privileges: bool,
 }
 
 /// Leaves out the arguments and the values of the variables, because they may be secrets.
@@ -225,6 +208,14 @@ impl Plan {
             return Err(format!("`hostname` is longer than {HOST_NAME_BYTES_MAX} bytes"));
         }
         let waits = single_of(&order.service).is_some();
+        let mut surroundings = container.surroundings.as_deref().cloned().unwrap_or_default();
+        // The program of `disco run` gets the user's own terminal.
+        surroundings.tty &= !waits;
+        for name in surroundings.sysctls.keys() {
+            check_sysctl(name, container.host_network).map_err(|why| format!("cannot set {name}: {why}"))?;
+        }
+        let (mut limits, files) = (surroundings.limits.clone(), Some(container.files_max.unwrap_or(FILES_MAX)));
+        limits.entry("nofile".into()).or_insert(Limit { soft: files, hard: files });
         let process = Process {
             waits,
             command: if waits { Vec::new() } else { command(image, &secret::command_of(spec, secrets), container)? },
@@ -235,15 +226,17 @@ impl Plan {
                 true => capabilities::ALL,
                 false => capabilities::set(&container.capabilities_added, &container.capabilities_dropped)?,
             },
-            privileged: container.privileged,
-            files_max: container.files_max.unwrap_or(FILES_MAX),
+            is_filtered: !container.privileged && !surroundings.unconfined,
+            limits,
+            groups: surroundings.groups.clone(),
+            no_new_privileges: surroundings.no_new_privileges,
             data_bytes_max: None,
             nice: 0,
             init: container.init,
         };
         let root = Root {
             layers: image.layers.iter().rev().map(|layer| layer.hex()).collect(),
-            mounts: mounts(image, container, &spec.data().zip(order.volumes.iter().copied()).collect())?,
+            mounts: mounts(image, container, order)?,
             tmpfs: container.tmpfs.iter().map(|path| inside(path)).collect::<Result<_, _>>()?,
             shm_bytes: container.shm_bytes.unwrap_or(SHM_BYTES),
             devices: container.devices.iter().map(|path| device(path)).collect::<Result<_, _>>()?,
@@ -254,8 +247,10 @@ impl Plan {
             network,
             places: Places::default(),
             has_links: spec.links.is_some(),
-            files: container.files.iter().map(|(path, content)| given(path, content, secrets)).collect::<Result<_, _>>()?,
+            files: container.files.iter().map(|(path, content)| given(path, content, secrets, &surroundings)).collect::<Result<_, _>>()?,
             is_rootless: false,
+            surroundings,
+            before: None,
         };
         if root.layers.is_empty() {
             return Err("its image has no files".into());
@@ -328,17 +323,23 @@ fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, no
     let mut set = |name: &str, value: &str| variables.insert(name.to_owned(), value.to_owned());
     set("PATH", PATH);
     set("HOSTNAME", host_name);
+    let around = order.spec.container.as_ref().and_then(|container| container.surroundings.as_deref());
+    if around.is_some_and(|around| around.tty) {
+        set("TERM", "xterm");
+    }
     for (name, value) in image.env.iter().filter_map(|variable| variable.split_once('=')) {
         set(name, value);
     }
     for port in &order.spec.ports {
         set(&format!("DISCO_PORT_{}", port.port), &port.port.to_string());
     }
-    if let Some(first) = order.spec.ports.first() {
-        set("PORT", &first.port.to_string());
-    }
-    for (name, value) in link_variables(order, |name, _| name.to_owned()) {
-        set(&name, &value);
+    if !around.is_some_and(|around| around.compose) {
+        if let Some(first) = order.spec.ports.first() {
+            set("PORT", &first.port.to_string());
+        }
+        for (name, value) in link_variables(order, |name, _| name.to_owned()) {
+            set(&name, &value);
+        }
     }
     for (name, value) in &order.spec.env {
         set(name, value);
@@ -365,9 +366,14 @@ fn address_of_link(order: &TaskOrder, container: &ContainerSpec, index: u8) -> I
     if container.host_network { link_address_on_node(order.number, index) } else { link_address(index) }
 }
 
-/// Builds a host name that is valid in DNS, such as `blog-web-17`.
+/// Builds a host name that is valid in DNS, such as `blog-web` or `blog-web-17`.
 fn host_name_of(order: &TaskOrder) -> String {
-    let name = format!("{}-{}", order.service, order.number.0).replace(['/', '_', '.'], "-");
+    let mut name = order.service.replace(['/', '_', '.'], "-");
+    let number = order.host.unwrap_or(order.number.0);
+    // In /etc/hosts, the container's own name would hide a link with that name.
+    if number != 0 || order.spec.links.iter().any(|links| links.contains_key(&name)) {
+        name = format!("{name}-{number}");
+    }
     name[name.len().saturating_sub(HOST_NAME_BYTES_MAX - 1)..].trim_start_matches('-').to_owned()
 }
 
@@ -375,61 +381,12 @@ fn absolute(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
 }
 
-/// Checks that a path can be used as a mount point in the container.
-fn inside(path: &str) -> Result<String, String> {
-    let path = path.trim_end_matches('/');
-    if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
-        return Err(format!("`{path}` is not a path inside the container: it must begin with `/` and name a folder below it"));
-    }
-    Ok(path.to_owned())
-}
-
 fn device(path: &str) -> Result<String, String> {
     let is_device = path.starts_with("/dev/") && !path.split('/').any(|part| part == "..");
     is_device.then(|| path.to_owned()).ok_or_else(|| format!("`{path}` is not a device: it must be a path below /dev/"))
 }
 
-fn given(path: &str, content: &Content, secrets: &TaskSecrets) -> Result<GivenFile, String> {
+fn given(path: &str, content: &Content, secrets: &TaskSecrets, around: &Surroundings) -> Result<GivenFile, String> {
     let bytes = secret::bytes_of(content, secrets).ok_or_else(|| format!("the secret for {path} is missing"))?;
-    Ok(GivenFile { path: inside(path)?, bytes: bytes.to_vec() })
-}
-
-/// Returns all mounts, sorted so that outer folders come before the folders inside them.
-fn mounts(image: &ImageConfig, container: &ContainerSpec, numbers: &BTreeMap<&str, u64>) -> Result<Vec<Attached>, String> {
-    let mut attached = container.mounts.iter().map(|mount| attached(mount, numbers)).collect::<Result<Vec<_>, String>>()?;
-    let is_taken = |path: &String| attached.iter().any(|other| other.path == *path) || container.tmpfs.contains(path);
-    if container.read_only {
-        // In Docker, the paths that the image declares as volumes stay writable in a read-only container. Do the same.
-        let volumes = image.volumes.iter().filter_map(|path| inside(path).ok()).filter(|path| !is_taken(path));
-        let volumes: Vec<_> = volumes.map(|path| Attached { source: Source::Image, path, read_only: false, filled_from: None }).collect();
-        attached.extend(volumes);
-    }
-    attached.sort_by_key(|one| one.path.split('/').count());
-    Ok(attached)
-}
-
-/// `numbers`: the number of each volume, by its full name.
-fn attached(mount: &Mount, numbers: &BTreeMap<&str, u64>) -> Result<Attached, String> {
-    let volume = |full: &str| {
-        let (project, name) = names_of(full, numbers.get(full).copied())?;
-        Ok::<_, String>(Source::Volume { project, name })
-    };
-    let mut filled_from = None;
-    let source = match &mount.source {
-        MountSource::Volume(full) => volume(full)?,
-        MountSource::Node(path) if path.starts_with('/') => Source::Node(path.clone()),
-        MountSource::Node(path) => return Err(format!("`{path}` is not a path on the node: it must begin with `/`")),
-        MountSource::Local(files) => {
-            let layer = files.packed.map(|packed| packed.layer.hex());
-            match (&files.volume, layer) {
-                (Some(full), layer) => {
-                    filled_from = layer;
-                    volume(full)?
-                }
-                (None, Some(layer)) => Source::Layer(layer),
-                (None, None) => return Err(format!("the content of {} is missing", files.path)),
-            }
-        }
-    };
-    Ok(Attached { source, path: inside(&mount.path)?, read_only: mount.read_only, filled_from })
+    Ok(GivenFile { path: inside(path)?, bytes: bytes.to_vec(), rights: around.files.get(path).copied().unwrap_or_default() })
 }

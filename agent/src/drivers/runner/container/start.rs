@@ -2,10 +2,11 @@
 
 use super::{
     channel::{self, Errand},
-    end, firewall, helper,
+    end, firewall, hand_over, helper,
     plan::{Network, Places, Plan},
     relay,
     tables::{self, Door},
+    terminal,
     trouble::cannot,
     veth::{GATEWAY, Link, name_of},
     volumes,
@@ -27,7 +28,7 @@ use crate::{
     model::{ids::NodeId, service::PortSpec, units},
 };
 use async_channel::Receiver;
-use futures_lite::{AsyncWriteExt, FutureExt};
+use futures_lite::AsyncWriteExt;
 use smol::Async;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -86,7 +87,7 @@ impl Building {
                 let (child, mut task, means, reason) = (self.child, self.task, self.means, why.clone());
                 let undo = move || {
                     drop(child);
-                    clean(&means, &mut task);
+                    end::clean(&mut task);
                     give_up(&means, &mut task, &reason);
                 };
                 helpers::unblock(undo).await;
@@ -126,10 +127,8 @@ fn tell(control: &UnixStream, errand: &Errand) -> Result<(), String> {
 /// Lets the child execute the image's program as soon as the task's links are open.
 async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> Result<(), String> {
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
-    let failed = async {
-        let _ = control.readable().await;
-    };
-    until_open(task, opened).or(failed).await;
+    channel::built(&control).await?;
+    until_open(task, opened).await;
     // If the child has failed already, its answer says why.
     let _ = (&control).write_all(&[1]).await;
     channel::answer(control.into_inner().map_err(cannot("wait for its program"))?).await
@@ -139,7 +138,7 @@ async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> 
 /// record of the task's last run, which has ended.
 ///
 /// # Errors
-/// A message for the user that says why the container cannot start. In that case, nothing is left of the container.
+/// A message for the user that says why the container cannot start. In that case, only its own files are left of the container.
 pub fn start(
     node: &NodeInfo,
     means: &Means,
@@ -155,7 +154,7 @@ pub fn start(
         before.as_ref().and_then(|task| task.network.as_ref()).map_or_else(|| spread(order.number.0, node.node), |network| network.link);
     if let Some(before) = &mut before {
         // Clean up after the last run, in case the runner was killed before it could do so.
-        clean(means, before);
+        end::clean(before);
     }
     let host = ports::own_address(&node.host);
     let address = |port: &PortSpec| if container.host_network { host } else { address_of(port, host) };
@@ -193,6 +192,7 @@ pub fn start(
         storage::device::provide(&runner_of(&folder).join(volumes::FOLDER), node.volumes_device.as_deref())?;
     }
 
+    plan.root.before = hand_over::earlier(&means.tasks, order)?;
     let mut stage = Stage::set(means, order, request.restarts, None)?;
     if !stage.can_limit {
         plan.process.data_bytes_max = order.spec.memory;
@@ -212,7 +212,9 @@ pub fn start(
     let doors = doors_of(&order.spec.ports, &ports, host);
     let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors).and_then(|(child, control, link)| {
         let mut errand = Some(Errand::Build(Box::new(plan)));
-        if let Some(errand) = errand.take_if(|_| volumes.is_empty()) {
+        // Files are taken over only into a folder with a record. The next runner would delete any other.
+        let is_ready = volumes.is_empty() && request.order.follows.is_empty();
+        if let Some(errand) = errand.take_if(|_| is_ready) {
             tell(&control, &errand)?;
         }
         let (mut task, process) = stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
@@ -220,8 +222,8 @@ pub fn start(
             link.as_ref().map(|link| TaskNetwork { link: link.number, address: host.to_string(), own: Some(link.address.to_string()) });
         means.tasks.write(&task).map_err(unrecorded)?;
         let reserved = reserve(&task);
-        if let Err(why) = connect(&stage, &task, link) {
-            clean(means, &mut task);
+        if let Err(why) = hand_over::take_files(&means.tasks, &task.order).and_then(|()| connect(&stage, &task, link)) {
+            end::clean(&mut task);
             return Err(why);
         }
         Ok((task.clone(), process, reserved, Building { child, control, task, means: means.clone(), errand, volumes }))
@@ -230,7 +232,6 @@ pub fn start(
         Ok((task, process, reserved, building)) => Ok((Started { task, process, output: stage.output, reserved }, building)),
         Err(why) => {
             stage.strike(means);
-            end::remove_files(&stage.folder);
             Err(why)
         }
     }
@@ -244,7 +245,11 @@ fn begin(
     (host, wanted): (IpAddr, u16),
     doors: &[Door],
 ) -> Result<(Builder, UnixStream, Option<Link>), String> {
-    let (program, control) = helper::program(namespaces.cast_unsigned(), false)?;
+    let tty = plan.root.surroundings.tty;
+    if tty {
+        terminal::connect(stage)?;
+    }
+    let (program, control) = helper::program(namespaces.cast_unsigned(), tty)?;
     let child = stage.fork(&program)?;
     let builder = Builder(Some(child.pid));
     let pid = child.pid;
@@ -278,10 +283,6 @@ fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), Str
     tables::make(&name, link, &doors(task)).map_err(cannot("connect its network (nftables)"))?;
     firewall::let_through(&interface, &name).into_iter().for_each(|hint| stage.note(&hint));
     Ok(())
-}
-
-fn clean(means: &Means, task: &mut TaskFile) {
-    end::clean(&means.tasks.folder(task.number()), task);
 }
 
 /// Returns the runner's folder, given the folder of a task.
@@ -321,8 +322,8 @@ fn doors(task: &TaskFile) -> Vec<Door> {
 
 /// `ports`: the node's port for each declared one.
 fn doors_of(declared: &[PortSpec], ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<Door> {
-    let door =
-        |port: &PortSpec| Some(Door { address: address_of(port, host), port: *ports.get(&port.port)?, udp: port.udp, inside: port.port });
+    let outside = |port: &PortSpec| port.public.or_else(|| ports.get(&port.port).copied());
+    let door = |port: &PortSpec| Some(Door { address: address_of(port, host), port: outside(port)?, udp: port.udp, inside: port.port });
     declared.iter().filter_map(door).collect()
 }
 

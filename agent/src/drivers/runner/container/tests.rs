@@ -2,7 +2,8 @@
 
 use super::{
     capabilities,
-    plan::{Network, Plan, Source},
+    plan::{Network, Plan},
+    planned_mounts::Source,
     volumes::NO_PROJECT,
 };
 use crate::{
@@ -31,21 +32,7 @@ fn plan(image: &ImageConfig, change: impl FnOnce(&mut ServiceSpec, &mut Containe
     let mut container = ContainerSpec::new(Image { name: "app:1".into(), digest: None });
     change(&mut spec, &mut container);
     let service = "blog/web_app".to_owned();
-    let order = TaskOrder {
-        number: TaskNumber(17),
-        service,
-        version: 1,
-        wanted: true,
-        spec,
-        hold: None,
-        user: None,
-        volumes: vec![],
-        link_ports: Default::default(),
-        drains: false,
-        sizes: Default::default(),
-        disks: Vec::new(),
-        filled: Vec::new(),
-    };
+    let order = TaskOrder { number: TaskNumber(17), service, version: 1, wanted: true, spec, ..TaskOrder::default() };
     let node = NodeInfo { node: NodeId(1), name: "n1".into(), host: "127.0.0.1".into(), cluster: ClusterId(1), volumes_device: None };
     Plan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")
 }
@@ -103,7 +90,7 @@ fn user_and_folder_come_from_the_image_unless_they_are_declared() {
 
 #[test]
 fn mounts_are_checked_and_the_outer_ones_come_first() {
-    let mount = |source, path: &str| Mount { source, path: path.into(), read_only: false };
+    let mount = |source, path: &str| Mount { source, path: path.into(), read_only: false, filling: None };
     let volume = |name: &str| MountSource::Volume(name.into());
     let image = ImageConfig { volumes: words("/data /cache/"), ..image() };
     let made = plan(&image, |_, container| {
@@ -112,7 +99,7 @@ fn mounts_are_checked_and_the_outer_ones_come_first() {
     });
     let found = made.expect("it is complete").root.mounts;
     let named = |project: &str, name: &str| Source::Volume { project: project.into(), name: name.into() };
-    let expected = [(named(NO_PROJECT, "top"), "/data"), (Source::Image, "/cache"), (named("blog", "db"), "/data/inner")];
+    let expected = [(Source::Image, "/cache"), (named(NO_PROJECT, "top"), "/data"), (named("blog", "db"), "/data/inner")];
     assert_eq!(
         found.into_iter().map(|one| (one.source, one.path)).collect::<Vec<_>>(),
         expected.map(|(source, path)| (source, path.into()))

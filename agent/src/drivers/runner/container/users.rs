@@ -1,5 +1,12 @@
 //! Finds the user of a container in the image's own /etc/passwd and /etc/group. The rules are Docker's.
 
+use super::{plan::Process, trouble::cannot};
+use crate::drivers::plain_file;
+use std::{io::ErrorKind, path::Path};
+
+/// The size limit for the image's /etc/passwd and /etc/group.
+const USERS_BYTES_MAX: u64 = 1 << 20;
+
 /// The user and groups that a container's program runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Who {
@@ -8,6 +15,31 @@ pub struct Who {
     /// All groups of the user, including `gid`.
     pub groups: Vec<u32>,
     pub home: String,
+}
+
+impl Who {
+    /// Finds the program's user in the container's files. Call it after `pivot_root`.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub fn of(process: &Process) -> Result<Who, String> {
+        let read = |path| match plain_file::read(Path::new(path), USERS_BYTES_MAX) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(cannot(format!("read the image's {path}"))(error)),
+            read => Ok(String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()),
+        };
+        let group = read("/etc/group")?;
+        let mut who = find(&process.user, &read("/etc/passwd")?, &group)?;
+        for name in &process.groups {
+            who.groups.push(find(&format!(":{name}"), "", &group)?.gid);
+        }
+        Ok(who)
+    }
+
+    /// Whether the user has these rights (4: read, 2: write, 1: enter) for a file with this owner, group and mode.
+    pub fn may(&self, rights: u32, (uid, gid, mode): (u32, u32, u32)) -> bool {
+        let shift = if uid == self.uid { 6 } else { 3 * u32::from(self.groups.contains(&gid)) };
+        self.uid == 0 || mode >> shift & rights == rights
+    }
 }
 
 /// `wanted` is `user` or `user:group`, where each part is a name or a numeric id; empty means root. A numeric id does not need an entry in

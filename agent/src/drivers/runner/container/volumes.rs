@@ -7,22 +7,24 @@
 //! can name other content instead. The volume has a temporary name until it is completely filled. Once a volume has its final name, it may
 //! be in use, so it is never filled again.
 
-use super::trouble::cannot;
+use super::{
+    copy::{self, Seen},
+    trouble::cannot,
+};
 use crate::{
-    drivers::runner::storage::sized,
+    drivers::runner::storage::{paths, sized},
     model::{ids::ClusterId, service::is_name},
 };
 use rustix::{
-    fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, Timespec, Timestamps, XattrFlags, flock, getxattr, setxattr, utimensat},
+    fs::{FlockOperation, Mode, OFlags, flock},
     io::Errno,
-    mount::{MoveMountFlags, UnmountFlags, move_mount, unmount},
 };
 use std::{
     fs::{self, DirBuilder, Metadata},
     io::{self, ErrorKind},
     os::{
-        fd::{AsFd, OwnedFd},
-        unix::fs::{DirBuilderExt, MetadataExt, lchown, symlink},
+        fd::OwnedFd,
+        unix::fs::{DirBuilderExt, MetadataExt},
     },
     path::{Path, PathBuf},
 };
@@ -31,13 +33,6 @@ use std::{
 pub const FOLDER: &str = "volumes";
 /// The folder with the volumes of the first project, which has no name.
 pub const NO_PROJECT: &str = "_";
-/// The extended attribute that holds an executable's capabilities. It has at most 24 bytes.
-const CAPABILITIES: &str = "security.capability";
-
-/// Where a new volume is mounted while it is filled.
-const FILLED_AT: &str = "/dev/.disco-volume";
-/// Where the folder with a new volume's content is mounted, unless the content comes from the image.
-const CONTENT_AT: &str = "/dev/.disco-content";
 
 /// A volume that has not yet been filled or given its final name.
 pub struct Unfilled {
@@ -124,110 +119,44 @@ fn unfinished(name: &str) -> String {
     format!(".{name}.new")
 }
 
+/// What a new volume begins with.
+pub enum First {
+    /// The image's folder, if there is one.
+    Image,
+    Nothing,
+    /// Files from beside cluster.js, as an earlier release has packed them. They get the owner of the image's folder, because that user
+    /// will work with them.
+    Packed(OwnedFd),
+    /// The folder of an ended container.
+    Earlier(OwnedFd),
+}
+
 impl Unfilled {
-    /// Fills the volume, and then gives it its final name. The files come from `content` if it is given, and otherwise from the image's
-    /// folder `from` if that exists. Files from `content` get the owner of the image's folder, because that user will work with them.
-    pub fn fill(self, volume: impl AsFd, from: &Path, content: Option<OwnedFd>) -> Result<(), String> {
-        let wrong = || format!("fill the volume at {} with the files of the image", from.display());
-        let device = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir).map(|about| about.dev());
-        let image = device(Path::new("/"));
+    /// Fills the volume, and then gives it its final name. `to`: the volume. `at`: where the container will have it.
+    pub fn fill(self, to: &Path, at: &Path, first: First) -> Result<(), String> {
+        let wrong = || format!("fill the volume at {} with its first files", at.display());
+        let about = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir);
         // A link in the image may lead into a kernel file system like /sys, whose files must not be copied into a volume.
-        let in_image = device(from).filter(|from| Some(*from) == image);
-        if in_image.is_some() || content.is_some() {
-            let to = attach_at(FILLED_AT, &volume).map_err(cannot(wrong()))?;
-            // After a power cut, a volume that has its final name must have its content too.
-            let filled = match (&content, in_image) {
-                (Some(content), _) => attach_at(CONTENT_AT, content).and_then(|content| {
-                    copy_folder(content, to, fs::metadata(content)?.dev())?;
-                    if in_image.is_some() {
-                        own_all(to, &fs::metadata(from)?)?;
-                    }
-                    detach(content)
-                }),
-                (None, Some(image)) => copy_folder(from, to, image),
-                (None, None) => Ok(()),
-            };
-            filled.and_then(|()| sync_files(to)).and_then(|()| detach(to)).map_err(cannot(wrong()))?;
-        }
+        let in_image = about(at).filter(|folder| about(Path::new("/")).is_some_and(|image| image.dev() == folder.dev()));
+        let filled = match first {
+            First::Image if in_image.is_some() => copy::folder(at, to),
+            First::Image | First::Nothing => Ok(()),
+            First::Earlier(files) => Seen::new(&files).and_then(|files| copy::folder(&files, to)),
+            First::Packed(files) => Seen::new(&files)
+                .and_then(|files| copy::folder(&files, to))
+                .and_then(|()| in_image.map_or(Ok(()), |like| copy::give(to, None, (like.uid(), like.gid())))),
+        };
+        // After a power cut, a volume that has its final name must have its content too.
+        filled.and_then(|()| copy::sync(to)).map_err(cannot(wrong()))?;
         let named = rustix::fs::renameat(&self.around, unfinished(&self.name), &self.around, &*self.name);
         // Sync the parent folder. Otherwise a power cut could undo the rename, and the volume's data would be lost.
         named.and_then(|()| rustix::fs::fsync(&self.around)).map_err(cannot(wrong()))
     }
 }
 
-/// Attaches an open mount to a new folder.
-fn attach_at(path: &'static str, mount: impl AsFd) -> io::Result<&'static Path> {
-    fs::create_dir(path)?;
-    move_mount(&mount, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-    Ok(Path::new(path))
-}
-
-fn detach(path: &Path) -> io::Result<()> {
-    unmount(path, UnmountFlags::DETACH)?;
-    fs::remove_dir(path)
-}
-
-/// Gives a folder, and everything in it, the same owner and group as `like`.
-fn own_all(path: &Path, like: &Metadata) -> io::Result<()> {
-    let about = fs::symlink_metadata(path)?;
-    lchown(path, Some(like.uid()), Some(like.gid()))?;
-    if about.is_dir() {
-        for entry in fs::read_dir(path)? {
-            own_all(&entry?.path(), like)?;
-        }
-    }
-    Ok(())
-}
-
-/// Copies the content of a folder, preserving owner, mode and times. Leaves out folders on other devices, because only the
-/// image's own files belong in a volume.
-fn copy_folder(from: &Path, to: &Path, device: u64) -> io::Result<()> {
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        let kind = entry.file_type()?;
-        if kind.is_dir() {
-            if entry.metadata()?.dev() == device {
-                fs::create_dir(&to)?;
-                copy_folder(&from, &to, device)?;
-            }
-        } else if kind.is_symlink() {
-            let about = fs::symlink_metadata(&from)?;
-            symlink(fs::read_link(&from)?, &to)?;
-            lchown(&to, Some(about.uid()), Some(about.gid()))?;
-        } else if kind.is_file() {
-            fs::copy(&from, &to)?;
-            copy_attributes(&from, &to, &fs::metadata(&from)?)?;
-        }
-    }
-    copy_attributes(from, to, &fs::metadata(from)?)
-}
-
-/// Waits until the copied files are on the disk. Does not use syncfs(2), because that call also waits for everything that other programs
-/// write.
-fn sync_files(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        let kind = entry.file_type()?;
-        if kind.is_dir() {
-            sync_files(&entry.path())?;
-        } else if kind.is_file() {
-            fs::File::open(entry.path())?.sync_all()?;
-        }
-    }
-    Ok(())
-}
-
-fn copy_attributes(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
-    // chown(2) clears setuid and capabilities, so it comes first.
-    std::os::unix::fs::chown(to, Some(about.uid()), Some(about.gid()))?;
-    fs::set_permissions(to, about.permissions())?;
-    let mut value = [0; 24];
-    if let Ok(length) = getxattr(from, CAPABILITIES, &mut value[..]) {
-        setxattr(to, CAPABILITIES, &value[..length], XattrFlags::empty())?;
-    }
-    let time = |seconds, nanoseconds: i64| Timespec { tv_sec: seconds, tv_nsec: nanoseconds as _ };
-    let times =
-        Timestamps { last_access: time(about.atime(), about.atime_nsec()), last_modification: time(about.mtime(), about.mtime_nsec()) };
-    Ok(utimensat(CWD, to, &times, AtFlags::empty())?)
+/// Opens the folder in which the node notes what it has brought into a volume from beside cluster.js. No container sees it.
+pub fn open_notes(volumes: &str, project: &str, name: &str) -> Result<OwnedFd, String> {
+    let path = paths::beside(&Path::new(volumes).join(project).join(name), paths::NOTES);
+    let opened = fs::create_dir_all(&path).and_then(|()| fs::File::open(&path));
+    opened.map(OwnedFd::from).map_err(cannot(format!("open {}", path.display())))
 }

@@ -8,7 +8,7 @@
 pub mod device;
 pub mod disk;
 mod look;
-mod paths;
+pub mod paths;
 mod resize;
 pub mod sized;
 mod tool;

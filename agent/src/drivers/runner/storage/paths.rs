@@ -11,6 +11,8 @@ use std::{
 pub const COPY_LOCK: &str = "lock";
 /// Extension of the list of the files that a restore from a damaged copy has left out.
 pub const LOST: &str = "lost";
+/// Extension of the folder in which the node notes what it has brought into the volume from beside cluster.js.
+pub const NOTES: &str = "notes";
 /// Extension of the file that the runner locks while it checks or changes the volume's size.
 pub(super) const SIZE_LOCK: &str = "size-lock";
 /// Extension of the second copy that exists while a volume is created or resized. The new volume is written under this name. After the two
@@ -49,7 +51,7 @@ pub fn delete(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST].iter().try_for_each(|extension| remove(&beside(path, extension)))
+    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST, NOTES].iter().try_for_each(|extension| remove(&beside(path, extension)))
 }
 
 /// Deletes a file or a folder, if there is one.
@@ -65,7 +67,7 @@ mod tests {
     fn deleting_a_volume_also_removes_what_interrupted_work_has_left() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("data.3");
-        for name in ["data.3/inner", ".data.3.new", ".data.3.mount", "data.4"] {
+        for name in ["data.3/inner", ".data.3.new", ".data.3.mount", ".data.3.notes", "data.4"] {
             fs::create_dir_all(folder.path().join(name)).expect("the disk works");
         }
         for extension in [COPY_LOCK, SIZE_LOCK, SPARE, GROWS, LOST] {

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{
-    fields::{Fields, boolean, cut, integer, map, one_of, shown, text, texts},
+    fields::{Fields, boolean, cut, inside, integer, map, one_of, shown, text, texts},
     resources::size,
-    secrets::contents,
+    surroundings,
 };
 use crate::model::{
-    container::{ContainerSpec, Content, Image, LocalFiles, Mount, MountSource},
+    container::{ContainerSpec, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource},
     limits::{MOUNTS_MAX, VOLUMES_PER_SERVICE_MAX},
     service::{Replicas, ServiceSpec, is_new_name},
 };
@@ -35,6 +35,15 @@ pub const KNOWN: &[&str] = &[
     "hosts",
     "pids",
     "limits",
+    "sysctls",
+    "tty",
+    "stdin_open",
+    "groups",
+    "no_new_privileges",
+    "seccomp",
+    "image_volumes",
+    "volumes_from",
+    "compose",
 ];
 
 /// `ALL`, and the names of all capabilities (capabilities(7)).
@@ -95,11 +104,9 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
         }
     };
     let mut container = ContainerSpec::new(Image { name, digest: None });
-    container.entrypoint = fields.read("entrypoint", texts)?;
-    container.files = fields.read("files", files)?.unwrap_or_default();
+    // Docker takes `[""]` for "no entrypoint".
+    container.entrypoint = fields.read("entrypoint", texts)?.map(|words| if words == [""] { Vec::new() } else { words });
     container.mounts = fields.read("volumes", mounts)?.unwrap_or_default();
-    container.tmpfs =
-        fields.read("tmpfs", |at, value| texts(at, value)?.into_iter().map(|path| inside(at, &path)).collect())?.unwrap_or_default();
     container.shm_bytes = fields.read("shm", size)?;
     container.read_only = fields.read("read_only", boolean)?.unwrap_or(false);
     container.hostname = fields.read("hostname", hostname)?;
@@ -114,9 +121,9 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     container.devices = fields.read("devices", devices)?.unwrap_or_default();
     container.hosts = fields.read("hosts", hosts)?.unwrap_or_default();
     container.pids_max = fields.read("pids", |at, value| integer(at, value, 1, 4_194_304))?;
-    if let Some(limits) = fields.inner("limits", &["nofile"], &[])? {
-        container.files_max = limits.read("nofile", |at, value| integer(at, value, 1_u64, 1_048_576))?;
-    }
+    container.image_volumes = (fields.read("image_volumes", boolean)? == Some(false)).then_some(ImageVolumes::Off);
+    container.volumes_from = fields.read("volumes_from", volumes_from)?.filter(|sources| !sources.is_empty());
+    surroundings::read(fields, &mut container)?;
     check_volumes(&container, spec)?;
     spec.container = Some(Box::new(container));
     Ok(())
@@ -158,18 +165,6 @@ fn plain_path(path: &str) -> Option<String> {
     good.then(|| format!("./{}", parts.join("/")))
 }
 
-/// An absolute path inside the container.
-fn inside(at: &str, path: &str) -> Result<String, String> {
-    match path.starts_with('/') && path != "/" && !path.split('/').any(|part| part == "..") {
-        true => Ok(path.trim_end_matches('/').to_owned()),
-        false => Err(format!("`{at}`: `{}` is not an absolute path inside the container", cut(path))),
-    }
-}
-
-fn files(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
-    contents(at, value)?.into_iter().map(|(path, content)| Ok((inside(at, &path)?, content))).collect()
-}
-
 fn mounts(at: &str, value: &Value) -> Result<Vec<Mount>, String> {
     let mounts = texts(at, value)?.iter().enumerate().map(|(i, text)| mount(&format!("{at}[{i}]"), text)).collect::<Result<Vec<_>, _>>()?;
     if mounts.len() > MOUNTS_MAX {
@@ -181,13 +176,15 @@ fn mounts(at: &str, value: &Value) -> Result<Vec<Mount>, String> {
     }
 }
 
-/// `SOURCE:PATH`, `SOURCE:PATH:ro` or `SOURCE:PATH:rw`, as in a Compose file.
+/// `SOURCE:PATH`, with options like `:ro` or `:ro,nocopy`, as in a Compose file.
 fn mount(at: &str, text: &str) -> Result<Mount, String> {
     let form = "like \"data:/var/lib/data\", \"./site:/site:ro\" or \"/mnt/photos:/photos:ro\"";
     let parts: Vec<&str> = text.split(':').collect();
-    let (source, path, read_only) = match parts[..] {
-        [source, path] | [source, path, "rw"] => (source, path, false),
-        [source, path, "ro"] => (source, path, true),
+    let (source, path, options): (_, _, Vec<&str>) = match parts[..] {
+        [source, path] => (source, path, Vec::new()),
+        [source, path, options] if options.split(',').all(|option| ["ro", "rw", "nocopy"].contains(&option)) => {
+            (source, path, options.split(',').collect())
+        }
         _ => return Err(format!("`{at}` must be {form}, not \"{}\"", cut(text))),
     };
     let source = match source {
@@ -207,7 +204,19 @@ fn mount(at: &str, text: &str) -> Result<Mount, String> {
             ));
         }
     };
-    Ok(Mount { source, path: inside(at, path)?, read_only })
+    // Only a volume is ever filled from the image.
+    let filling = (options.contains(&"nocopy") && matches!(source, MountSource::Volume(_))).then_some(Filling::Nothing);
+    Ok(Mount { source, path: inside(at, path)?, read_only: options.contains(&"ro"), filling })
+}
+
+/// `SERVICE`, `SERVICE:ro` or `SERVICE:rw`.
+fn volumes_from(at: &str, value: &Value) -> Result<Vec<String>, String> {
+    let sources = texts(at, value)?;
+    let is_good = |text: &&String| is_new_name(text.strip_suffix(":ro").or(text.strip_suffix(":rw")).unwrap_or(text));
+    match sources.iter().find(|text| !is_good(text)) {
+        Some(text) => Err(format!("`{at}`: `{}` is not a service of this project, like \"app\" or \"app:ro\"", cut(text))),
+        None => Ok(sources),
+    }
 }
 
 /// RFC 1123, section 2.1.
@@ -276,9 +285,14 @@ mod tests {
             image: Image { name: "postgres:16".into(), digest: None },
             entrypoint: Some(vec!["/entry".into()]),
             mounts: vec![
-                Mount { source: MountSource::Volume("data".into()), path: "/var/lib/data".into(), read_only: false },
-                Mount { source: MountSource::Node("/mnt/photos".into()), path: "/photos".into(), read_only: true },
-                Mount { source: MountSource::Local(LocalFiles::new("./conf/x".into())), path: "/x".into(), read_only: false },
+                Mount { source: MountSource::Volume("data".into()), path: "/var/lib/data".into(), read_only: false, filling: None },
+                Mount { source: MountSource::Node("/mnt/photos".into()), path: "/photos".into(), read_only: true, filling: None },
+                Mount {
+                    source: MountSource::Local(LocalFiles::new("./conf/x".into())),
+                    path: "/x".into(),
+                    read_only: false,
+                    filling: None,
+                },
             ],
             tmpfs: vec!["/run".into()],
             shm_bytes: Some(256 << 20),
@@ -296,6 +310,10 @@ mod tests {
             files_max: Some(4096),
             files: BTreeMap::new(),
             lease_ms: None,
+            surroundings: None,
+            image_volumes: None,
+            volumes_from: None,
+            shares: None,
         };
         assert_eq!(spec.container.as_deref(), Some(&expected));
         assert_eq!(parse("db", &with(&json!({}))).map(|spec| spec.command), Ok(Vec::new()), "the image names the program");

@@ -80,6 +80,14 @@ fn whole(value: &Value) -> Option<u64> {
     value.as_u64().or_else(|| value.as_f64().filter(|n| n.fract() == 0.0 && (0.0..9e15).contains(n)).map(|n| n as u64))
 }
 
+/// An absolute path inside the container.
+pub fn inside(at: &str, path: &str) -> Result<String, String> {
+    match path.starts_with('/') && path != "/" && !path.split('/').any(|part| part == "..") {
+        true => Ok(path.trim_end_matches('/').to_owned()),
+        false => Err(format!("`{at}`: `{}` is not an absolute path inside the container", cut(path))),
+    }
+}
+
 pub fn boolean(at: &str, value: &Value) -> Result<bool, String> {
     value.as_bool().ok_or_else(|| format!("`{at}` must be true or false, not {}", shown(value)))
 }

@@ -19,6 +19,7 @@ mod resources;
 mod restart;
 mod schedule;
 mod secrets;
+mod surroundings;
 mod update;
 
 use serde_json::Value;
@@ -33,7 +34,7 @@ use crate::model::{
 /// The fields that every service may have. `container::KNOWN` lists the additional fields of services with an image.
 const KNOWN: &[&str] = &[
     "command", "cwd", "user", "stop", "env", "replicas", "ports", "memory", "cpus", "place", "restart", "health", "update", "after",
-    "links", "external", "schedule", "public",
+    "links", "external", "schedule", "public", "reserve",
 ];
 /// Documented fields that only later versions support.
 const LATER: &[&str] = &[];
@@ -85,6 +86,13 @@ fn read(fields: &Fields) -> Result<ServiceSpec, String> {
     links::read(fields, &mut spec)?;
     public::read(fields, &mut spec)?;
     container::read(fields, &mut spec)?;
+    if spec.container.as_ref().is_some_and(|container| container.is_of_compose()) {
+        // To Compose, a limit is only a ceiling, and an update never runs two copies of a single program.
+        spec.reserve.get_or_insert_default();
+        if fields.get("update").and_then(|update| update.get("order")).is_none() {
+            spec.update.start_first = !spec.has_one_task() || spec.public.is_some();
+        }
+    }
     Ok(spec)
 }
 

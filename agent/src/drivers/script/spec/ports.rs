@@ -11,26 +11,26 @@ const PORTS_MAX: usize = 64;
 /// node sets it to the port that it assigns. The exception is a service with an image: it may set `PORT`, because inside a container the
 /// program listens on the declared port.
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    spec.ports = fields.read("ports", ports)?.unwrap_or_default();
-    let sets_port = spec.env.contains_key("PORT") || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));
     let has_image = fields.get("image").or(fields.get("build")).is_some();
+    spec.ports = fields.read("ports", |at, value| ports(at, value, has_image))?.unwrap_or_default();
+    let sets_port = spec.env.contains_key("PORT") || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));
     if sets_port && !spec.ports.is_empty() && !has_image {
         return Err("`env.PORT` cannot be set: the node sets it to the first of `ports`".into());
     }
     Ok(())
 }
 
-fn ports(at: &str, value: &Value) -> Result<Vec<PortSpec>, String> {
+fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, String> {
     let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of ports, not {}", shown(value))) };
     if items.len() > PORTS_MAX {
         return Err(format!("`{at}` has {} ports, but at most {PORTS_MAX} are allowed", items.len()));
     }
     let ports = items.iter().enumerate().map(|(i, item)| port(&format!("{at}[{i}]"), item)).collect::<Result<Vec<_>, _>>()?;
     for (i, one) in ports.iter().enumerate() {
-        // A task maps each declared port number to exactly one port of the node, regardless of the protocol. So a TCP port and a UDP port
-        // can share a number only if both declare the same `public` port.
-        let is_other_protocol = |other: &PortSpec| other.udp != one.udp && other.public.is_some() && other.public == one.public;
-        if ports[..i].iter().any(|other| other.port == one.port && !is_other_protocol(other)) {
+        // A task maps each declared port number to one port of the node, regardless of the protocol. So a number can be there twice only
+        // with `public` ports. They must be equal, unless the node forwards them into a container.
+        let is_fixed = |other: &PortSpec| other.public.is_some() && one.public.is_some() && (has_image || other.public == one.public);
+        if ports[..i].iter().any(|other| other.port == one.port && (other == one || !is_fixed(other))) {
             return Err(format!("`{at}` has port {} twice", one.port));
         }
     }

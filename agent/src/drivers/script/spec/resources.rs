@@ -1,15 +1,18 @@
-//! Reads the fields `memory` and `cpus` of a service's spec.
+//! Reads the fields `memory`, `cpus` and `reserve` of a service's spec.
 
 use serde_json::Value;
 
 use super::fields::{Fields, shown, with_unit};
-use crate::model::service::ServiceSpec;
+use crate::model::service::{Reserve, ServiceSpec};
 
 const CPUS_MAX: f64 = 1024.0;
 
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.memory = fields.read("memory", size)?;
     spec.cpus_milli = fields.read("cpus", cpus)?;
+    if let Some(reserve) = fields.inner("reserve", &["memory", "cpus"], &[])? {
+        spec.reserve = Some(Reserve { memory: reserve.read("memory", size)?, cpus_milli: reserve.read("cpus", cpus)? });
+    }
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::fields::{Fields, duration, integer, one_of};
+use super::fields::{Fields, duration, integer, one_of, texts};
 use crate::model::service::{Restart, RestartPolicy, ServiceSpec};
 
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
@@ -10,7 +10,8 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
         spec.restart.policy = policy("restart", word)?;
         return Ok(());
     }
-    let Some(restart) = fields.inner("restart", &["policy", "backoff", "max"], &[])? else { return Ok(()) };
+    let Some(restart) = fields.inner("restart", &["policy", "backoff", "max", "with"], &[])? else { return Ok(()) };
+    spec.restart_with = restart.read("with", texts)?.filter(|names| !names.is_empty());
     spec.restart = Restart {
         policy: restart.read("policy", policy)?.unwrap_or(spec.restart.policy),
         backoff_ms: restart.read("backoff", duration)?.unwrap_or(spec.restart.backoff_ms),

@@ -18,7 +18,7 @@ pub fn words(at: &str, value: &Value) -> Result<Vec<Content>, String> {
     items.iter().enumerate().map(|(i, item)| content(&format!("{at}[{i}]"), item)).collect()
 }
 
-fn content(at: &str, value: &Value) -> Result<Content, String> {
+pub fn content(at: &str, value: &Value) -> Result<Content, String> {
     if !value.is_object() {
         return text(at, value).map(Content::Text);
     }

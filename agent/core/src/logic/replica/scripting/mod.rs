@@ -190,6 +190,9 @@ impl Replica {
         let images = KnownImages {
             by_name,
             stay,
+            volumes: self.state.volumes_of_images(&project),
+            // The modules of a plan have no version.
+            local_volumes: self.state.has_rules_of_kind_8(&project, modules.version == 0).then(|| self.state.local_volumes(&project)),
             pushed: self.state.pushed_images().map(|(name, image)| (name.to_owned(), image.digest)).collect(),
         };
         self.effects.push_back(Effect::Script { id, call: ScriptCall { project, modules, term, hook, images } });

@@ -15,6 +15,7 @@ use crate::{
         ids::Ticket,
         limits::SCRIPT_CALLS_MAX,
         local_files::{self, WantedFiles},
+        local_volumes::Roots,
         open_port::open_ports,
         project::Project,
         query::Answer,
@@ -22,6 +23,8 @@ use crate::{
     },
 };
 use std::{collections::BTreeMap, sync::Arc};
+
+const TOO_EARLY: &str = "Compose files and the newest options of services need a finished upgrade: run `disco upgrade --finish`";
 
 pub(super) struct Question {
     pub ticket: Ticket,
@@ -103,8 +106,13 @@ impl Replica {
                 let checked = checked.and_then(|()| self.state.check_public(&question.project, &declared.services));
                 let checked = checked.and_then(|()| self.state.check_disks(&question.project, &declared));
                 let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { self.check_adds_no_disk(&declared) });
-                let error = checked.err().unwrap_or_default();
-                self.state.keep_contents(&mut declared);
+                self.state.complete(&question.project, &mut declared, true);
+                // Which paths are volumes is known only when `disco` has named all files.
+                let is_whole = local_files.is_empty() && self.state.allows(8);
+                let checked =
+                    checked.and_then(|()| if is_whole { self.state.check_together(&question.project, &declared) } else { Ok(()) });
+                let is_early = declared.kind() == 8 && !self.state.allows(8);
+                let error = if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() };
                 let changes = plan::changes(&self.state, &question.project, &declared);
                 let users = self.with_plan_input(|input| plan::user_changes(input, &question.project, &declared));
                 let others = self.state.services.iter().filter(|(name, _)| !question.project.owns(name)).map(|(_, service)| service.spec());
@@ -138,8 +146,13 @@ impl Replica {
     /// The local files and folders (beside cluster.js) that the declaration refers to, but that are missing from the modules' file list.
     fn missing_files(&self, project: &Project, declared: &Declaration) -> Vec<WantedFiles> {
         let written = local_files::written(declared.services.values());
-        let has_volume = |path: &str| self.state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
-        let wanted = |path: String| WantedFiles { is_written: written.contains(&path), has_volume: has_volume(&path), path };
+        let roots = self.state.allows(8).then(|| Roots::new(declared.services.values(), &self.state.local_volumes(project)));
+        let exists = |path: &str| self.state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
+        let wanted = |path: String| {
+            let part = roots.as_ref().and_then(|roots| roots.part_of(&path, false));
+            let has_volume = exists(&path) || part.as_ref().is_some_and(|part| exists(&part.root));
+            WantedFiles { is_written: part.is_some() || written.contains(&path), has_volume, path }
+        };
         declared.missing_files().into_iter().map(wanted).collect()
     }
 

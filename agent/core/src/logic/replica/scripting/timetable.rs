@@ -250,7 +250,7 @@ impl Replica {
             }
         }
         let mut declared = report.declared.unwrap_or_default().with_full_names(&timetable.project);
-        self.state.keep_contents(&mut declared);
+        self.state.complete(&timetable.project, &mut declared, false);
         self.declare(timetable, version, declared);
     }
 

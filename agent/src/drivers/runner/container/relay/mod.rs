@@ -51,7 +51,7 @@ pub fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Resul
     let port = |door: &Door| RelayPort { at: SocketAddr::new(door.address, door.port).to_string(), udp: door.udp, inside: door.inside };
     let order = RelayOrder { first, host: host.to_string(), ports: doors.iter().map(port).collect() };
     let (program, control) = helper::beside()?;
-    let child = stage.fork_beside(&program)?;
+    let child = stage.fork_beside(&program, None)?;
     let pid = child.pid;
     child.release().map_err(|failure| format!("cannot start the relay for its network: {}", failure.source))?;
     drop(program);

@@ -1,0 +1,110 @@
+//! What a container passes on to the task that replaces it: its own files, and its host name.
+//!
+//! A restart makes a new task, but to the program it must look as under Docker, where the container stays. So the old task is marked with
+//! `hands_over`. The plan stops it first, places its successor on the same node, and keeps its record, and with it its files, until the
+//! successor has run. An update does the same if files of the old container belong in a new volume.
+
+use super::State;
+use crate::model::{
+    container::Mount,
+    ids::NodeId,
+    service::{Rollout, ServiceSpec},
+    task::{HandOver, TaskNumber, TaskRecord},
+};
+
+impl State {
+    /// The task that has files which belong in volumes of `next`, and the mounts of those volumes.
+    pub fn donor<'a>(&self, service: &str, next: &'a ServiceSpec) -> Option<(&TaskRecord, Vec<&'a Mount>)> {
+        let tasks = self.tasks.values().filter(|task| task.service == service);
+        let mut tasks = tasks.filter(|task| (task.wanted || task.hands_over.is_some()) && self.nodes.contains_key(&task.node));
+        tasks.find_map(|task| {
+            let before = self.spec_of(task)?.container.as_ref()?;
+            let is_here = |name: &str| self.volume(name).is_none_or(|volume| volume.node == task.node);
+            let mounts = next.container.iter().flat_map(|container| &container.mounts);
+            let mounts: Vec<_> =
+                mounts.filter(|mount| mount.takes_over_from(before) && mount.source.volume().is_some_and(is_here)).collect();
+            (task.has_run() && !mounts.is_empty()).then_some((task, mounts))
+        })
+    }
+
+    /// Marks the tasks whose files the service's newest version continues. Call it after the version was added.
+    pub(super) fn mark_hand_overs(&mut self, name: &str, is_restart: bool) {
+        let Some(service) = self.services.get(name) else { return };
+        let next = service.spec().clone();
+        let donor = self.donor(name, &next).map(|(task, _)| (task.number, task.node));
+        // A change that replaces no task, like another number of copies, lets a restart go on.
+        let goes_on = is_restart || service.renewed != Some(service.version);
+        for task in self.tasks.values_mut().filter(|task| task.service == name) {
+            let is_alike = next.container.is_some() && service.specs.get(&task.version).is_some_and(|runs| runs.runs_alike(&next));
+            let begins = is_restart && task.wanted && (task.has_run() || task.follows.is_some());
+            let restarts = is_alike && task.version != service.version && (begins || (goes_on && task.hands_over.is_some()));
+            let is_donor = donor.is_some_and(|(number, _)| number == task.number);
+            task.hands_over = is_donor.then_some(HandOver::Volumes).or(restarts.then_some(HandOver::All));
+        }
+        if let Some((_, node)) = donor {
+            // The volumes tie the successor to this node. If they cannot be made here, the plan says why the update waits.
+            let _ = self.place_volumes(&next, node);
+            self.forget_earlier_versions(name);
+        }
+    }
+
+    /// The earlier versions of the service would look for its data in the old place, so nothing may go back to them.
+    pub(super) fn forget_earlier_versions(&mut self, name: &str) {
+        if let Some(service) = self.services.get_mut(name) {
+            service.last_completed = None;
+        }
+        self.drop_unused_specs(name);
+    }
+
+    /// Whether the record and the files of this task must stay for a successor.
+    pub fn is_kept_for_successor(&self, task: &TaskRecord) -> bool {
+        let Some((service, node)) = self.services.get(&task.service).zip(self.nodes.get(&task.node)) else { return false };
+        match task.hands_over {
+            Some(HandOver::All) => service.roll != Rollout::Done && self.takes_tasks(node),
+            Some(HandOver::Volumes) => true,
+            None => false,
+        }
+    }
+
+    /// The ended tasks of a service whose files wait for a successor that is not placed yet.
+    pub fn predecessors<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a TaskRecord> {
+        let follows =
+            |other: &TaskRecord, task: &TaskRecord| other.follows == Some(task.number) && (other.wanted || other.hands_over.is_some());
+        let ended = self.tasks_of(service).filter(|task| !task.wanted && task.seen.state.ended() && self.is_kept_for_successor(task));
+        ended.filter(move |task| !self.tasks_of(service).any(|other| follows(other, task)))
+    }
+
+    /// See `TaskOrder::follows`. There are several if a successor was replaced before it ran.
+    pub(super) fn line_of(&self, task: &TaskRecord) -> Vec<(TaskNumber, HandOver)> {
+        let before = |task: &TaskRecord| self.tasks.get(&task.follows?);
+        std::iter::successors(before(task), |task| before(task)).map_while(|task| Some((task.number, task.hands_over?))).collect()
+    }
+
+    /// Lets go of the predecessors of a task that has run, and so has their files.
+    pub(super) fn finish_hand_over(&mut self, number: TaskNumber) {
+        let Some(task) = self.tasks.get(&number) else { return };
+        for (before, _) in self.line_of(task) {
+            self.tasks.entry(before).and_modify(|task| task.hands_over = None);
+        }
+        self.tasks.entry(number).and_modify(|task| task.follows = None);
+    }
+
+    /// `TaskRecord::follows` and `TaskRecord::host` of a task that is placed now.
+    pub(super) fn inherit(&mut self, name: &str, node: NodeId) -> (Option<TaskNumber>, Option<u64>) {
+        let before = self.predecessors(name).find(|task| task.node == node).map(|task| (task.number, task.host.unwrap_or(task.number.0)));
+        let host = self.fix_host(name);
+        (before.map(|(number, _)| number), before.map(|(_, host)| host).or(host))
+    }
+
+    /// Decides the lasting host name of a container service with one task. If a task runs already, its name stays, because programs like
+    /// RabbitMQ keep their data under it.
+    pub(super) fn fix_host(&mut self, name: &str) -> Option<u64> {
+        let is_single = |service: &&_| self.allows(8) && self.desired(service) <= 1;
+        let spec = self.services.get(name).filter(is_single)?.spec();
+        if spec.container.is_none() || !spec.has_one_task() || spec.schedule.is_some() {
+            return None;
+        }
+        let running = self.tasks_of(name).filter(|task| task.started).last().map(|task| task.host.unwrap_or(task.number.0));
+        Some(*self.services.get_mut(name)?.host.get_or_insert(running.unwrap_or(0)))
+    }
+}

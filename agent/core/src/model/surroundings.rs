@@ -1,0 +1,216 @@
+//! What a container's program finds around itself: kernel settings, limits, a terminal, groups, and the rights of given files.
+//!
+//! The runner is root and checks these values again, so their rules are here, where both it and the reader of cluster.js find them.
+
+use super::units::option;
+use alloc::{
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+/// The resources that `limits` can name (setrlimit(2)), as `ulimit` and Docker call them.
+pub const LIMITS: [&str; 16] = [
+    "as",
+    "core",
+    "cpu",
+    "data",
+    "fsize",
+    "locks",
+    "memlock",
+    "msgqueue",
+    "nice",
+    "nofile",
+    "nproc",
+    "rss",
+    "rtprio",
+    "rttime",
+    "sigpending",
+    "stack",
+];
+/// The kernel's default ceiling for open files (`fs.nr_open`). It also stands for "unlimited", which the kernel refuses for files.
+pub const OPEN_FILES_MAX: u64 = 1 << 20;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Surroundings {
+    /// The service has Compose's defaults: it gets no `PORT` and no variables for its links, and a tmpfs has the mode of the folder that
+    /// it covers.
+    #[n(0)]
+    pub compose: bool,
+    #[n(1)]
+    pub sysctls: BTreeMap<String, String>,
+    /// By the names in [`LIMITS`].
+    #[n(2)]
+    pub limits: BTreeMap<String, Limit>,
+    /// The options of the folders in `ContainerSpec::tmpfs` that have any, in the form that [`Tmpfs::parse`] reads.
+    #[n(3)]
+    pub tmpfs: BTreeMap<String, String>,
+    #[n(4)]
+    pub tty: bool,
+    /// Standard input stays open and silent, instead of being at its end.
+    #[n(5)]
+    pub stdin_open: bool,
+    /// Further groups of the user: names or numbers.
+    #[n(6)]
+    pub groups: Vec<String>,
+    #[n(7)]
+    pub no_new_privileges: bool,
+    /// There is no filter for system calls.
+    #[n(8)]
+    pub unconfined: bool,
+    /// The rights of those `ContainerSpec::files` that are not root's and readable by all.
+    #[n(9)]
+    pub files: BTreeMap<String, FileRights>,
+}
+
+/// `None`: no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Limit {
+    #[n(0)]
+    pub soft: Option<u64>,
+    #[n(1)]
+    pub hard: Option<u64>,
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [soft, hard] = [self.soft, self.hard].map(|limit| limit.map_or("unlimited".into(), |limit| limit.to_string()));
+        if soft == hard { f.write_str(&soft) } else { write!(f, "{soft}:{hard}") }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct FileRights {
+    #[n(0)]
+    pub uid: u32,
+    #[n(1)]
+    pub gid: u32,
+    #[n(2)]
+    pub mode: u32,
+    /// If the container's user could not read the file, that user becomes its owner.
+    #[n(3)]
+    pub adapt: bool,
+}
+
+impl Default for FileRights {
+    fn default() -> FileRights {
+        FileRights { uid: 0, gid: 0, mode: 0o444, adapt: false }
+    }
+}
+
+impl Surroundings {
+    /// See `ServiceSpec::options`.
+    pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
+        // The pattern has no `..` on purpose. The container shows `tmpfs` together with its folders.
+        let Surroundings { compose, sysctls, limits, tmpfs: _, tty, stdin_open, groups, no_new_privileges, unconfined, files } = self;
+        let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
+        let mut options = vec![
+            flag("compose", compose),
+            flag("tty", tty),
+            flag("stdin_open", stdin_open),
+            option("groups", groups.clone()),
+            flag("no_new_privileges", no_new_privileges),
+            option("seccomp", unconfined.then(|| "false".into())),
+        ];
+        options.extend(sysctls.iter().map(|(name, value)| option(&format!("sysctls.{name}"), [value.clone()])));
+        options.extend(limits.iter().map(|(name, limit)| option(&format!("limits.{name}"), [limit.to_string()])));
+        for (path, FileRights { uid, gid, mode, .. }) in files {
+            options.push(option(&format!("files.{path}.rights"), [format!("{uid}:{gid}"), format!("{mode:o}")]));
+        }
+        options
+    }
+}
+
+/// Checks that the kernel keeps this setting for each container separately. Any other setting would change the whole node.
+///
+/// # Errors
+/// Why the container cannot have the setting.
+pub fn check_sysctl(name: &str, host_network: bool) -> Result<(), &'static str> {
+    const OF_IPC: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
+    let is_word = |word: &str| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
+    if !name.split('.').all(is_word) {
+        return Err("it is not a name like net.core.somaxconn");
+    }
+    match name.split_once('.') {
+        Some(("net", _)) if host_network => Err("the container uses the node's network, so set it on the node"),
+        Some(("net", _) | ("kernel", "domainname")) => Ok(()),
+        Some(("kernel", rest)) if OF_IPC.contains(&rest) => Ok(()),
+        Some(("fs", rest)) if rest.starts_with("mqueue.") => Ok(()),
+        _ => Err("it holds for the whole machine, so set it on the node"),
+    }
+}
+
+/// The options of a folder in memory. The defaults are Docker's.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tmpfs {
+    pub exec: bool,
+    pub suid: bool,
+    pub dev: bool,
+    pub read_only: bool,
+    pub has_mode: bool,
+    /// The options that the file system itself reads, like `size=16m` (tmpfs(5)).
+    pub data: Vec<String>,
+}
+
+impl Tmpfs {
+    /// Reads options like `exec,size=16m,mode=700`.
+    ///
+    /// # Errors
+    /// An option is unknown, or its value is wrong.
+    pub fn parse(options: &str) -> Result<Tmpfs, String> {
+        let is_number = |text: &str, radix| !text.is_empty() && text.chars().all(|c| c.is_digit(radix));
+        let is_amount = |text: &str| is_number(text.strip_suffix(['k', 'm', 'g', 'K', 'M', 'G', '%']).unwrap_or(text), 10);
+        let mut tmpfs = Tmpfs::default();
+        for option in options.split(',').map(str::trim) {
+            match option.split_once('=').unwrap_or((option, "")) {
+                ("exec" | "noexec", "") => tmpfs.exec = option == "exec",
+                ("suid" | "nosuid", "") => tmpfs.suid = option == "suid",
+                ("dev" | "nodev", "") => tmpfs.dev = option == "dev",
+                ("ro" | "rw", "") => tmpfs.read_only = option == "ro",
+                // They make no difference for files in memory.
+                ("" | "defaults" | "sync" | "async" | "atime" | "noatime" | "nodiratime" | "relatime" | "private" | "rprivate", "") => {}
+                ("size" | "nr_inodes" | "nr_blocks", value) if is_amount(value) => tmpfs.data.push(option.into()),
+                ("uid" | "gid", value) if is_number(value, 10) => tmpfs.data.push(option.into()),
+                ("mode", value) if is_number(value, 8) => {
+                    tmpfs.has_mode = true;
+                    tmpfs.data.push(option.into());
+                }
+                _ => return Err(format!("`{option}` is not an option like exec, ro, size=16m, mode=700, uid=1000 or gid=1000")),
+            }
+        }
+        Ok(tmpfs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_settings_of_the_container_itself_are_allowed() {
+        for (name, host_network, is_allowed) in [
+            ("net.ipv4.conf.all.src_valid_mark", false, true),
+            ("net.core.somaxconn", true, false),
+            ("kernel.shmmax", true, true),
+            ("fs.mqueue.msg_max", false, true),
+            ("kernel.core_pattern", false, false),
+            ("vm.max_map_count", false, false),
+            ("net./../kernel/core_pattern", false, false),
+            ("net", false, false),
+        ] {
+            assert_eq!(check_sysctl(name, host_network).is_ok(), is_allowed, "{name}");
+        }
+    }
+
+    #[test]
+    fn options_of_a_tmpfs_are_read() {
+        let tmpfs = Tmpfs::parse("rw,noexec,exec,size=16m,mode=700,uid=1000").expect("all are known");
+        assert!(tmpfs.exec && tmpfs.has_mode && !tmpfs.read_only && !tmpfs.suid);
+        assert_eq!(tmpfs.data, ["size=16m", "mode=700", "uid=1000"]);
+        assert!(["size=big", "mode=9", "uid=", "bind", "exec=1"].iter().all(|wrong| Tmpfs::parse(wrong).is_err()));
+    }
+}

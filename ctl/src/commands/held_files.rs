@@ -1,0 +1,66 @@
+//! The question of `disco apply` about changed files that would replace what a service has written. `--yes` does not answer it.
+//!
+//! Only the node can compare the files, and only when no task writes to them. So it starts the task without the changes, and reports them.
+
+use super::session::ClusterSession;
+use crate::cluster::rollout;
+use crate::folder::modules::Modules;
+use crate::terminal::message::Failure;
+use crate::terminal::progress::Progress;
+use crate::terminal::prompt::ask;
+use crate::terminal::text::plain;
+use agent::model::project::Project;
+use proto::v1::{self, project_write::Change};
+use std::io::{self, IsTerminal as _};
+
+/// What the project's tasks run without.
+pub fn of(project: &Project, status: &v1::Status) -> Vec<v1::HeldFiles> {
+    let tasks = status
+        .services
+        .iter()
+        .filter(|service| project.owns(&service.name))
+        .flat_map(|service| service.tasks.iter().filter(|task| task.wanted && task.version == service.version));
+    let mut held: Vec<v1::HeldFiles> = tasks.flat_map(|task| task.held_files.clone()).collect();
+    held.sort_by(|one, other| one.path.cmp(&other.path));
+    held.dedup_by(|one, other| one.path == other.path);
+    held
+}
+
+pub fn describe(held: &v1::HeldFiles) -> String {
+    plain(&format!("your changes in {} are held back: they would replace or delete the service's own {}", held.path, held.files))
+        .to_string()
+}
+
+/// Asks for each path, and applies the modules again with the answers. `overwrite`: `--overwrite` has answered. Returns the final status.
+///
+/// # Errors
+/// The user keeps some of the service's files, or a service fails.
+pub async fn settle(
+    session: &mut ClusterSession,
+    project: &Project,
+    modules: &mut Modules,
+    held: Vec<v1::HeldFiles>,
+    overwrite: bool,
+) -> Result<v1::Status, Failure> {
+    let mut agreed = Vec::new();
+    for held in &held {
+        session.out.say(describe(held));
+        if overwrite || (io::stdin().is_terminal() && ask(session.out, false, "Give up the service's version of these files?").await?) {
+            agreed.push(held.path.clone());
+        }
+    }
+    let kept: Vec<&str> = held.iter().map(|held| held.path.as_str()).filter(|path| !agreed.iter().any(|agreed| agreed == path)).collect();
+    let refusal = Failure::negative(format!("the services run, but without your changes in {}", plain(&kept.join(", "))))
+        .hint("`disco apply --overwrite` replaces their files; to keep them, first fetch them with `disco cp`, or undo your change");
+    if agreed.is_empty() {
+        return Err(refusal);
+    }
+    modules.overwrite(agreed);
+    let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
+    let reply = session.client.change(project, put).await.map_err(|e| e.failure("cannot replace the files"))?;
+    let status = rollout::until_loaded(&mut session.client, project, reply.index).await?;
+    let changed = status.services.into_iter().filter(|service| project.owns(&service.name) && service.roll == "going");
+    let (names, progress) = (changed.map(|service| service.name).collect::<Vec<_>>(), Progress::new(session.out));
+    let status = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+    if kept.is_empty() { Ok(status) } else { Err(refusal) }
+}

@@ -1,0 +1,48 @@
+//! The guard for each file that a project names. A project may come from somebody else, and what it reads goes to a cluster.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+/// The folder that holds the cluster's credentials.
+pub const OWN: &str = ".disco";
+
+/// Follows all links in `path`, and returns where it really is if that is outside of the project's `folder`. The user must be told then.
+///
+/// # Errors
+/// The path leads to the keys of this or another cluster, or to nothing.
+pub fn outside(folder: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
+    let (folder, real) = (fs::canonicalize(folder)?, fs::canonicalize(path)?);
+    // `.disco` itself may be a link to a safer place.
+    let is_own = fs::canonicalize(folder.join(OWN)).is_ok_and(|own| real.starts_with(own));
+    if is_own || real.components().any(|part| part.as_os_str() == OWN) {
+        return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {OWN}/, which holds the keys of a cluster")));
+    }
+    Ok(Some(real).filter(|real| !real.starts_with(folder)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn keys_are_refused_and_other_files_outside_are_named() {
+        let top = tempfile::tempdir().unwrap();
+        let top = top.path().canonicalize().unwrap();
+        for file in ["app/own.env", "keys/admin.key", "other/.disco/admin.key", "shared.env"] {
+            fs::create_dir_all(top.join(file).parent().unwrap()).and_then(|()| fs::write(top.join(file), "")).unwrap();
+        }
+        for (link, target) in [(OWN, "../keys"), ("up", ".."), ("key", "../other/.disco/admin.key")] {
+            symlink(target, top.join("app").join(link)).unwrap();
+        }
+        let outside = |path| outside(&top.join("app"), &top.join("app").join(path)).map_err(|error| error.kind());
+        assert_eq!(outside("up/app/own.env"), Ok(None));
+        for path in ["../shared.env", "up/shared.env"] {
+            assert_eq!(outside(path), Ok(Some(top.join("shared.env"))), "{path}");
+        }
+        for path in [".disco/admin.key", "../keys/admin.key", "key"] {
+            assert_eq!(outside(path), Err(ErrorKind::PermissionDenied), "{path}");
+        }
+    }
+}
