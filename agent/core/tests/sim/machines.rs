@@ -4,7 +4,7 @@
 //! The copy applies each committed entry once and in order, so the state before each entry is known. The simulated cloud knows the real
 //! state of the machines.
 
-use crate::{cloud::Cloud, containers::Volumes, filled::Filled, guests, health::Truth, world::World};
+use crate::{cloud::Cloud, containers::Volumes, filled::Filled, guests, health::Truth, own_files::OwnFiles, world::World};
 use disco_core::{
     logic::{raft::Membership, state::State},
     model::{
@@ -40,6 +40,7 @@ pub struct Machines {
     pub exact: bool,
     pub volumes: Volumes,
     pub filled: Filled,
+    own_files: OwnFiles,
     pub health: Truth,
     /// The term of the newest `Noticed` entry.
     noticed_term: u64,
@@ -78,6 +79,7 @@ impl Machines {
         state.apply(index, proposal.term, proposal);
         self.volumes.changed(&volumes, state, &entry.command, entry.asked);
         self.filled.changed(&volumes, state, &entry.command);
+        self.own_files.changed(state, &entry.command);
         let spoiled = state.repositories().find(|(_, copies)| copies.is_due && copies.damaged_ms.is_some());
         assert!(spoiled.is_none(), "violation: a copy goes into a damaged repository: {spoiled:?}");
         self.ailing = ailing(state, &self.ailing);
@@ -91,7 +93,7 @@ impl Machines {
             (self.state, self.next) = (Some(state.clone()), applied + 1);
             self.ailing = ailing(state, &BTreeMap::new());
             self.volumes.begins(state);
-            self.filled = Filled::default();
+            (self.filled, self.own_files) = Default::default();
         }
     }
 }

@@ -42,6 +42,7 @@ mod notices;
 mod old_disks;
 mod operator;
 mod options;
+mod own_files;
 mod plays;
 mod projects;
 mod promotion;

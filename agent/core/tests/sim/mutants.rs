@@ -110,6 +110,8 @@ mutants! {
     NextImageTooEarly "next-image-too-early" |o| { containers(o); many_whims(o); (o.nodes_max, o.whim_every_ms) = (1, 1_000) },
     // The runtime fetches the task's image, but not its local files, which come from the folder that contains cluster.js.
     FilesForgotten "files-forgotten" |o| containers(o),
+    // A restart makes new containers, without the files of the old ones.
+    RestartLosesFiles "restart-loses-files" |o| { containers(o); many_whims(o) },
     // The state says that the volumes of a lost node are on another node.
     VolumeMovesWithItsTask "volume-moves-with-its-task" |o| {
         group(o); containers(o); (o.partition_every_ms, o.partition_ms, o.safety_ms) = (3_000, (6_000, 14_000), 25_000)

@@ -298,6 +298,7 @@ impl Machine {
         let apply = match self.disk.mutant {
             Some(Mutant::CeilingIgnored) if self.kinds_known == KINDS_KNOWN => apply_without_ceiling,
             Some(Mutant::RunForgotten) => apply_and_forget_run,
+            Some(Mutant::RestartLosesFiles) => crate::own_files::apply_and_forget_files,
             Some(Mutant::NoBrake) => apply_and_forget_certificates,
             Some(Mutant::NoticeForgotten) => apply_and_forget_notice,
             Some(Mutant::VolumeMovesWithItsTask) => apply_and_move_volumes,
