@@ -66,7 +66,7 @@ build_for_docker_tests() {
 # docker_test NAME ARGUMENT ...: runs one of these tests with the debug build. Root must leave no compiled Python in the clone.
 docker_test() {
     as_root env PATH="$PATH" TMPDIR="${TMPDIR:-/tmp}" DISCO_TOOLS="$tools" DISCO_BIN="${CARGO_TARGET_DIR:-$root/target}/debug" \
-        PYTHONDONTWRITEBYTECODE=1 "ctl/tests/docker/$1" "${@:2}"
+        DISCO_BEFORE="${DISCO_BEFORE-}" PYTHONDONTWRITEBYTECODE=1 "ctl/tests/docker/$1" "${@:2}"
 }
 run_readme_example() { install_missing openssl openssl && build_for_docker_tests && scripts/tools wordpress && docker_test wordpress; }
 

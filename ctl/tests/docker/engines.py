@@ -86,8 +86,8 @@ class Docker(Engine):
 class Disco(Engine):
     """One cluster; each case is a project of it."""
 
-    def __init__(self, stack: ExitStack, work: Path, nodes: int) -> None:
-        self.program = programs() / "disco"
+    def __init__(self, stack: ExitStack, work: Path, nodes: int, folder: Path | None = None) -> None:
+        self.program = (folder or programs()) / "disco"
         self.nodes = nodes
         home = work / "cluster"
         home.mkdir()
