@@ -2,11 +2,11 @@
 
 use crate::rig::{Ground, HOST, busybox, layer, order, shell};
 use agent::model::{
-    container::{ContainerSpec, LocalFiles, Mount, MountSource, Packed},
+    container::{ContainerSpec, ImageVolumes, LocalFiles, Mount, MountSource, Packed},
     digest::Digest,
     ids::ClusterId,
     service::ServiceSpec,
-    task::{Exit, TaskEvent, TaskOrder},
+    task::{Exit, HandOver, TaskEvent, TaskNumber, TaskOrder},
 };
 use std::{
     fs,
@@ -159,6 +159,30 @@ fn the_runner_repeats_an_interrupted_copy_into_a_volume() {
     assert_eq!(rig.script(&with_mounts(1, script, vec![volume("db", "/data", false)]), &image), ["3000", "3000", "clean"]);
     assert!(!cut.exists());
     ground.assert_clean();
+}
+
+#[test]
+fn a_task_counts_as_started_only_when_it_has_the_files_of_its_predecessor() {
+    for ground in [Ground::new(), Ground::of_person()] {
+        let image = busybox(&ground);
+        let mut rig = ground.connect();
+        rig.script(&shell(1, "mkdir /data; echo rows >/data/table; chown -R app /data; chmod 700 /data"), &image);
+        let restarted = TaskOrder { follows: vec![(TaskNumber(1), HandOver::All)], ..shell(2, "cat /data/table") };
+        assert_eq!(rig.script(&restarted, &image), ["rows"]);
+        let mut updated = with_mounts(3, "cat /data/table; stat -c '%U %a' /data", vec![volume("db", "/data", false)]);
+        updated.spec.container.as_mut().expect("it has one").image_volumes = Some(ImageVolumes::At(vec!["/data".into()]));
+        updated.follows = vec![(TaskNumber(2), HandOver::Volumes)];
+        // This lock delays the copy. A daemon that connects meanwhile repeats its call.
+        let before = fs::File::open(ground.tasks().join("2")).expect("the files are kept");
+        before.lock().expect("no other process holds the lock");
+        rig.call_start(&updated, &image);
+        rig.call_start(&updated, &image);
+        assert_eq!(rig.event(), (3, TaskEvent::Building));
+        drop(before);
+        assert!(matches!(rig.event(), (3, TaskEvent::Up { .. })));
+        assert_eq!((rig.ended(), rig.output(3)), (Exit::Code(0), vec!["rows".to_owned(), "app 700".to_owned()]));
+        ground.assert_clean();
+    }
 }
 
 #[test]

@@ -55,8 +55,8 @@ fn a_program_finds_what_docker_gives_it() {
         assert_lines(&output, &["hosts=fine", "resolv=fine", "writable=yes", "kernel=protected", "mount=refused", "device=refused"]);
         assert_lines(&output, &["namespace=refused", "by a user", "and again", "3", "0"]);
         assert!(!output.iter().any(|line| line.starts_with("no /dev") || line.starts_with("CARGO")), "{output:#?}");
-        ground.assert_clean();
     }
+    ground.assert_clean();
 }
 
 #[test]

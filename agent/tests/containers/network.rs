@@ -189,7 +189,7 @@ fn several_runners_share_a_machine_and_a_strict_firewall() {
     // up.
     ground.network.text("nft 'chain ip filter FORWARD { policy accept; }'");
     two.stop(1, 9, 0);
-    ground.assert_clean();
+    ground.assert_ended();
     let rules = ground.network.text("nft list table ip filter");
     assert!(!rules.contains("disco") && rules.contains("policy accept"), "{rules}");
     // The runner does not change a firewall table that it does not recognize. Instead, it writes instructions for the user to the task's

@@ -284,14 +284,11 @@ impl Ground {
         assert!(status.success() || std::thread::panicking());
     }
 
-    /// Panics if a task that has ended has left behind anything other than its record and its log.
-    pub fn assert_clean(&self) {
+    /// Panics if a task that has ended has left behind anything other than its record, its own files and its log.
+    pub fn assert_ended(&self) {
         let left = || {
             let mut left: Vec<String> = self.network.text("ip -o link; nft list tables").lines().map(str::to_owned).collect();
             left.retain(|line| line.contains("disco"));
-            let folders = fs::read_dir(self.tasks()).expect("the folder can be listed").flatten();
-            let parts = folders.flat_map(|folder| ["upper", "work", "root", "copies"].map(|name| folder.path().join(name)));
-            left.extend(parts.filter(|path| path.exists()).map(|path| path.display().to_string()));
             left.extend(self.recorded().into_iter().filter_map(|task| task.cgroup).filter(|group| Path::new(group).exists()));
             left
         };
@@ -305,6 +302,16 @@ impl Ground {
             last = now;
             last.is_empty().then_some(())
         });
+    }
+
+    /// Like `assert_ended`, and then checks that a forgotten task leaves only its log. Earlier connections to the runner end.
+    pub fn assert_clean(&self) {
+        self.assert_ended();
+        let mut rig = self.connect();
+        for number in self.recorded().iter().map(TaskFile::number) {
+            rig.call(TaskCall::Forget { number }, None);
+            until("the files of a task to be deleted", BOUND, || (!self.tasks().join(number.0.to_string()).exists()).then_some(()));
+        }
     }
 }
 

@@ -78,6 +78,9 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
         Err(_) => session.client.status(false).await.ok(),
     };
     let held = status.map(|status| held_files::of(&project, &status)).unwrap_or_default();
+    if let Some(failure) = rolled.as_ref().err().filter(|_| !held.is_empty()) {
+        session.out.say(format!("warning: {}", failure.in_one_line()));
+    }
     let status = if held.is_empty() { rolled? } else { held_files::settle(&mut session, &project, &mut modules, held, overwrite).await? };
     let names = unfinished(&project, &status);
     if !names.is_empty() {

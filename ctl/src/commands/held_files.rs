@@ -1,6 +1,6 @@
 //! The question of `disco apply` about changed files that would replace what a service has written. `--yes` does not answer it.
 //!
-//! Only the node can compare the files, and only when no task writes to them. So it starts the task without the changes, and reports them.
+//! Only the node can compare the files, which it does when a task starts. So it starts the task without the changes, and reports them.
 
 use super::session::ClusterSession;
 use crate::cluster::rollout;
@@ -9,18 +9,15 @@ use crate::terminal::message::Failure;
 use crate::terminal::progress::Progress;
 use crate::terminal::prompt::ask;
 use crate::terminal::text::plain;
-use agent::model::project::Project;
+use agent::drivers::pki::random_bytes;
+use agent::model::{container::Agreement, project::Project};
 use proto::v1::{self, project_write::Change};
 use std::io::{self, IsTerminal as _};
 
-/// What the project's tasks run without.
+/// What the project's services lack.
 pub fn of(project: &Project, status: &v1::Status) -> Vec<v1::HeldFiles> {
-    let tasks = status
-        .services
-        .iter()
-        .filter(|service| project.owns(&service.name))
-        .flat_map(|service| service.tasks.iter().filter(|task| task.wanted && task.version == service.version));
-    let mut held: Vec<v1::HeldFiles> = tasks.flat_map(|task| task.held_files.clone()).collect();
+    let services = status.services.iter().filter(|service| project.owns(&service.name));
+    let mut held: Vec<v1::HeldFiles> = services.flat_map(|service| service.held_files.clone()).collect();
     held.sort_by(|one, other| one.path.cmp(&other.path));
     held.dedup_by(|one, other| one.path == other.path);
     held
@@ -50,12 +47,14 @@ pub async fn settle(
         }
     }
     let kept: Vec<&str> = held.iter().map(|held| held.path.as_str()).filter(|path| !agreed.iter().any(|agreed| agreed == path)).collect();
-    let refusal = Failure::negative(format!("the services run, but without your changes in {}", plain(&kept.join(", "))))
+    let refusal = Failure::negative(format!("your changes in {} have not reached the services", plain(&kept.join(", "))))
         .hint("`disco apply --overwrite` replaces their files; to keep them, first fetch them with `disco cp`, or undo your change");
     if agreed.is_empty() {
         return Err(refusal);
     }
-    modules.overwrite(agreed);
+    let volumes = session.client.status(false).await.map_err(|e| e.failure("cannot replace the files"))?.volumes;
+    let newest_volume = volumes.iter().map(|volume| volume.number).max().unwrap_or(0);
+    modules.overwrite(agreed, Agreement { id: u64::from_le_bytes(random_bytes()), newest_volume });
     let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
     let reply = session.client.change(project, put).await.map_err(|e| e.failure("cannot replace the files"))?;
     let status = rollout::until_loaded(&mut session.client, project, reply.index).await?;

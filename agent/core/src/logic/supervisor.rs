@@ -175,7 +175,8 @@ impl TaskSupervisor {
             }
             TaskEvent::Failed { exit, why } => entry.handle_end(Some(exit), why, true, now),
             TaskEvent::NotStarted { why } => entry.handle_end(None, why, true, now),
-            TaskEvent::HeldFiles(files) => entry.held_files = Some(files),
+            TaskEvent::HeldFiles(files) => entry.held_files = Some(files).filter(|files| !files.is_empty()),
+            TaskEvent::Building => entry.phase = Phase::Starting,
             TaskEvent::LacksSecrets => entry.lacks_secrets = true,
             TaskEvent::Checked { failure } => entry.checked(failure.as_deref(), now),
             // Each of the next three events can arrive late, after the orders have changed. Then it changes nothing.
@@ -372,7 +373,7 @@ impl TaskSupervisor {
                     }
                     _ => match secret::of_task(&order.service, &order.spec, &self.secrets) {
                         Ok(secrets) => {
-                            (entry.phase, entry.held_files) = (Phase::Starting, None);
+                            entry.phase = Phase::Starting;
                             calls.push(TaskCall::Start { order: Box::new(order.clone()), restarts: entry.restarts, secrets });
                         }
                         Err(why) => entry.handle_end(None, why, true, now),

@@ -16,7 +16,10 @@ use alloc::{
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-pub use super::image_config::ImageConfig;
+pub use super::{
+    image_config::ImageConfig,
+    part::{Agreement, Part},
+};
 
 /// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the image of the folder `./web` could have
 /// the same name as the image made by `build: "./web"`.
@@ -166,6 +169,29 @@ impl ContainerSpec {
         is_set || self.needs_newer_runner() || self.mounts.iter().any(has_fingerprint)
     }
 
+    /// The mounts whose volumes continue files that a task of `before` has in its own container.
+    pub fn takes_over<'a>(&'a self, before: &ContainerSpec) -> Vec<&'a Mount> {
+        let is_own = |path: &str| !before.mounts.iter().map(|old| &old.path).chain(&before.tmpfs).any(|old| contains(old, path));
+        let is_copy = |mount: &Mount, old: &Mount| {
+            old.path == mount.path
+                && !old.read_only
+                && old.source.volume().is_none()
+                && old.source.as_declared() == mount.source.as_declared()
+        };
+        let takes = |mount: &&Mount| match &mount.source {
+            MountSource::Volume(_) if mount.filling != Some(Filling::Nothing) && !mount.read_only => {
+                is_own(&mount.path) && self.volumes_of_image().iter().any(|path| contains(&mount.path, path))
+            }
+            _ => mount.part().is_some_and(|part| part.is_file) && before.mounts.iter().any(|old| is_copy(mount, old)),
+        };
+        self.mounts.iter().filter(takes).collect()
+    }
+
+    /// The `VOLUME`s of the image, as far as they are known and wanted.
+    pub fn volumes_of_image(&self) -> &[String] {
+        if let Some(ImageVolumes::At(paths)) = &self.image_volumes { paths } else { &[] }
+    }
+
     /// Whether the service has Compose's defaults.
     pub fn is_of_compose(&self) -> bool {
         self.surroundings.as_ref().is_some_and(|surroundings| surroundings.compose)
@@ -310,9 +336,9 @@ pub enum Filling {
     /// `nocopy`.
     #[n(0)]
     Nothing,
-    /// The volume stands for a `VOLUME` of the image. It begins with what the service's running task has there, if there is one.
+    /// Like `None`, but the volume is not declared: it stands for a `VOLUME` of the image.
     #[n(1)]
-    Task,
+    OfImage,
 }
 
 impl Mount {
@@ -323,17 +349,6 @@ impl Mount {
     /// Which part of its volume a file or folder beside cluster.js is.
     pub fn part(&self) -> Option<&Part> {
         if let MountSource::Local(files) = &self.source { files.part.as_deref() } else { None }
-    }
-
-    /// Whether this mount's volume continues files that a task with the mounts of `before` has in its own container.
-    pub fn takes_over_from(&self, before: &ContainerSpec) -> bool {
-        match before.mounts.iter().find(|old| old.path == self.path) {
-            None => self.filling == Some(Filling::Task),
-            Some(old) => {
-                let is_own_copy = !old.read_only && old.source.volume().is_none() && old.source.as_declared() == self.source.as_declared();
-                is_own_copy && self.part().is_some_and(|part| part.is_file)
-            }
-        }
     }
 }
 
@@ -373,25 +388,6 @@ pub struct LocalFiles {
     /// `None` although there is a volume: declared with an earlier release. Only a new volume then gets the content of `packed`.
     #[n(4)]
     pub part: Option<Box<Part>>,
-}
-
-/// Where a file or folder beside cluster.js lies in its volume. The node brings changes of the packed content there before a task starts.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Part {
-    /// The path for which the volume stands, as written in cluster.js.
-    #[n(0)]
-    pub root: String,
-    /// The path inside the volume; empty: the whole volume. The volume of a single file has that file under its name.
-    #[n(1)]
-    pub below: String,
-    #[n(2)]
-    pub is_file: bool,
-    /// The layer from which an earlier release has filled the volume. It tells which files the service has changed since.
-    #[n(3)]
-    pub first_layer: Option<Digest>,
-    /// The user has agreed that this content replaces files that a service has changed.
-    #[n(4)]
-    pub overwrite: bool,
 }
 
 /// The packed content of a file or folder. The image's layer contains it under the name `CONTENT`.

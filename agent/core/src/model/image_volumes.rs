@@ -3,27 +3,41 @@
 //! An image names the folders that hold its data. Docker keeps them through updates, so users of databases often declare no volume at all.
 
 use super::{
+    backup::Backups,
     codec,
-    container::{ContainerSpec, Filling, ImageVolumes, Mount, MountSource, contains},
+    container::{ContainerSpec, Filling, Mount, MountSource, contains},
     health::Milestone,
     limits::NAME_BYTES_MAX,
+    local_files,
     service::ServiceSpec,
 };
-use alloc::{borrow::ToOwned, collections::BTreeMap, format, string::String, vec::Vec};
+use alloc::{
+    borrow::ToOwned,
+    collections::{BTreeMap, BTreeSet},
+    format,
+    string::String,
+    vec::Vec,
+};
 
 /// The container gets these folders from the kernel.
 const OF_KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 
+/// An image's `VOLUME`s as absolute paths without needless parts, outer ones first.
+pub fn plain(declared: &[String]) -> Vec<String> {
+    let plain = |path: &String| path.split('/').filter(|part| !matches!(*part, "" | ".")).map(|part| format!("/{part}")).collect();
+    let mut paths: Vec<String> = declared.iter().filter(|path| !path.split('/').any(|part| part == "..")).map(plain).collect();
+    paths.retain(|path| !path.is_empty());
+    paths.sort();
+    paths
+}
+
 /// Those of an image's `VOLUME`s that are neither at nor below a mount, a tmpfs or another of them. Docker puts a nameless volume even
 /// below a named one, which hides the data from the user's volume.
 pub fn uncovered(declared: &[String], container: &ContainerSpec) -> Vec<String> {
-    let plain = |path: &String| path.split('/').filter(|part| !matches!(*part, "" | ".")).map(|part| format!("/{part}")).collect();
-    let mut paths: Vec<String> = declared.iter().filter(|path| !path.split('/').any(|part| part == "..")).map(plain).collect();
-    paths.sort();
     let mut found: Vec<String> = Vec::new();
-    for path in paths {
+    for path in plain(declared) {
         let mounted = container.mounts.iter().map(|mount| &mount.path).chain(&container.tmpfs).chain(container.files.keys());
-        if !path.is_empty() && !mounted.chain(&found).map(String::as_str).chain(OF_KERNEL).any(|outer| contains(outer, &path)) {
+        if !mounted.chain(&found).map(String::as_str).chain(OF_KERNEL).any(|outer| contains(outer, &path)) {
             found.push(path);
         }
     }
@@ -32,10 +46,7 @@ pub fn uncovered(declared: &[String], container: &ContainerSpec) -> Vec<String> 
 
 /// The `VOLUME`s of the image that have no volume, so that an update loses their files.
 pub fn unkept(container: &ContainerSpec) -> Vec<String> {
-    match &container.image_volumes {
-        Some(ImageVolumes::At(paths)) => uncovered(paths, container),
-        _ => Vec::new(),
-    }
+    uncovered(container.volumes_of_image(), container)
 }
 
 /// The volume for `/var/www/html` of the service `web` is `web--var-www-html`. The two dashes keep it apart from names that people choose.
@@ -49,11 +60,12 @@ pub fn volume_name(service: &str, path: &str) -> String {
     format!("{}-{digest:08x}", &name[..name.len().min(NAME_BYTES_MAX - 9)])
 }
 
-/// Adds these mounts to the services of one declaration. Only a service with one permanent task gets volumes for its image.
+/// Adds these mounts to the services of one declaration. Only a service with one permanent task gets volumes for its image. `roaming`:
+/// the services that must be able to leave their node, which a volume without options would prevent.
 ///
 /// # Errors
 /// `volumes_from` names no container, or leads in a circle.
-pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>) -> Result<(), String> {
+pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<String>) -> Result<(), String> {
     let mut open: Vec<&str> = services.keys().copied().collect();
     while !open.is_empty() {
         let is_ready = |name: &&str| sources(services[name]).iter().all(|(source, _)| !open.contains(&source.as_str()));
@@ -76,7 +88,7 @@ pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>) -> Result<(), String
         for source in after {
             spec.after.get_or_insert_default().entry(source).or_insert(Milestone::Started);
         }
-        let keeps = spec.has_one_task() && spec.schedule.is_none();
+        let keeps = spec.has_one_task() && spec.schedule.is_none() && !roaming.contains(name);
         let Some(container) = &mut spec.container else { continue };
         // As in Docker, the container's own mounts win, and then those of the last source.
         for mount in borrowed.into_iter().rev() {
@@ -86,10 +98,26 @@ pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>) -> Result<(), String
         }
         for path in unkept(container).into_iter().filter(|_| keeps) {
             let source = MountSource::Volume(volume_name(name, &path));
-            container.mounts.push(Mount { source, path, read_only: false, filling: Some(Filling::Task) });
+            container.mounts.push(Mount { source, path, read_only: false, filling: Some(Filling::OfImage) });
         }
     }
     Ok(())
+}
+
+/// The services that leave a lost node, because a volume of theirs has a `disk` or `on_loss`. If the user has given such options to all
+/// volumes of the image too, the service is not among them.
+pub fn roaming<'a>(services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>, backups: &Backups) -> BTreeSet<String> {
+    let roams = |name: &str| backups.disks.contains_key(name) || backups.of(name).restore_after_ms.is_some();
+    let name_of = |mount: &Mount| match &mount.source {
+        MountSource::Local(files) => local_files::volume_name(&files.path),
+        source => source.as_declared().to_owned(),
+    };
+    let is_roaming = |name: &str, container: &ContainerSpec| {
+        let unkept = unkept(container);
+        let has_options = !unkept.is_empty() && unkept.iter().all(|path| roams(&volume_name(name, path)));
+        container.mounts.iter().any(|mount| roams(&name_of(mount))) && !has_options
+    };
+    services.filter(|(name, spec)| spec.container.as_ref().is_some_and(|one| is_roaming(name, one))).map(|(name, _)| name.clone()).collect()
 }
 
 /// The services of `volumes_from`, and whether their mounts become read-only.
@@ -101,7 +129,10 @@ fn sources(spec: &ServiceSpec) -> Vec<(String, bool)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{container::Image, service::Replicas};
+    use crate::model::{
+        container::{Image, ImageVolumes},
+        service::Replicas,
+    };
     use alloc::string::ToString;
 
     fn texts(words: &str) -> Vec<String> {
@@ -118,7 +149,7 @@ mod tests {
 
     /// The mounts of the service `a`.
     fn mounts(mut a: ServiceSpec, mut b: ServiceSpec) -> Result<String, String> {
-        add(&mut BTreeMap::from([("a", &mut a), ("b", &mut b)]))?;
+        add(&mut BTreeMap::from([("a", &mut a), ("b", &mut b)]), &BTreeSet::new())?;
         Ok(a.container.expect("it has one").mounts.iter().map(Mount::to_string).collect::<Vec<_>>().join(" "))
     }
 
@@ -135,6 +166,16 @@ mod tests {
         }
         assert!(mounts(spec("", "", "b", 1), spec("", "", "a", 1)).is_err_and(|why| why.contains("circle")));
         assert!(mounts(spec("", "", "c", 1), spec("", "", "", 1)).is_err_and(|why| why.contains("`c`")));
+    }
+
+    #[test]
+    fn a_service_whose_volume_has_a_disk_is_not_tied_to_its_node() {
+        let (name, mut a) = ("a".to_string(), spec("/db /config", "/db", "", 1));
+        let with = |disks: &str| Backups { disks: texts(disks).into_iter().map(|name| (name, 1)).collect(), ..Backups::default() };
+        let [none, own, both] = ["", "own", "own a--config"].map(|disks| roaming([(&name, &a)].into_iter(), &with(disks)));
+        assert_eq!([none.len(), own.len(), both.len()], [0, 1, 0]);
+        add(&mut BTreeMap::from([("a", &mut a)]), &own).expect("it has no `volumes_from`");
+        assert_eq!(unkept(&a.container.expect("it has one")), ["/config"]);
     }
 
     #[test]

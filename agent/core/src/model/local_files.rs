@@ -5,7 +5,7 @@
 //! new leader and a rollback all get exactly the files that belong to that version.
 
 use super::{
-    container::{FILES_SUFFIX, Image, Mount, MountSource, Packed, Part, image_name},
+    container::{Agreement, FILES_SUFFIX, Image, Mount, MountSource, Packed, Part, image_name},
     digest::Digest,
     image,
     limits::NAME_BYTES_MAX,
@@ -55,7 +55,7 @@ pub struct FileList {
     /// See `LocalFiles::fingerprint`.
     pub fingerprints: BTreeMap<String, Digest>,
     /// See `Part::overwrite`.
-    pub overwrite: BTreeSet<String>,
+    pub overwrite: BTreeMap<String, Agreement>,
 }
 
 impl FileList {
@@ -75,7 +75,7 @@ impl FileList {
             "folder" if image == "-" => _ = self.found.insert(path, Found::Folder(None)),
             "folder" => _ = self.found.insert(path, Found::Folder(Some(packed()?))),
             "fingerprint" => _ = self.fingerprints.insert(path, layer.parse().ok()?),
-            "overwrite" => _ = self.overwrite.insert(path),
+            "overwrite" => _ = self.overwrite.insert(path, Agreement { id: image.parse().ok()?, newest_volume: layer.parse().ok()? }),
             _ => {}
         }
         Some(())
@@ -100,13 +100,15 @@ impl FileList {
             Found::Folder(None) => format!("folder - - {path}\n"),
         };
         let fingerprints = self.fingerprints.iter().map(|(path, digest)| format!("fingerprint - {digest} {path}\n"));
-        let overwrite = self.overwrite.iter().map(|path| format!("overwrite - - {path}\n"));
+        let overwrite =
+            self.overwrite.iter().map(|(path, Agreement { id, newest_volume })| format!("overwrite {id} {newest_volume} {path}\n"));
         self.found.iter().map(line).chain(fingerprints).chain(overwrite).collect()
     }
 
     /// Adds the packed content from this list to the mounts of one declaration's services, and gives volumes to those that are written
     /// to. Mounts whose paths are not in the list stay as they are. `existing`: the project's volumes that stand for such paths. `None`:
-    /// the modules were applied with an earlier release, which knows neither shared nor edited folders.
+    /// the modules were applied with an earlier release, which knows neither shared nor edited folders. `roaming`: see
+    /// `image_volumes::add`.
     ///
     /// # Errors
     /// A sentence that names the service and the mistake.
@@ -114,6 +116,7 @@ impl FileList {
         &self,
         services: impl IntoIterator<Item = (&'a String, &'a mut ServiceSpec)>,
         existing: Option<&LocalVolumes>,
+        roaming: &BTreeSet<String>,
     ) -> Result<(), String> {
         let mut services: Vec<_> = services.into_iter().collect();
         let written = written(services.iter().map(|(_, spec)| &**spec));
@@ -132,9 +135,10 @@ impl FileList {
                     files.volume = (!is_file && written.contains(&files.path)).then(|| volume_name(&files.path));
                     if let Some(roots) = &roots {
                         files.fingerprint = self.fingerprints.get(&files.path).copied();
-                        if let Some(part) = roots.part_of(&files.path, is_file).filter(|_| single) {
+                        let stays_a_copy = |part: &Part| is_file && part.root == files.path && roaming.contains(*service);
+                        if let Some(part) = roots.part_of(&files.path, is_file).filter(|part| single && !stays_a_copy(part)) {
                             files.volume = Some(volume_name(&part.root));
-                            files.part = Some(Part { overwrite: self.overwrite.contains(&files.path), ..part }.into());
+                            files.part = Some(Part { overwrite: self.overwrite.get(&files.path).copied(), ..part }.into());
                         }
                     }
                 }
@@ -143,7 +147,7 @@ impl FileList {
                 if source != volume && !single {
                     return Err(format!(
                         "service `{service}`: `replicas` is at most 1 with the folder {source}, because a container writes to it: then it \
-                         is a volume, and only one task may write to a volume; add `:ro` if all containers only read it"
+                         is a volume, and only one task may write to a volume; if no service writes to it, add `:ro` in all of them"
                     ));
                 }
                 if let Some(other) = names.insert(volume.to_owned(), source.to_owned()).filter(|other| other != source) {
@@ -195,7 +199,8 @@ mod tests {
             ("./empty", Found::Folder(None)),
             ("./", Found::Folder(Some(ONE))),
         ];
-        let (fingerprints, overwrite) = ([("./data".into(), ONE.layer)].into(), ["./a b.conf".into()].into());
+        let (fingerprints, overwrite) =
+            ([("./data".into(), ONE.layer)].into(), [("./a b.conf".into(), Agreement { id: 1, newest_volume: 2 })].into());
         FileList { found: found.map(|(path, found)| (path.to_owned(), found)).into(), fingerprints, overwrite }
     }
 
@@ -230,7 +235,7 @@ mod tests {
             (&["data", "./data:ro"], [None, file()].to_vec()),
         ] {
             let mut services = services(mounts, 1);
-            list().resolve(&mut services, None).expect("nothing is wrong");
+            list().resolve(&mut services, None, &BTreeSet::new()).expect("nothing is wrong");
             let mounts = services.values().flat_map(|spec| &spec.container.as_ref().expect("each service has a container").mounts);
             let got: Vec<_> = mounts
                 .map(|mount| match &mount.source {
@@ -250,7 +255,7 @@ mod tests {
             (&["./data"], 2, "`replicas` is at most 1 with the folder ./data"),
         ] {
             for existing in [None, Some(&LocalVolumes::new())] {
-                let why = list().resolve(&mut services(mounts, copies), existing).expect_err(words);
+                let why = list().resolve(&mut services(mounts, copies), existing, &BTreeSet::new()).expect_err(words);
                 assert!(why.contains(words), "{why}");
             }
         }
@@ -272,7 +277,7 @@ mod tests {
         ] {
             let mut services = services(&mounts.split(' ').collect::<Vec<_>>(), copies);
             let existing: LocalVolumes = existing.map(|path| (path.to_owned(), false)).into_iter().collect();
-            list.resolve(&mut services, Some(&existing)).expect("nothing is wrong");
+            list.resolve(&mut services, Some(&existing), &BTreeSet::new()).expect("nothing is wrong");
             let place = |mount: &Mount| Some(format!("{}/{}", mount.source.volume()?, mount.part()?.below));
             let all = services.values().flat_map(|spec| &spec.container).flat_map(|container| &container.mounts);
             assert_eq!(all.map(|mount| place(mount).unwrap_or("-".into())).collect::<Vec<_>>().join(" "), expected, "{mounts}");

@@ -34,6 +34,7 @@ pub mod local_volumes;
 pub mod node;
 pub mod notice;
 pub mod open_port;
+mod part;
 pub mod program;
 pub mod project;
 pub mod public;

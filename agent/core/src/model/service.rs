@@ -7,6 +7,7 @@ use super::{
     limits::NAME_BYTES_MAX,
     public::Public,
     schedule::{Runs, Schedule},
+    task_seen::HeldFiles,
     units::{self, option},
 };
 use alloc::{
@@ -426,6 +427,9 @@ pub struct ServiceRecord {
     /// If the service has one task: `TaskRecord::host` of all its tasks.
     #[n(11)]
     pub host: Option<u64>,
+    /// What its tasks have last reported as held back. It stays when these tasks are gone, because they may fail for lack of the files.
+    #[n(12)]
+    pub held_files: Option<Vec<HeldFiles>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -65,7 +65,7 @@ pub enum HandOver {
     /// The service is restarted: the successor continues with all files.
     #[n(0)]
     All,
-    /// The service is updated, and some of the files go into new volumes (`Mount::takes_over_from`).
+    /// The service is updated, and some of the files go into new volumes (`ContainerSpec::takes_over`).
     #[n(1)]
     Volumes,
 }
@@ -91,9 +91,9 @@ impl TaskRecord {
         matches!(self.seen.state, TaskState::Running | TaskState::Exited)
     }
 
-    /// Whether the task's program was started at least once.
+    /// Whether the task's program has certainly started. Another exit code may be that of the process that was building its container.
     pub fn has_run(&self) -> bool {
-        self.started || self.seen.pid != 0 || matches!(self.seen.exit, Some(Exit::Code(_) | Exit::Signal(_)))
+        self.started || self.seen.pid != 0 || self.seen.exit == Some(Exit::Code(0))
     }
 
     /// Whether processes of the task may still be at work, as far as its node can tell us.
@@ -199,6 +199,13 @@ pub struct TaskOrder {
     #[n(30)]
     #[cbor(default)]
     pub filled: Vec<u64>,
+}
+
+impl TaskOrder {
+    /// Whether data would be lost if the task counted as started before its container is complete.
+    pub fn takes_over(&self) -> bool {
+        !self.follows.is_empty() || !self.merges.is_empty()
+    }
 }
 
 /// The image of a service's next version. The node of the current task downloads the image before an update stops that task.
@@ -337,9 +344,12 @@ pub enum TaskEvent {
     /// The TCP ports on which the running task listens in its own network. The runtime reports them when they have changed.
     #[n(20)]
     Listening(#[n(0)] Vec<u16>),
-    /// The changes that the task has started without. The runtime reports them before `Up`, if there are any.
+    /// The changes that the task has started without. The runtime reports them before `Up` or `NotStarted`.
     #[n(21)]
     HeldFiles(#[n(0)] Vec<HeldFiles>),
+    /// In place of `Up`: the task is still taking over the files of its predecessor, or of merged volumes.
+    #[n(22)]
+    Building,
 }
 
 /// Requests to the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver answers each request with at least one

@@ -2,7 +2,7 @@
 
 use super::texts;
 use disco_core::model::{
-    container::{ContainerSpec, Content, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, Packed, Part},
+    container::{Agreement, ContainerSpec, Content, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, Packed, Part},
     digest::Digest,
     health::{Check, Health, HttpCheck, Milestone},
     public::{Public, PublicName},
@@ -34,10 +34,16 @@ pub fn full_spec() -> ServiceSpec {
         ..container()
     };
     for mount in &mut container.mounts {
-        mount.filling = Some(if mount.read_only { Filling::Nothing } else { Filling::Task });
+        mount.filling = Some(if mount.read_only { Filling::Nothing } else { Filling::OfImage });
         if let MountSource::Local(files) = &mut mount.source {
             let digest = Some(Digest::new([6; 32]));
-            let part = Part { root: "./".into(), below: "rows".into(), is_file: true, first_layer: digest, overwrite: true };
+            let part = Part {
+                root: "./".into(),
+                below: "rows".into(),
+                is_file: true,
+                first_layer: digest,
+                overwrite: Some(Agreement { id: 1, newest_volume: 2 }),
+            };
             (files.fingerprint, files.part) = (digest, Some(part.into()));
         }
     }

@@ -95,6 +95,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         renewed: None,
         went_back: None,
         host: None,
+        held_files: None,
     };
     play.state.services.insert("web".into(), service);
     (play.state.settings.dns, play.state.dns_names) = (Some(DnsProvider::Script), Some(["a.org".to_owned()].into()));

@@ -9,7 +9,8 @@ use crate::{
 use disco_core::{
     logic::{plan, state::Outcome},
     model::{
-        container::{LocalFiles, Mount, MountSource, Packed},
+        command::Command,
+        container::{Agreement, LocalFiles, Mount, MountSource, Packed},
         digest::Digest,
         local_files::{FileList, Found},
         project::Project,
@@ -38,14 +39,14 @@ fn declaration(cluster: &Cluster, services: &str, sent: Sent) -> Declaration {
             let layer = Digest::new([sent.content * 16 + sent.checkout; 32]);
             list.found.insert(path.clone(), Found::Folder(Some(Packed { image: layer, layer })));
             list.fingerprints.insert(path.clone(), Digest::new([sent.content; 32]));
-            list.overwrite.extend(sent.overwrite.then(|| path.clone()));
+            list.overwrite.extend(sent.overwrite.then(|| (path.clone(), Agreement { id: 1, newest_volume: 9 })));
             let source =
                 if path.starts_with('/') { MountSource::Node(path.clone()) } else { MountSource::Local(LocalFiles::new(path.clone())) };
             spec.container.as_mut().expect("it has one").mounts.push(Mount::new(source, format!("/in/{path}"), mount.ends_with(":ro")));
         }
         declaration.services.insert(name.into(), spec);
     }
-    list.resolve(&mut declaration.services, Some(&cluster.state.local_volumes(&FIRST))).expect("nothing is wrong");
+    list.resolve(&mut declaration.services, Some(&cluster.state.local_volumes(&FIRST)), &Default::default()).expect("nothing is wrong");
     cluster.state.complete(&FIRST, &mut declaration, true);
     declaration
 }
@@ -91,7 +92,7 @@ fn the_plan_says_so_if_folders_of_different_nodes_overlap() {
 fn only_an_edit_restarts_a_service_and_an_agreement_holds_for_one_content() {
     let (mut cluster, services) = (Cluster::new(1), "a=./data,./site:ro");
     let overwrites = |cluster: &Cluster| {
-        cluster.service("a").spec().container.as_ref().is_some_and(|c| c.mounts[0].part().is_some_and(|part| part.overwrite))
+        cluster.service("a").spec().container.as_ref().is_some_and(|c| c.mounts[0].part().is_some_and(|part| part.overwrite.is_some()))
     };
     apply(&mut cluster, services, Sent::default());
     for (content, checkout, overwrite, restarts, may_overwrite) in [
@@ -99,7 +100,7 @@ fn only_an_edit_restarts_a_service_and_an_agreement_holds_for_one_content() {
         (1, 1, false, true, false),
         (1, 1, true, true, true),
         (1, 2, false, false, true),
-        (0, 2, true, true, false),
+        (0, 2, false, true, false),
     ] {
         let before = wanted(&cluster, "a")[0].number;
         apply(&mut cluster, services, Sent { content, checkout, overwrite });
@@ -121,6 +122,7 @@ fn a_volume_is_copied_into_the_one_around_it_after_its_tasks_have_ended() {
     assert!(plan.contains("its files are copied to /media in the volume `data`"), "{plan}");
     let declaration = declaration(&cluster, services, Sent::default());
     assert_eq!(declare(&mut cluster, declaration), Outcome::Done);
+    assert_eq!(cluster.plan(), [Command::TaskStop(b.number), Command::TaskStop(c.number)]);
     cluster.report(b.number, TaskState::Exited, 0, "");
     cluster.plan();
     assert!(cluster.state.tasks.values().all(|task| !task.wanted), "`c` still has the old volume");

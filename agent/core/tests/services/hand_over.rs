@@ -41,7 +41,7 @@ pub fn fetch_next(cluster: &mut Cluster, task: &TaskRecord) {
 fn with_image_volume(program: &str, copies: u32) -> ServiceSpec {
     let mut spec = ServiceSpec { replicas: Replicas::Count(copies), ..with(program, &[]) };
     spec.container.as_mut().expect("it has one").image_volumes = Some(ImageVolumes::At(vec!["/data".into()]));
-    image_volumes::add(&mut BTreeMap::from([("web", &mut spec)])).expect("it has no `volumes_from`");
+    image_volumes::add(&mut BTreeMap::from([("web", &mut spec)]), &Default::default()).expect("it has no `volumes_from`");
     spec
 }
 
@@ -170,4 +170,40 @@ fn the_plan_names_what_an_update_loses() {
     assert_eq!(planned(&cluster, asked.clone()), "");
     cluster.set("web", asked);
     assert!(!cluster.plan().iter().any(|command| matches!(command, Command::TaskStop(_) | Command::TaskPlace { .. })));
+}
+
+#[test]
+fn a_declared_volume_gets_the_files_too_and_the_plan_says_if_none_does() {
+    let mut cluster = running(with("a", &[]));
+    let mounting = |name: &str| {
+        let mut spec = with("a", &[name]);
+        let container = spec.container.as_mut().expect("it has one");
+        (container.mounts[0].path, container.image_volumes) = ("/data".into(), Some(ImageVolumes::At(vec!["/data".into()])));
+        spec
+    };
+    assert!(planned(&cluster, mounting("named")).contains("the running task's files in /data move into the volume"));
+    assert!(planned(&cluster, mounting("/mnt")).contains("what the running task has written to /data is LOST"));
+    cluster.set("other", with("a", &["old"]));
+    cluster.settle();
+    assert!(planned(&cluster, mounting("old")).contains("is LOST"), "a volume with data takes no files");
+}
+
+#[test]
+fn nobody_fills_the_new_volume_before_the_files_have_moved() {
+    let mut cluster = running(with("a", &[]));
+    cluster.set("web", with_image_volume("a", 1));
+    cluster.apply(Command::ServiceRun("web".into()));
+    assert_eq!(cluster.plan(), []);
+    assert!(cluster.unplaced().values().flatten().any(|why| why.contains("must first move")), "{:?}", cluster.unplaced());
+}
+
+#[test]
+fn a_failed_update_after_a_restart_falls_back_one_version() {
+    let mut cluster = running(with("first", &["data"]));
+    cluster.set("web", with("second", &["data"]));
+    cluster.settle();
+    cluster.apply(Command::ServiceRestart("web".into()));
+    cluster.set("web", with("broken", &["data"]));
+    cluster.settle();
+    assert_eq!(cluster.tasks("web"), ["1:second"]);
 }

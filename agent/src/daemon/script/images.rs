@@ -11,6 +11,7 @@ use crate::{
         inbox::ReplicaHandle,
     },
     model::{
+        backup::Backups,
         container::{Image, ImageVolumes},
         digest::Digest,
         image::{full_name, owner},
@@ -66,6 +67,7 @@ pub async fn resolve<'a>(
     registries: &Registries<'_>,
     known: &KnownImages,
     files: &FileList,
+    backups: Option<&Backups>,
     services: impl Iterator<Item = (&'a String, &'a mut ServiceSpec)>,
 ) -> Result<(), String> {
     let mut services: Vec<_> = services.collect();
@@ -110,11 +112,13 @@ pub async fn resolve<'a>(
                 })?,
             };
             volumes.insert(now, paths.clone());
-            container.image_volumes = Some(ImageVolumes::At(paths));
+            container.image_volumes = Some(ImageVolumes::At(image_volumes::plain(&paths)));
         }
     }
-    image_volumes::add(&mut services.iter_mut().map(|(name, spec)| (name.as_str(), &mut **spec)).collect())?;
-    files.resolve(services.iter_mut().map(|(name, spec)| (*name, &mut **spec)), known.local_volumes.as_ref())?;
+    let specs = services.iter().map(|(name, spec)| (*name, &**spec));
+    let roaming = backups.map(|backups| image_volumes::roaming(specs, backups)).unwrap_or_default();
+    image_volumes::add(&mut services.iter_mut().map(|(name, spec)| (name.as_str(), &mut **spec)).collect(), &roaming)?;
+    files.resolve(services.iter_mut().map(|(name, spec)| (*name, &mut **spec)), known.local_volumes.as_ref(), &roaming)?;
     for (service, spec) in services.iter().filter(|_| !registries.is_plan) {
         if let Some(path) = spec.container.iter().flat_map(|container| container.missing_files()).next() {
             return Err(format!("service `{service}`: the cluster does not have the files of {path} yet; `disco apply` sends them"));

@@ -290,7 +290,10 @@ impl Runner {
                     return Ok(Err(why));
                 }
                 let registries = Registries { images: &self.node_facts.images, replica: &self.replica, project: &call.project, is_plan };
-                if let Err(why) = images::resolve(&registries, &call.images, &files, declaration.services.iter_mut()).await {
+                if let Err(why) =
+                    images::resolve(&registries, &call.images, &files, declaration.backups.as_deref(), declaration.services.iter_mut())
+                        .await
+                {
                     return Ok(Err(why));
                 }
                 report.declared = Some(declaration);

@@ -124,7 +124,7 @@ impl ScriptFunctions {
             "service.set" => {
                 let (name, mut spec) = (text_argument("name"), Box::new(read_service(&text_argument("name"), &args["spec"])?));
                 let registries = Registries { images: &self.images, replica: &self.replica, project: &self.project, is_plan: false };
-                images::resolve(&registries, &self.known_images, &self.files, [(&name, &mut *spec)].into_iter()).await?;
+                images::resolve(&registries, &self.known_images, &self.files, None, [(&name, &mut *spec)].into_iter()).await?;
                 self.project.use_full_names(&mut spec);
                 self.change(ProjectChange::ServiceSet { name: service(), spec }).await
             }

@@ -35,6 +35,8 @@ const RECORD_BYTES_MAX: u64 = 4 * limits::SERVICE_SPEC_BYTES_MAX as u64;
 const PASSED: &str = "healthy";
 /// The name of the file with the `HeldFiles` of a container's last start.
 pub const HELD: &str = "held";
+/// The name of a file that exists while a container takes files over. A runner that finds it knows that the program has not started.
+pub const TAKES_OVER: &str = "takes-over";
 
 /// The file `task`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -253,7 +255,7 @@ impl Tasks {
         self.folder(number).join(PASSED).exists()
     }
 
-    /// The event about the changed files that the container has started without, if there are any.
+    /// The event about the changed files that the container has started without. `None`: it gets no such files.
     pub fn held_files(&self, number: TaskNumber) -> Option<TaskEvent> {
         let bytes = plain_file::read(&self.folder(number).join(HELD), RECORD_BYTES_MAX).ok()?;
         codec::decode(&bytes).ok().map(TaskEvent::HeldFiles)

@@ -32,6 +32,8 @@ pub(super) struct Running {
     pub used: bool,
     /// The task's program has started. Until then, a container still has the node's root file system.
     pub has_begun: bool,
+    /// See `TaskOrder::takes_over`.
+    takes_over: bool,
     _reserved: Reserved,
 }
 
@@ -52,6 +54,7 @@ impl Running {
             is_copied: false,
             used: false,
             has_begun,
+            takes_over: task.order.takes_over(),
             _reserved: reserved,
         }
     }
@@ -59,6 +62,9 @@ impl Running {
     /// Builds the event that reports the task as up. If the task has no health check, `ready` decides whether the event marks the task as
     /// ready.
     pub fn up(&self, ready: bool) -> TaskEvent {
+        if self.takes_over && !self.has_begun {
+            return TaskEvent::Building;
+        }
         let ready = self.has_begun && self.checks.as_ref().map_or(ready, |checks| checks.passed);
         TaskEvent::Up { pid: self.pid, ports: self.ports.clone(), ready, limits: self.checks.as_ref().map(Checks::limits) }
     }

@@ -15,7 +15,7 @@ use super::{
     packets::Lost,
     pipe,
     ports::Reserved,
-    record::TaskFile,
+    record::{TAKES_OVER, TaskFile},
     renewal::Wish,
     running::{self, Running},
     stage::{Means, Request, Started},
@@ -161,12 +161,13 @@ impl Supervisor {
                 }
                 Message::Built { number, call, built } => {
                     self.beside -= 1;
+                    self.means.tasks.held_files(number).into_iter().for_each(|event| self.tell(number, event));
                     match (built, self.running.get_mut(&number)) {
                         (Ok(()), Some(running)) => {
                             running.has_begun = true;
                             running.go_on_checking();
                             let up = running.up(false);
-                            self.means.tasks.held_files(number).into_iter().chain([up]).for_each(|event| self.tell(number, event));
+                            self.tell(number, up);
                         }
                         (Ok(()), None) => {}
                         (Err(why), _) => {
@@ -257,7 +258,7 @@ impl Supervisor {
             let checks = Checks::of(&task, None, self.means.tasks.has_passed(number), &self.messages, &self.spawner);
             self.attend(task, process, output, reserved, is_child, None);
             if let Some(running) = self.running.get_mut(&number) {
-                running.checks = checks;
+                (running.checks, running.has_begun) = (checks, !self.means.tasks.folder(number).join(TAKES_OVER).exists());
                 // Do not resume the health checks of a task that is being stopped.
                 if !is_stopping {
                     running.go_on_checking();

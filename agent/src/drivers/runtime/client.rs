@@ -29,7 +29,7 @@ use futures_lite::FutureExt;
 use proto::Spawner;
 use smol::Async;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     io::{self, ErrorKind},
     os::unix::net::UnixStream,
@@ -67,6 +67,8 @@ pub(super) struct Client {
     failures: u32,
     /// Whether the runner understands `TaskCall::Lease` (see `Reply::AllFound`).
     has_leases: bool,
+    /// The tasks whose last state was `TaskEvent::Building`.
+    building: BTreeSet<TaskNumber>,
 }
 
 /// Why a conversation with the runner is over.
@@ -105,6 +107,7 @@ impl Client {
             found: !some_recorded,
             failures: 0,
             has_leases: false,
+            building: BTreeSet::new(),
         };
         if client.found {
             client.fetches.begin_to_clean_up();
@@ -299,6 +302,9 @@ impl Client {
                 None => self.tell(number, TaskEvent::Ended(Exit::Unknown)),
             }
         }
+        for number in self.building.clone() {
+            self.tell(number, states.get(&number).cloned().unwrap_or(TaskEvent::Ended(Exit::Unknown)));
+        }
         // The daemon has already forgotten these tasks, but the previous runner ended before it deleted their records.
         let forgotten: Vec<TaskNumber> = states.keys().filter(|number| !self.known.contains_key(number)).copied().collect();
         for number in forgotten {
@@ -332,12 +338,19 @@ impl Client {
     }
 
     fn tell(&mut self, number: TaskNumber, event: TaskEvent) {
+        if matches!(event, TaskEvent::Up { .. } | TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. }) {
+            self.building.remove(&number);
+        }
         match event {
             TaskEvent::Up { .. } => drop(self.known.insert(number, true)),
             TaskEvent::Ended(_) | TaskEvent::Failed { .. } | TaskEvent::NotStarted { .. } => drop(self.known.insert(number, false)),
             // The other events do not say whether the task runs.
             TaskEvent::OutputLost { .. } | TaskEvent::Checked { .. } | TaskEvent::LacksSecrets | TaskEvent::Listening(_) => {}
             TaskEvent::HeldFiles(_) => {}
+            TaskEvent::Building => {
+                self.known.insert(number, false);
+                self.building.insert(number);
+            }
             TaskEvent::Fetching(_) | TaskEvent::Fetched | TaskEvent::NotFetched { .. } | TaskEvent::Next { .. } => {}
         }
         (self.report)(Input::Task { number, event });

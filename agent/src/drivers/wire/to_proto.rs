@@ -253,6 +253,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         next_run_ms: runs.and_then(|runs| runs.next_ms).unwrap_or_default(),
         public: record.spec().public.iter().flat_map(|public| &public.names).map(PublicName::to_string).collect(),
         runs: runs.map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect()).unwrap_or_default(),
+        held_files: record.held_files.iter().flatten().map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() }).collect(),
         restart_with: record.spec().restart_with.clone().unwrap_or_default(),
         desired,
         running,
@@ -285,13 +286,6 @@ fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v
         Some(Exit::Unknown) | None => (None, None),
     };
     v1::Task {
-        held_files: record
-            .seen
-            .held_files
-            .iter()
-            .flatten()
-            .map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() })
-            .collect(),
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
         id: format!("{}.{}", record.service, record.number.0),
         node: record.node.to_string(),

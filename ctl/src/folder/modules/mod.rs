@@ -17,6 +17,7 @@ use crate::terminal::out::Out;
 use crate::terminal::text::plain;
 use agent::drivers::pki;
 use agent::drivers::script::{CALLERS_ENV, is_built_in, read_file, resolve};
+use agent::model::container::Agreement;
 use agent::model::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
 use agent::model::local_files::{FileList, LIST};
 use agent::model::project::Project;
@@ -136,9 +137,9 @@ impl Modules {
     }
 
     /// Notes in that list that the content of these paths may replace what services have written.
-    pub fn overwrite(&mut self, paths: impl IntoIterator<Item = String>) {
+    pub fn overwrite(&mut self, paths: impl IntoIterator<Item = String>, agreement: Agreement) {
         let mut files = FileList::of(&self.texts);
-        files.overwrite.extend(paths);
+        files.overwrite.extend(paths.into_iter().map(|path| (path, agreement)));
         self.name_files(&files);
     }
 

@@ -1,6 +1,6 @@
 //! Lists what `disco apply` would change, so that the user can check the changes first (`disco plan`).
 
-use super::kept_data;
+use super::kept_data::KeptData;
 use crate::{
     logic::state::{State, rough},
     model::{
@@ -34,17 +34,18 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
         }
     }
     let merges = state.merges_for(project, declaration);
+    let kept = KeptData::new(state, project, declaration, &merges);
     let unused: Vec<&str> =
         unused_volumes(state, project, declaration).filter(|name| !merges.iter().any(|merge| merge.from == *name)).collect();
     for (name, spec) in &declaration.services {
         let empty = empty_volumes(state, project, name, spec, &unused, &merges);
         let subject = format!("service {}", project.short_name(name));
-        let data = kept_data::notes(state, project, declaration, name);
+        let data = || kept.notes(name);
         let waits = state.missing_secret(name, spec).map(|why| format!("it waits, because {why}"));
         match state.services.get(name) {
             None => {
                 let detail = format!("{} of `{}`", replicas(spec.replicas, None), program(spec));
-                add('+', subject, [detail].into_iter().chain(waits).chain(empty).chain(data).collect::<Vec<_>>().join("; "));
+                add('+', subject, [detail].into_iter().chain(waits).chain(empty).chain(data()).collect::<Vec<_>>().join("; "));
             }
             Some(known) => {
                 let details = differences(known, spec);
@@ -52,8 +53,11 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
                     add(
                         '~',
                         subject,
-                        [details.join(", ")].into_iter().chain(waits).chain(empty).chain(data).collect::<Vec<_>>().join("; "),
+                        [details.join(", ")].into_iter().chain(waits).chain(empty).chain(data()).collect::<Vec<_>>().join("; "),
                     );
+                }
+                for held in known.held_files.iter().flatten().filter(|_| details.is_empty()) {
+                    add('~', format!("files {}", held.path), format!("held back, because they would replace {}", held.list()));
                 }
             }
         }
@@ -66,7 +70,7 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
             1 => "1 task stops".to_owned(),
             many => format!("{many} tasks stop"),
         };
-        add('-', format!("service {}", project.short_name(name)), stop);
+        add('-', format!("service {}", project.short_name(name)), stop + &kept.lost_with(name).unwrap_or_default());
     }
     for Merge { from, into, below, .. } in &merges {
         let (from, into) = (project.short_name(from), project.short_name(into));

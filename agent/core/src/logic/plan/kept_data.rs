@@ -1,67 +1,130 @@
-//! What `disco plan` says about the data that a service has without a declared volume: where it is kept, and what an update loses.
+//! What `disco plan` says about the data that a service has without a declared volume: where it is kept, and what is lost.
 
 use crate::{
     logic::state::State,
     model::{
-        container::{Filling, Mount, MountSource},
+        container::{ContainerSpec, Filling, Mount, MountSource, contains},
+        ids::NodeId,
         image_volumes,
+        local_volumes::Merge,
         project::Project,
         script::Declaration,
     },
 };
+use std::collections::BTreeMap;
 
-/// The notes for one new or changed service of the declaration.
-pub(super) fn notes(state: &State, project: &Project, declaration: &Declaration, name: &str) -> Vec<String> {
-    let spec = &declaration.services[name];
-    let Some(container) = &spec.container else { return Vec::new() };
-    let before = state.services.get(name).and_then(|service| service.spec().container.as_ref());
-    let before: &[Mount] = before.map_or(&[], |container| &container.mounts);
-    let has = |mounts: &[Mount], volume: &str| mounts.iter().any(|mount| mount.source.volume() == Some(volume));
-    let mut notes = Vec::new();
-    let mut is_tied = false;
-    for mount in &container.mounts {
-        let Some(volume) = mount.source.volume().filter(|volume| !has(before, volume)).map(|volume| project.short_name(volume)) else {
-            continue;
-        };
-        match (&mount.source, mount.part()) {
-            _ if mount.filling == Some(Filling::Task) => {
-                notes.push(format!("the image's VOLUME {} is the volume `{volume}` (`image_volumes: false` does without)", mount.path));
-            }
-            (MountSource::Local(files), Some(part)) if part.root != files.written_path() || mount.read_only => {
-                notes
-                    .push(format!("{} is in the volume `{volume}`, because it overlaps with files that are written", files.written_path()));
-            }
-            (MountSource::Local(files), Some(part)) if part.is_file => {
-                notes.push(format!("{} is kept in the volume `{volume}` (`:ro` does without)", files.written_path()));
-            }
-            _ => continue,
+pub(super) struct KeptData<'a> {
+    state: &'a State,
+    project: &'a Project,
+    declaration: &'a Declaration,
+    merges: &'a [Merge],
+    /// See `State::check_together`.
+    nodes: BTreeMap<String, NodeId>,
+}
+
+impl<'a> KeptData<'a> {
+    pub fn new(state: &'a State, project: &'a Project, declaration: &'a Declaration, merges: &'a [Merge]) -> KeptData<'a> {
+        KeptData { state, project, declaration, merges, nodes: state.check_together(project, declaration).unwrap_or_default() }
+    }
+
+    /// The notes for one new or changed service of the declaration.
+    pub fn notes(&self, name: &str) -> Vec<String> {
+        let spec = &self.declaration.services[name];
+        let Some(container) = &spec.container else { return Vec::new() };
+        let before = self.state.services.get(name).and_then(|service| service.spec().container.as_deref());
+        let mut notes = self.new_volumes(container, before);
+        let donor = self.state.donor(name, spec).map(|(task, mut mounts)| {
+            // An earlier service of the declaration may get the volume on its own node.
+            mounts.retain(|mount| mount.source.volume().and_then(|volume| self.nodes.get(volume)).is_none_or(|node| *node == task.node));
+            (task, mounts)
+        });
+        let (node, moved) = donor.map_or((None, Vec::new()), |(task, mounts)| (self.state.nodes.get(&task.node), mounts));
+        if let Some(node) = node.filter(|_| !moved.is_empty()) {
+            let paths: Vec<&str> = moved.iter().map(|mount| mount.path.as_str()).collect();
+            let others = if self.state.tasks_of(name).filter(|task| task.wanted).count() > 1 { " (the other tasks' are lost)" } else { "" };
+            notes.push(format!("the running task's files in {} move into the volume first{others}", paths.join(" and ")));
+            notes.push(format!("the service now stays on its node {}", node.name));
+        } else if !notes.is_empty() {
+            notes.push("so the service stays on its node".into());
         }
-        is_tied = true;
+        let unkept = unkept(container);
+        if !unkept.is_empty() {
+            let (each, loss) = if spec.schedule.is_some() { ("run", "its end") } else { ("task", "an update") };
+            notes.push(format!("each {each} has its own {}, which {loss} loses", unkept.join(" and ")));
+        }
+        if let Some(before) = before {
+            let had = image_volumes::uncovered(container.volumes_of_image(), before).into_iter().chain(own_copies(before));
+            let is_lost = |path: &String| !unkept.contains(path) && !moved.iter().any(|mount| contains(&mount.path, path));
+            // A file that is only read from now on has not been written, as far as the user knows.
+            let is_read = |path: &String| container.mounts.iter().any(|mount| mount.path == *path && mount.read_only);
+            let lost: Vec<String> = had.filter(|path| is_lost(path) && !is_read(path)).collect();
+            if !lost.is_empty() && self.state.tasks_of(name).any(|task| task.wanted && task.has_run()) {
+                notes.push(format!("what the running task has written to {} is LOST; `disco cp` can save it", lost.join(" and ")));
+            }
+            notes.extend(before.mounts.iter().filter_map(|old| self.left_behind(old, container)));
+        }
+        for folder in self.state.shared_folders(self.declaration, name).into_iter().filter(|folder| folder.is_apart) {
+            let (path, writer) = (folder.path, self.project.short_name(folder.writer));
+            notes.push(format!("it does not see what {writer} writes to {path}, because their data is on different nodes"));
+        }
+        notes
     }
-    match state.donor(name, spec).and_then(|(task, _)| state.nodes.get(&task.node)) {
-        Some(node) => notes.push(format!("the running task's files move there first, and the service now stays on its node {}", node.name)),
-        None if is_tied => notes.push("so the service stays on its node".into()),
-        None => {}
+
+    /// What is lost with a removed service, as the end of a sentence.
+    pub fn lost_with(&self, name: &str) -> Option<String> {
+        let container = self.state.services.get(name)?.spec().container.as_ref()?;
+        self.state.tasks_of(name).find(|task| task.wanted && task.has_run())?;
+        match unkept(container) {
+            _ if container.image_volumes.is_none() && self.state.allows(8) => Some("; its files in a VOLUME of its image are lost".into()),
+            paths if paths.is_empty() => None,
+            paths => Some(format!("; its files in {} are lost", paths.join(" and "))),
+        }
     }
-    let own_copies = container.mounts.iter().filter(|mount| !mount.read_only).filter_map(|mount| match &mount.source {
+
+    /// The volumes that the container gets without asking for them.
+    fn new_volumes(&self, container: &ContainerSpec, before: Option<&ContainerSpec>) -> Vec<String> {
+        let note = |mount: &Mount| {
+            let volume = mount.source.volume().filter(|volume| before.is_none_or(|before| !before.volumes().any(|old| old == *volume)))?;
+            let volume = self.project.short_name(volume);
+            match (&mount.source, mount.part()) {
+                _ if mount.filling == Some(Filling::OfImage) => {
+                    Some(format!("the image's VOLUME {} is the volume `{volume}` (`image_volumes: false` does without)", mount.path))
+                }
+                (MountSource::Local(files), Some(part)) if part.root != files.written_path() || mount.read_only => {
+                    Some(format!("{} is in the volume `{volume}`, because it overlaps with files that are written", files.written_path()))
+                }
+                (MountSource::Local(files), Some(_)) => {
+                    Some(format!("{} is the volume `{volume}` (`:ro` does without)", files.written_path()))
+                }
+                _ => None,
+            }
+        };
+        container.mounts.iter().filter_map(note).collect()
+    }
+
+    /// Says so if the container no longer reaches the files of such a volume.
+    fn left_behind(&self, old: &Mount, container: &ContainerSpec) -> Option<String> {
+        let is_implied = old.filling == Some(Filling::OfImage) || matches!(old.source, MountSource::Local(_));
+        let volume = old.source.volume().filter(|volume| is_implied && !self.merges.iter().any(|merge| merge.from == *volume))?;
+        let is_file = |mount: &Mount| mount.part().is_some_and(|part| part.is_file);
+        let same = container.mounts.iter().find(|mount| mount.source.as_declared() == old.source.as_declared());
+        let (path, short) = (&old.path, self.project.short_name(volume));
+        if !container.volumes().any(|used| used == volume) {
+            return Some(format!("it no longer uses the volume `{short}`, which has its {path}"));
+        }
+        same.filter(|mount| is_file(mount) != is_file(old))?;
+        Some(format!("{path} changes between file and folder, so it no longer sees what it has there in the volume `{short}`"))
+    }
+}
+
+/// The paths that hold data, but are among the container's own files.
+fn unkept(container: &ContainerSpec) -> Vec<String> {
+    image_volumes::unkept(container).into_iter().chain(own_copies(container)).collect()
+}
+
+fn own_copies(container: &ContainerSpec) -> impl Iterator<Item = String> {
+    container.mounts.iter().filter(|mount| !mount.read_only).filter_map(|mount| match &mount.source {
         MountSource::Local(files) if files.volume.is_none() && files.packed.is_some() => Some(mount.path.clone()),
         _ => None,
-    });
-    let unkept: Vec<String> = image_volumes::unkept(container).into_iter().chain(own_copies).collect();
-    if !unkept.is_empty() {
-        notes.push(format!("each task has its own {}, which an update loses", unkept.join(" and ")));
-    }
-    let is_implied = |mount: &&Mount| mount.filling == Some(Filling::Task) || mount.part().is_some_and(|part| part.is_file);
-    let merges = state.merges_for(project, declaration);
-    let is_left = |volume: &&str| !has(&container.mounts, volume) && !merges.iter().any(|merge| merge.from == *volume);
-    for mount in before.iter().filter(is_implied) {
-        if let Some(volume) = mount.source.volume().filter(is_left) {
-            notes.push(format!("it no longer uses the volume `{}`, which has its {}", project.short_name(volume), mount.path));
-        }
-    }
-    for folder in state.shared_folders(declaration, name).into_iter().filter(|folder| folder.is_apart) {
-        let (path, writer) = (folder.path, project.short_name(folder.writer));
-        notes.push(format!("it does not see what {writer} writes to {path}, because their data is on different nodes"));
-    }
-    notes
+    })
 }

@@ -96,6 +96,9 @@ impl<'a> FreeCapacity<'a> {
         if let Some(why) = self.state.waits_for_nodes().or_else(|| self.state.waits_for_move(spec)) {
             return Err(why);
         }
+        if let Some(other) = self.state.fills_first(service, spec) {
+            return Err(format!("the files of {other} must first move into their volume"));
+        }
         let node = match self.node_of_volumes(spec)? {
             None => {
                 let near = self.node_of_neighbours(spec).filter(|_| among.is_none());

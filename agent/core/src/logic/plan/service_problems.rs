@@ -41,9 +41,9 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
         if let Some(why) = wanted().filter(is_lost).find_map(|task| bound(input.state, task)) {
             add("data", format!("service {name} waits: {why}"));
         }
-        if let Some(held) = wanted().flat_map(|task| task.seen.held_files.iter().flatten()).next() {
+        if let Some(held) = service.held_files.iter().flatten().next() {
             let (path, files) = (&held.path, held.list());
-            add("files", format!("service {name} runs without the changes in {path}: they would replace {files}; `disco apply` asks"));
+            add("files", format!("service {name} lacks the changes in {path}: they would replace {files}; `disco apply` asks"));
         }
         // The supervisor clears a task's error when the task starts to run. So if a running task has an error, the error arose after the
         // start: part of its output was lost, or the image of the next version cannot be fetched.

@@ -14,7 +14,7 @@ use super::{
     Decision, PlanInput,
     placement::FreeCapacity,
     schedules, single,
-    standing::{bound, has_failed, is_over, keeps_ending, trouble},
+    standing::{bound, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
 };
 use crate::{
     logic::state::{State, has_labels},
@@ -23,7 +23,7 @@ use crate::{
         ids::NodeId,
         node::{NodeRecord, NodeState},
         service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
-        task::{TaskRecord, TaskState},
+        task::TaskRecord,
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +47,10 @@ pub fn unplaced(input: &PlanInput) -> Unplaced {
 
 fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
     forget_old_tasks(input, decisions);
+    // Stop these together: each of their updates would wait for the others to end.
+    for tasks in input.state.tasks_before_merges().filter(|tasks| !tasks.iter().any(|task| lacks_next_image(input.state, task))) {
+        decisions.extend(tasks.into_iter().map(|task| Decision::Propose(Command::TaskStop(task.number))));
+    }
     let mut room = FreeCapacity::new(input.state);
     let mut unplaced = Unplaced::new();
     // The services of which this plan stops a task.
@@ -257,7 +261,7 @@ impl<'a> ServicePlan<'a> {
                 }
                 Err(why) => self.stays(task, &why),
                 Ok(_) if task.is_up() && self.member_out.is_some() => self.unplaced.extend(self.member_out.clone()),
-                Ok(_) if self.lacks_next_image(task) => self.stays(task, "its node does not have the new image yet"),
+                Ok(_) if lacks_next_image(self.input.state, task) => self.stays(task, "its node does not have the new image yet"),
                 Ok(_) => {
                     self.stop(task);
                     (room, stopped) = (then, stopped + 1);
@@ -288,8 +292,8 @@ impl<'a> ServicePlan<'a> {
         let (up, stays) = (self.stays.iter().filter(|t| t.is_up()).count(), self.stays.len());
         // If no update is in progress, tasks are replaced only to move them off a node. A task that keeps crashing on another node must not
         // block these moves, so it is not counted as a copy that is still starting (`coming`).
-        let ending = self.stays.iter().filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t)).count();
-        let mut coming = stays - up - ending;
+        let crashing = self.stays.iter().filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t)).count();
+        let mut coming = stays - up - crashing;
         // Place all missing copies immediately, regardless of the limit on parallel replacements.
         let missing = self.desired.saturating_sub(stays + self.leaves.len());
         let awaited = missing.min(self.ending.len());
@@ -320,7 +324,7 @@ impl<'a> ServicePlan<'a> {
         let state = self.input.state;
         self.leaves.sort_by_key(|t| (t.is_up(), state.next_image(t).is_some(), u64::MAX - t.number.0));
         let leaves = self.leaves.clone();
-        let spare = (up + ending + leaves.len()).saturating_sub(self.desired).min(leaves.len());
+        let spare = (up + crashing + leaves.len()).saturating_sub(self.desired).min(leaves.len());
         let taken_over = |t: &&TaskRecord| self.stays.iter().any(|s| s.node == t.node && s.is_up());
         // First stop the tasks whose replacement runs on the same node, so that the copies stay spread over the nodes.
         let (beside, elsewhere): (Vec<&TaskRecord>, Vec<&TaskRecord>) = leaves.into_iter().partition(taken_over);
@@ -343,13 +347,6 @@ impl<'a> ServicePlan<'a> {
         if !self.start_first || (!placed && spare == 0 && !self.fits_soon(room, None)) {
             self.make_room(remaining, slots - new, !placed && slots == new, room);
         }
-    }
-
-    /// Whether the service would be down until its node has fetched the image of the new version. Returns false if the task is not running,
-    /// because then the node does not fetch the image in advance, and the service is down already.
-    fn lacks_next_image(&self, task: &TaskRecord) -> bool {
-        let next = self.input.state.next_image(task).filter(|_| task.seen.state == TaskState::Running);
-        next.is_some_and(|next| task.seen.ready_for != Some(next.version))
     }
 
     /// Stops surplus copies. Copies that are not up are stopped first, then the newest copies on the nodes with the most copies.

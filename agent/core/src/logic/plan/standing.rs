@@ -44,3 +44,10 @@ pub(super) fn keeps_ending(task: &TaskRecord) -> bool {
 pub(super) fn has_failed(task: &TaskRecord) -> bool {
     task.seen.state == TaskState::Failed || (task.seen.restarts >= TRIES && !task.started && !task.is_up())
 }
+
+/// Whether the service would be down until its node has fetched the image of the new version. Returns false if the task is not running,
+/// because then the node does not fetch the image in advance, and the service is down already.
+pub(super) fn lacks_next_image(state: &State, task: &TaskRecord) -> bool {
+    let next = state.next_image(task).filter(|_| task.seen.state == TaskState::Running);
+    next.is_some_and(|next| task.seen.ready_for != Some(next.version))
+}

@@ -32,7 +32,7 @@ impl State {
     /// Marks the volumes of this task, if its program has run. An unwanted task does not count, because the names of its volumes may
     /// belong to new volumes by now.
     pub(super) fn mark_volumes_of(&mut self, task: TaskNumber) {
-        let task = self.tasks.get(&task).filter(|task| self.allows(KIND) && task.wanted && has_run(task));
+        let task = self.tasks.get(&task).filter(|task| self.allows(KIND) && task.wanted && may_have_written(task));
         let spec = task.and_then(|task| self.services.get(&task.service)?.specs.get(&task.version));
         let (Some(spec), Some(volumes)) = (spec, &mut self.volumes) else { return };
         for name in spec.data() {
@@ -57,7 +57,7 @@ impl State {
 
     /// Whether a copy or a present task shows that the volume has content.
     fn was_used(&self, name: &str, volume: &VolumeRecord) -> bool {
-        self.repositories_of(volume.number).any(|(_, copies)| copies.newest.is_some()) || self.tasks_with(name).any(has_run)
+        self.repositories_of(volume.number).any(|(_, copies)| copies.newest.is_some()) || self.tasks_with(name).any(may_have_written)
     }
 
     /// The wanted tasks that use this volume.
@@ -70,6 +70,6 @@ impl State {
 }
 
 /// A node fills a task's volumes before it reports the task's process. A short job may end before that report is sent.
-fn has_run(task: &TaskRecord) -> bool {
+fn may_have_written(task: &TaskRecord) -> bool {
     task.started || task.seen.pid != 0 || task.seen.exit == Some(Exit::Code(0))
 }

@@ -8,7 +8,7 @@ use super::State;
 use crate::model::{
     container::Mount,
     ids::NodeId,
-    service::{Rollout, ServiceSpec},
+    service::{Rollout, ServiceSpec, single_of},
     task::{HandOver, TaskNumber, TaskRecord},
 };
 
@@ -19,10 +19,12 @@ impl State {
         let mut tasks = tasks.filter(|task| (task.wanted || task.hands_over.is_some()) && self.nodes.contains_key(&task.node));
         tasks.find_map(|task| {
             let before = self.spec_of(task)?.container.as_ref()?;
-            let is_here = |name: &str| self.volume(name).is_none_or(|volume| volume.node == task.node);
-            let mounts = next.container.iter().flat_map(|container| &container.mounts);
-            let mounts: Vec<_> =
-                mounts.filter(|mount| mount.takes_over_from(before) && mount.source.volume().is_some_and(is_here)).collect();
+            // Only a new volume begins with the files of a container. A single file joins its volume at any time.
+            let takes = |mount: &&Mount| {
+                let volume = mount.source.volume().and_then(|name| self.volume(name));
+                volume.is_none_or(|volume| volume.node == task.node && (volume.is_filled.is_none() || mount.part().is_some()))
+            };
+            let mounts: Vec<&Mount> = next.container.as_ref()?.takes_over(before).into_iter().filter(takes).collect();
             (task.has_run() && !mounts.is_empty()).then_some((task, mounts))
         })
     }
@@ -60,10 +62,28 @@ impl State {
     pub fn is_kept_for_successor(&self, task: &TaskRecord) -> bool {
         let Some((service, node)) = self.services.get(&task.service).zip(self.nodes.get(&task.node)) else { return false };
         match task.hands_over {
-            Some(HandOver::All) => service.roll != Rollout::Done && self.takes_tasks(node),
+            Some(HandOver::All) => {
+                // A successor that is tied to the node still comes if the node is away for a while.
+                let is_tied = service.spec().data().any(|name| self.volume(name).is_some_and(|volume| volume.node == task.node));
+                let is_followed = self.tasks_of(&task.service).any(|other| other.wanted && other.follows == Some(task.number));
+                service.roll != Rollout::Done && (self.takes_tasks(node) || is_tied || is_followed)
+            }
             Some(HandOver::Volumes) => true,
             None => false,
         }
+    }
+
+    /// Another service that must start first, because it fills a new volume of this spec with the files of its old task.
+    pub fn fills_first<'a>(&'a self, name: &str, spec: &ServiceSpec) -> Option<&'a str> {
+        let mut donors = self.tasks.values().filter(|task| task.hands_over == Some(HandOver::Volumes) && task.service != name);
+        donors.find_map(|task| {
+            let service = self.services.get(&task.service)?;
+            // It may be waiting for this one. That cannot be so with a volume of its image, which others get only after it.
+            let is_due = |mount: &&Mount| mount.filling.is_some() || single_of(name).is_some() || self.waits_for_others(service).is_none();
+            let mounts = self.donor(&service.name, service.spec())?.1.into_iter().filter(|mount| mount.part().is_none()).filter(is_due);
+            let mut volumes = mounts.filter_map(|mount| mount.source.volume());
+            volumes.any(|volume| spec.data().any(|data| data == volume)).then_some(service.name.as_str())
+        })
     }
 
     /// The ended tasks of a service whose files wait for a successor that is not placed yet.

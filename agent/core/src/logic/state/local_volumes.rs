@@ -1,15 +1,16 @@
 //! The volumes that stand for files and folders beside cluster.js: which content their services get, and how two of them become one.
 
-use super::State;
+use super::{State, too_many_volumes};
 use crate::model::{
     container::{LocalFiles, Mount, MountSource, contains},
     ids::NodeId,
+    limits::VOLUMES_MAX,
     local_files::volume_name,
     local_volumes::{LocalVolumes, Merge, below},
     project::Project,
     script::Declaration,
-    service::ServiceSpec,
-    task::{TaskNumber, TaskRecord},
+    service::{ServiceSpec, single_of},
+    task::{TaskNumber, TaskRecord, TaskSeen},
 };
 use std::collections::BTreeMap;
 
@@ -32,11 +33,11 @@ impl State {
                 let MountSource::Local(files) = &mut mount.source else { continue };
                 let before = known.into_iter().flat_map(local_files).find(|before| before.path == files.path);
                 let has_volume = files.volume.as_ref().is_some_and(|volume| self.volume(volume).is_some());
-                keep_content(files, before, has_volume, is_new);
+                keep_content(files, before, has_volume);
             }
         }
         if self.has_rules_of_kind_8(project, is_plan) {
-            self.share_folders(declaration);
+            self.share_folders(declaration, is_new);
         }
     }
 
@@ -67,11 +68,12 @@ impl State {
         inner.iter().filter_map(merge).collect()
     }
 
-    /// Checks that no data has to change its node for this declaration. Only `disco volume move` does that.
+    /// Checks that no data has to change its node for this declaration. Only `disco volume move` does that. Returns the node of each
+    /// volume that exists or gets its node with the declaration.
     ///
     /// # Errors
     /// Which volumes are apart, and what to do.
-    pub fn check_together(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
+    pub fn check_together(&self, project: &Project, declaration: &Declaration) -> Result<BTreeMap<String, NodeId>, String> {
         let short = |name: &str| project.short_name(name).into_owned();
         let name_of = |node: NodeId| self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
         let mut nodes: BTreeMap<&str, NodeId> = self.volumes().map(|(name, volume)| (name, volume.node)).collect();
@@ -110,7 +112,10 @@ impl State {
                 nodes.extend(spec.data().map(|data| (data, home)));
             }
         }
-        Ok(())
+        if nodes.len() > VOLUMES_MAX {
+            return Err(too_many_volumes());
+        }
+        Ok(nodes.into_iter().map(|(name, node)| (name.to_owned(), node)).collect())
     }
 
     /// Call it before the declaration's services are set. Returns the services that used the merged volumes.
@@ -125,8 +130,6 @@ impl State {
             let node = self.volume(&merge.from).expect("`merges_for` has found it").node;
             self.make_volume(&merge.into, node);
             users.extend(self.users_of_volume(&merge.from).map(str::to_owned));
-            // Stop them all at once: each of their updates would wait for the others to end.
-            self.stop_users_of(&merge.from);
         }
         if let Some(volumes) = &mut self.volumes {
             let others = volumes.merges.take().into_iter().flatten().filter(|merge| !project.owns(&merge.from));
@@ -135,16 +138,39 @@ impl State {
         users
     }
 
+    /// The tasks that still use a volume that is to be merged, for each such volume. They must all end before a successor can start.
+    pub fn tasks_before_merges(&self) -> impl Iterator<Item = Vec<&TaskRecord>> {
+        let merges = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
+        let users =
+            move |from| self.tasks.values().filter(move |task| task.wanted && self.spec_of(task).is_some_and(|spec| uses(spec, from)));
+        merges.map(move |merge| users(&merge.from).collect())
+    }
+
+    /// Keeps `ServiceRecord::held_files` current. `seen`: the report about a wanted task of this version.
+    pub(super) fn note_held_files(&mut self, name: &str, version: u64, seen: &TaskSeen) {
+        let is_newest = self.services.get(name).is_some_and(|service| service.version == version && service.went_back.is_none());
+        if (seen.held_files.is_some() || (is_newest && seen.pid != 0))
+            && let Some(service) = self.services.get_mut(single_of(name).unwrap_or(name))
+        {
+            service.held_files.clone_from(&seen.held_files);
+        }
+    }
+
     /// The volumes that are still to be copied into those of this spec.
     pub fn merges_into<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a Merge> {
         let all = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
         all.filter(|merge| uses(spec, &merge.into) && self.volume(&merge.from).is_some())
     }
 
-    /// See `TaskOrder::merges`. The volume of a merge may have been moved or restored since the merge began.
-    pub(super) fn merges_of(&self, task: &TaskRecord) -> Vec<Merge> {
+    /// The merges that this task carries out. The volume of a merge may have been moved or restored since the merge began.
+    fn merges_of(&self, task: &TaskRecord) -> Vec<Merge> {
         let merges = self.spec_of(task).filter(|_| task.merges == Some(true)).into_iter().flat_map(|spec| self.merges_into(spec));
         merges.filter_map(|merge| Some(Merge { from_number: self.volume(&merge.from)?.number, ..merge.clone() })).collect()
+    }
+
+    /// Those of `merges_of` that have files. The node must not take a missing folder for an empty one.
+    pub(super) fn filled_merges_of(&self, task: &TaskRecord) -> Vec<Merge> {
+        self.merges_of(task).into_iter().filter(|merge| self.volume(&merge.from).is_some_and(|from| from.is_filled.is_some())).collect()
     }
 
     /// Gives up the volumes whose files this task has copied, which it does before its program runs.
@@ -164,7 +190,7 @@ impl State {
 }
 
 /// Lets a mount keep the content that it has, unless the user has changed it. Otherwise each `disco apply` would restart the service.
-fn keep_content(files: &mut LocalFiles, before: Option<&LocalFiles>, has_volume: bool, is_new: bool) {
+fn keep_content(files: &mut LocalFiles, before: Option<&LocalFiles>, has_volume: bool) {
     if files.part.is_none() && has_volume {
         // Declared with an earlier release: the volume got its content when it was made.
         files.packed = before.and_then(|before| before.packed);
@@ -176,8 +202,8 @@ fn keep_content(files: &mut LocalFiles, before: Option<&LocalFiles>, has_volume:
         (files.packed, files.fingerprint) = (kept.packed, kept.fingerprint);
     }
     if let Some(part) = &mut files.part {
-        // The user has agreed to the loss that the node has reported for the content which the service has now, and to no other.
-        part.overwrite = kept.is_some_and(|kept| (part.overwrite && is_new) || kept.part.as_ref().is_some_and(|kept| kept.overwrite));
+        // The next `disco apply` has no agreement, which must not restart the service.
+        part.overwrite = part.overwrite.or_else(|| kept?.part.as_ref()?.overwrite);
         let first_layer = |before: &LocalFiles| before.volume.as_ref().and(before.packed).map(|packed| packed.layer);
         part.first_layer = before.and_then(|before| before.part.as_ref().map_or(first_layer(before), |part| part.first_layer));
     }

@@ -23,7 +23,7 @@ impl State {
             let outlives = self.tasks.values().filter(|task| dependents.contains(task.service.as_str()) && task.removed.is_none());
             let outlives: Vec<_> = outlives.map(|task| task.number).collect();
             for task in self.tasks_of(name).filter(|task| task.removed.is_none()) {
-                removed.extend(self.spec_of(task).map(|spec| (task.number, Removed { spec: spec.clone(), outlives: outlives.clone() })));
+                removed.extend(self.spec_of(task).map(|spec| (task.number, Removed { spec: resources(spec), outlives: outlives.clone() })));
             }
         }
         for name in names {
@@ -64,4 +64,11 @@ impl State {
         let mut dependents = task.removed.iter().flat_map(|removed| &removed.outlives).filter_map(|number| self.tasks.get(number));
         dependents.any(|dependent| self.is_alive(dependent))
     }
+}
+
+/// What an ending task still holds. Each task keeps its own copy, so the large parts are left out.
+fn resources(spec: &ServiceSpec) -> ServiceSpec {
+    let mut spec = ServiceSpec { command: Vec::new(), env: BTreeMap::new(), env_secrets: None, health: None, ..spec.clone() };
+    spec.container.iter_mut().for_each(|container| container.files.clear());
+    spec
 }

@@ -113,6 +113,9 @@ impl State {
         let images = (!images.is_empty()).then_some(images);
         let own = self.services.keys().filter(|name| project.owns(name) && single_of(name).is_none());
         let removed: Vec<String> = own.filter(|name| !declaration.services.contains_key(*name)).cloned().collect();
+        // New volumes need their options, and some are made right now.
+        let sizes = self.volume_sizes();
+        self.script_mut(project).into_iter().for_each(|script| script.backups.clone_from(&declaration.backups));
         let merged = if self.allows(8) { self.begin_merges(project, &declaration) } else { Vec::new() };
         self.remove_services(&removed);
         for (name, mut spec) in declaration.services {
@@ -131,9 +134,8 @@ impl State {
                 self.kv_put(project, index, key.clone(), value.clone().into_bytes());
             }
         }
-        let sizes = self.volume_sizes();
         if let Some(script) = self.script_mut(project) {
-            (script.images, script.backups) = (images, declaration.backups);
+            script.images = images;
             script.keys = declaration.keys;
             (script.applied, script.digest) = (version, digest);
         }

@@ -82,6 +82,9 @@ impl State {
             Some(known) if *known.spec() == spec => {}
             Some(_) => {
                 let version = self.add_version(&name, spec, Cause::Change);
+                if self.tasks_of(&name).all(|task| task.version != version) {
+                    self.services.entry(name.clone()).and_modify(|service| service.held_files = None);
+                }
                 self.event("service.updated", &name, &format!("version {version}"));
             }
             None => {
@@ -101,6 +104,7 @@ impl State {
                     renewed: None,
                     went_back: None,
                     host: None,
+                    held_files: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
@@ -112,9 +116,10 @@ impl State {
     /// Adds the next version, and returns its number. If the change does not affect a task's process, the task moves to the new version
     /// without a restart. For any other `cause`, all tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: Cause) -> u64 {
-        let remembers_restart = self.allows(7);
+        let (remembers_restart, stops_first) = (self.allows(7), self.allows(8));
         let Some(service) = self.services.get_mut(name) else { return 0 };
-        if service.roll == Rollout::Done && *service.spec() != spec {
+        // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
+        if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
             service.last_completed = Some(service.version);
         }
         let next = service.version + 1;
@@ -190,7 +195,7 @@ impl State {
         {
             let mounts = service.spec().container.iter().flat_map(|container| &container.mounts);
             let is_of_image =
-                mounts.filter(|mount| mount.source.volume() == Some(volume)).any(|mount| mount.filling == Some(Filling::Task));
+                mounts.filter(|mount| mount.source.volume() == Some(volume)).any(|mount| mount.filling == Some(Filling::OfImage));
             let way = if is_of_image { "; declare its `replicas` instead, or `image_volumes: false`" } else { "" };
             let why = format!("service `{name}` runs at most once: only one task may write to its volume {volume}{way}");
             return Outcome::refused("invalid", why);

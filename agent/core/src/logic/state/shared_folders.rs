@@ -18,9 +18,12 @@ pub struct SharedFolder<'a> {
 }
 
 impl State {
-    /// Sets `ContainerSpec::shares`.
-    pub(super) fn share_folders(&self, declaration: &mut Declaration) {
+    /// Sets `ContainerSpec::shares`. Unless the modules are new, it stays as it is, although volumes may have moved since.
+    pub(super) fn share_folders(&self, declaration: &mut Declaration, is_new: bool) {
         let together = |name: &String| {
+            if let Some(known) = self.services.get(name).and_then(|service| service.spec().container.as_ref()).filter(|_| !is_new) {
+                return (name.clone(), known.shares.clone().unwrap_or_default());
+            }
             let shared = self.shared_folders(declaration, name).into_iter().filter(|folder| !folder.is_apart);
             let mut paths: Vec<String> = shared.map(|folder| folder.path.to_owned()).collect();
             paths.sort();

@@ -6,7 +6,7 @@ use crate::model::{
     limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_MAX, TASKS_PER_NODE_MAX},
     service::{Reserve, Rollout, ServiceSpec, single_of},
     settings::BelowMin,
-    task::{Exit, HeldFiles, Hold, NextImage, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
+    task::{Exit, HandOver, HeldFiles, Hold, NextImage, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
 };
 
 impl State {
@@ -21,7 +21,7 @@ impl State {
             let (number, version, hold, drains) = (task.number, task.version, self.hold(), self.drains(task));
             let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
             let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
-            let (lingers, follows, host, merges) = (self.lingers(task), self.line_of(task), task.host, self.merges_of(task));
+            let (lingers, follows, host, merges) = (self.lingers(task), self.line_of(task), task.host, self.filled_merges_of(task));
             let filled = self.filled_volumes(&spec);
             TaskOrder {
                 number,
@@ -73,7 +73,7 @@ impl State {
         let runs = service.specs.get(&task.version)?;
         let is_here = image(runs).as_ref() == Some(&new);
         let is_newer = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.needs_newer_runner());
-        let needs_newer_runner = is_newer(next) && !is_newer(runs);
+        let needs_newer_runner = (is_newer(next) || task.hands_over == Some(HandOver::Volumes)) && !is_newer(runs);
         // Compose's services stop first. Their successors mostly get the same node, and should not wait there for a download.
         let stops_first = !next.update.start_first && next.container.as_ref().is_some_and(|container| container.is_of_compose());
         let next = NextImage { task: task.number, version: service.version, image: new, needs_newer_runner };
@@ -204,9 +204,13 @@ impl State {
             let (ended, runs) =
                 (has_ended(&before, &task.seen), task.seen.state == TaskState::Running && before.state != TaskState::Running);
             let (now, wanted, service) = (task.seen.clone(), task.wanted, task.service.clone());
+            let version = task.version;
             if task.has_run() {
                 self.finish_hand_over(now.number);
                 self.finish_merges(now.number);
+            }
+            if wanted {
+                self.note_held_files(&service, version, &now);
             }
             self.run_ended(&service, &now);
             self.mark_volumes_of(now.number);

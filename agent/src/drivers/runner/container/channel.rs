@@ -2,8 +2,8 @@
 //!
 //! `discod __container` is the runner's child process that builds or enters a container. The runner sends it one [`Errand`]. For a new
 //! container, the runner later sends one more byte, which lets the program start. It sends this byte once the task's record is on the disk
-//! and the task's links to other services are open. The child answers only if something fails. The answer is an error message for the user.
-//! On success, the child executes the image's program, which closes the child's end of the connection.
+//! and the task's links to other services are open. The child sends [`BUILT`] before that. If something fails, it sends an
+//! error message for the user instead. On success, the child executes the image's program, which closes its end of the connection.
 
 use super::plan::{Plan, Process};
 use crate::model::codec;

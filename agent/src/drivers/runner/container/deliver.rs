@@ -5,8 +5,10 @@
 //! until the user has agreed: half of a database's new files among half of its old ones would destroy it.
 
 use super::copy;
+use crate::model::codec;
 use minicbor::{Decode, Encode, bytes::ByteVec};
 use ring::digest::{Context, SHA256};
+use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::OsStr,
@@ -23,6 +25,8 @@ use std::{
 const DELETED_UNASKED_MAX: usize = 10;
 /// A new file has this name until it is complete.
 const UNFINISHED: &str = ".disco-new";
+/// The extended attribute of a folder that has a [`mark`] for each entry that was delivered into it. ext4 has room for about 450.
+const MARKS: &str = "user.disco.marks";
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 enum Content {
@@ -69,6 +73,11 @@ impl Listing {
         self.0.get(name).map(|entry| &entry.content)
     }
 
+    /// Whether both have the same content, whatever its rights are.
+    pub fn is_like(&self, other: &Listing) -> bool {
+        self.0.len() == other.0.len() && self.0.keys().all(|name| self.content(name) == other.content(name))
+    }
+
     /// The listing of a file or folder inside this one.
     pub fn part(&self, below: &Path) -> Listing {
         let inside = |(name, entry): (&ByteVec, &Entry)| Some((key(path_of(name).strip_prefix(below).ok()?), entry.clone()));
@@ -103,6 +112,30 @@ impl Delivery<'_> {
     /// The paths whose content the user has changed, each folder before what it holds.
     fn changed(&self) -> BTreeSet<&ByteVec> {
         self.last.0.keys().chain(self.new.0.keys()).filter(|name| self.last.content(name) != self.new.content(name)).collect()
+    }
+
+    /// Adds to `last` what the marks in the volume tell about the new files: the user has not changed one, or the service has not.
+    pub fn recognize(&self, last: &mut Listing) -> io::Result<()> {
+        for (name, entry) in &self.new.0 {
+            let Some(folder) = path_of(name).parent() else { continue };
+            let mut marks = [0; 4096];
+            let length = lgetxattr(join(self.to, folder), MARKS, &mut marks[..]).unwrap_or(0);
+            let is_marked = |content: &Content| marks[..length].chunks(8).any(|known| known == mark(name, content));
+            let content = if is_marked(&entry.content) { Some(entry.content.clone()) } else { self.now(path_of(name))?.filter(is_marked) };
+            last.0.extend(content.map(|content| (name.clone(), Entry { content, rights: entry.rights })));
+        }
+        Ok(())
+    }
+
+    /// This delivery was interrupted. Notes in `last` those of its changes that have arrived, so that they do not pass for the service's.
+    pub fn note_arrived(&self, last: &mut Listing) -> io::Result<()> {
+        for name in self.changed() {
+            if self.now(path_of(name))?.as_ref() == self.new.content(name) {
+                last.0.remove(name);
+                last.0.extend(self.new.0.get(name).map(|entry| (name.clone(), entry.clone())));
+            }
+        }
+        Ok(())
     }
 
     /// The paths at which the delivery would destroy something that only the volume has.
@@ -181,6 +214,15 @@ impl Delivery<'_> {
         for (name, _) in self.new.0.iter().filter(|(name, entry)| entry.content == Content::Folder && changed.contains(name)) {
             File::open(join(self.to, path_of(name)))?.set_modified(fs::metadata(join(self.from, path_of(name)))?.modified()?)?;
         }
+        let mut marks: BTreeMap<&Path, Vec<u8>> = BTreeMap::new();
+        for (name, entry) in &self.new.0 {
+            path_of(name).parent().into_iter().for_each(|folder| marks.entry(folder).or_default().extend(mark(name, &entry.content)));
+        }
+        for (folder, marks) in marks {
+            // Without marks, the user is asked more often after a restore. Old ones could hide an edit.
+            let folder = join(self.to, folder);
+            let _ = lsetxattr(&folder, MARKS, &marks, XattrFlags::empty()).or_else(|_| lremovexattr(&folder, MARKS));
+        }
         folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())
     }
 
@@ -212,7 +254,14 @@ impl Delivery<'_> {
         }
         let unfinished = to.with_file_name(UNFINISHED);
         let _ = fs::remove_file(&unfinished);
-        copy::one(&from, &unfinished, &about).and_then(|()| suit(&unfinished, &about)).and_then(|()| copy::sync(&unfinished))?;
+        copy::one(&from, &unfinished, &about).and_then(|()| suit(&unfinished, &about))?;
+        // If the user has changed only the content, the file keeps the rights that the service has given it.
+        let has_same_rights = self.last.0.get(&key(name)).is_some_and(|last| last.rights == self.new.0[&key(name)].rights);
+        if let Some(there) = fs::symlink_metadata(&to).ok().filter(|there| has_same_rights && there.is_file() && about.is_file()) {
+            lchown(&unfinished, Some(there.uid()), Some(there.gid()))
+                .and_then(|()| fs::set_permissions(&unfinished, there.permissions()))?;
+        }
+        copy::sync(&unfinished)?;
         if fs::symlink_metadata(&to).is_ok_and(|there| there.is_dir()) {
             fs::remove_dir_all(&to)?;
         }
@@ -236,6 +285,11 @@ fn content_of(path: &Path, about: &fs::Metadata) -> io::Result<Content> {
             length => hash.update(&piece[..length]),
         }
     }
+}
+
+/// A short digest of an entry's own name and its content.
+fn mark(name: &ByteVec, content: &Content) -> [u8; 8] {
+    codec::fingerprint(&[path_of(name).file_name().unwrap_or_default().as_bytes(), &codec::encode(content)].concat()).to_le_bytes()
 }
 
 fn key(path: &Path) -> ByteVec {
@@ -264,6 +318,23 @@ mod tests {
             fs::create_dir_all(top.join(name).parent().unwrap()).unwrap();
             if file.contains('>') { std::os::unix::fs::symlink(text, top.join(name)) } else { fs::write(top.join(name), text) }.unwrap();
         }
+    }
+
+    #[test]
+    fn an_interrupted_delivery_can_be_undone() {
+        let top = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| top.path().join(name));
+        let [begun, old] = ["a=2 b=2 new=1", "a=1 b=1 gone=1"].map(|files| {
+            folder(&from, files);
+            Listing::of(&from).unwrap()
+        });
+        folder(&to, "a=2 b=1 new=1");
+        let mut last = old.clone();
+        Delivery { from: &from, to: &to, last: &old, new: &begun }.note_arrived(&mut last).unwrap();
+        let back = Delivery { from: &from, to: &to, last: &last, new: &old };
+        assert!(back.losses().unwrap().is_empty());
+        back.carry_out().unwrap();
+        assert_eq!(Listing::of(&to).unwrap(), old);
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub fn earlier(tasks: &Tasks, order: &TaskOrder) -> Result<Option<Earlier>, Stri
     let Some((number, _)) = order.follows.iter().find(|(_, what)| *what == HandOver::Volumes) else { return Ok(None) };
     let (folder, task) = (tasks.folder(*number), tasks.read(*number).map_err(cannot("read the record of its predecessor"))?);
     let Some((image, before)) = task.and_then(|task| task.image.zip(task.order.spec.container)) else { return Ok(None) };
-    let mounts = order.spec.container.iter().flat_map(|container| &container.mounts).filter(|mount| mount.takes_over_from(&before));
+    let mounts = order.spec.container.iter().flat_map(|container| container.takes_over(&before));
     let first_layer = |path: &String| match &before.mounts.iter().find(|mount| mount.path == *path)?.source {
         MountSource::Local(files) => Some(files.packed?.layer.hex()),
         _ => None,

@@ -149,10 +149,10 @@ fn open_volume(
     let notes = matches!(mount.content, Content::Part { .. }).then(|| tree(&volumes::open_notes(&places.volumes, project, name)?));
     let mut merges = Vec::new();
     for (source, below) in &mount.merges {
-        // A volume that no container has ever filled has nothing to give.
-        if let Source::Volume { project, name } = source
-            && let (files, None) = volumes::open(&places.volumes, project, name)?
-        {
+        if let Source::Volume { project, name } = source {
+            let (files, None) = volumes::open(&places.volumes, project, name)? else {
+                return Err(format!("the volume `{name}` must be copied into another one, but its files are not on this node"));
+            };
             let notes = tree(&volumes::open_notes(&places.volumes, project, name)?)?;
             merges.push(OpenMerge { name: name.clone(), files: tree(&files)?, notes, below: below.clone() });
         }
@@ -162,14 +162,18 @@ fn open_volume(
 }
 
 fn open_part<'a>(root: &Root, mount: &'a Attached) -> Result<Option<OpenPart<'a>>, String> {
-    let Content::Part { part, written, layer } = &mount.content else { return Ok(None) };
-    let files = |layer: &str| tree(&content_of(&root.places, layer)?);
+    let Content::Part { part, written, layer, service } = &mount.content else { return Ok(None) };
+    let files = |layer: &str| {
+        let files = tree(&content_of(&root.places, layer)?)?;
+        restrict_mounts(&files, true, false).map_err(cannot("protect a layer")).map(|()| files)
+    };
     let before = root.before.as_ref().and_then(|before| Some((&before.folder, before.paths.get(&mount.path)?.clone()?)));
     let own_copy = before.as_ref().and_then(|(folder, _)| File::open(format!("{folder}/{COPIES}/{}", copy_name(&mount.path))).ok());
     let first = if own_copy.is_some() { before.map(|(_, layer)| layer) } else { part.first_layer.map(|layer| layer.hex()) };
     Ok(Some(OpenPart {
         part,
         written,
+        service,
         layer: layer.as_deref().map(|layer| Ok::<_, String>((layer, files(layer)?))).transpose()?,
         first: first.and_then(|layer| files(&layer).ok()),
         own_copy: own_copy.map(|file| tree(&file.into())).transpose()?,
@@ -246,7 +250,7 @@ pub fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> Result<(), String> {
             held.extend(files);
         }
     }
-    if let Some(mut file) = opened.held.take().filter(|_| !held.is_empty()) {
+    if let Some(mut file) = opened.held.take() {
         file.write_all(&codec::encode::<Vec<HeldFiles>>(&held)).map_err(cannot("note which files are not delivered"))?;
     }
     let Some(copies) = opened.copies.take() else { return Ok(()) };

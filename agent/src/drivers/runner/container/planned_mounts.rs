@@ -4,6 +4,7 @@ use super::volumes::names_of;
 use crate::model::{
     container::{ContainerSpec, Filling, ImageConfig, Mount, MountSource, Part},
     image_volumes::uncovered,
+    service::single_of,
     task::TaskOrder,
 };
 use minicbor::{Decode, Encode};
@@ -47,6 +48,9 @@ pub enum Content {
         /// `None`: the folder was not sent.
         #[n(2)]
         layer: Option<String>,
+        /// The service whose container this is.
+        #[n(3)]
+        service: String,
     },
 }
 
@@ -88,7 +92,7 @@ pub struct Earlier {
 pub fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &TaskOrder) -> Result<Vec<Attached>, String> {
     let own = |path| Ok(Attached { source: Source::Image, path, read_only: false, content: Content::Nothing, merges: Vec::new() });
     // What the image asks for comes first. If a link makes it the same place as a declared mount, the declared one then covers it.
-    let (of_image, declared): (Vec<_>, Vec<_>) = container.mounts.iter().partition(|mount| mount.filling == Some(Filling::Task));
+    let (of_image, declared): (Vec<_>, Vec<_>) = container.mounts.iter().partition(|mount| mount.filling == Some(Filling::OfImage));
     let mounts = of_image.into_iter().chain(declared).map(|mount| attached(mount, order));
     let mut all = uncovered(&image.volumes, container).into_iter().map(own).chain(mounts).collect::<Result<Vec<_>, String>>()?;
     all.sort_by_key(|one| one.path.split('/').count());
@@ -97,7 +101,8 @@ pub fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &TaskOrder)
 
 fn attached(mount: &Mount, order: &TaskOrder) -> Result<Attached, String> {
     let volume = |full: &str, number| names_of(full, number).map(|(project, name)| Source::Volume { project, name });
-    let own = |full: &str| volume(full, order.spec.data().zip(&order.volumes).find(|(name, _)| *name == full).map(|(_, number)| *number));
+    let number = |full: &str| order.spec.data().zip(&order.volumes).find(|(name, _)| *name == full).map(|(_, number)| *number);
+    let own = |full: &str| volume(full, number(full));
     let (source, content) = match &mount.source {
         MountSource::Volume(full) if mount.filling == Some(Filling::Nothing) => (own(full)?, Content::Nothing),
         MountSource::Volume(full) => (own(full)?, Content::Image),
@@ -105,8 +110,10 @@ fn attached(mount: &Mount, order: &TaskOrder) -> Result<Attached, String> {
         MountSource::Node(path) => return Err(format!("`{path}` is not a path on the node: it must begin with `/`")),
         MountSource::Local(files) => match (&files.volume, &files.part, files.packed.map(|packed| packed.layer.hex())) {
             (Some(full), Some(part), layer) => {
-                let part = Part { below: below(&part.below)?, ..(**part).clone() };
-                (own(full)?, Content::Part { part, written: files.written_path().to_owned(), layer })
+                let overwrite = part.overwrite.filter(|agreed| number(full) <= Some(agreed.newest_volume));
+                let service = single_of(&order.service).unwrap_or(&order.service).to_owned();
+                let part = Part { below: below(&part.below)?, overwrite, ..(**part).clone() };
+                (own(full)?, Content::Part { part, written: files.written_path().to_owned(), layer, service })
             }
             (Some(full), None, layer) => (own(full)?, layer.map_or(Content::Image, Content::Once)),
             (None, _, Some(layer)) => (Source::Layer(layer), Content::Nothing),

@@ -16,7 +16,7 @@ use crate::{
         helpers,
         runner::{
             ports::{self, Reserved},
-            record::{TaskFile, TaskNetwork},
+            record::{TAKES_OVER, TaskFile, TaskNetwork},
             stage::{Means, NICE, Request, Stage, Started, unrecorded},
             storage,
             user_namespace::{self, NEW_USER},
@@ -75,7 +75,7 @@ impl Building {
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
     pub async fn finish(mut self, opened: Receiver<()>) -> Result<(), String> {
         let runs = match self.prepare_volumes().await {
-            Ok(()) => let_run(&self.task, self.control, opened).await,
+            Ok(()) => let_run(&self.task, &self.means.tasks.folder(self.task.number()), self.control, opened).await,
             failed => failed,
         };
         match runs {
@@ -125,9 +125,10 @@ fn tell(control: &UnixStream, errand: &Errand) -> Result<(), String> {
 }
 
 /// Lets the child execute the image's program as soon as the task's links are open.
-async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> Result<(), String> {
+async fn let_run(task: &TaskFile, folder: &Path, control: UnixStream, opened: Receiver<()>) -> Result<(), String> {
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
     channel::built(&control).await?;
+    let _ = std::fs::remove_file(folder.join(TAKES_OVER));
     until_open(task, opened).await;
     // If the child has failed already, its answer says why.
     let _ = (&control).write_all(&[1]).await;
@@ -220,6 +221,9 @@ pub fn start(
         let (mut task, process) = stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
         task.network =
             link.as_ref().map(|link| TaskNetwork { link: link.number, address: host.to_string(), own: Some(link.address.to_string()) });
+        if task.order.takes_over() {
+            std::fs::write(stage.folder.join(TAKES_OVER), []).map_err(unrecorded)?;
+        }
         means.tasks.write(&task).map_err(unrecorded)?;
         let reserved = reserve(&task);
         if let Err(why) = hand_over::take_files(&means.tasks, &task.order).and_then(|()| connect(&stage, &task, link)) {

@@ -109,8 +109,8 @@ impl Replica {
                 self.state.complete(&question.project, &mut declared, true);
                 // Which paths are volumes is known only when `disco` has named all files.
                 let is_whole = local_files.is_empty() && self.state.allows(8);
-                let checked =
-                    checked.and_then(|()| if is_whole { self.state.check_together(&question.project, &declared) } else { Ok(()) });
+                let checked = checked
+                    .and_then(|()| if is_whole { self.state.check_together(&question.project, &declared).map(drop) } else { Ok(()) });
                 let is_early = declared.kind() == 8 && !self.state.allows(8);
                 let error = if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() };
                 let changes = plan::changes(&self.state, &question.project, &declared);
