@@ -4,7 +4,11 @@ The while is counted in requests, so that it does not depend on the speed of the
 `unknown_for` requests of each action. So, as at AWS, one action may know a resource that the next one does not know yet.
 """
 
-import collections, re, threading
+import collections
+import re
+import threading
+from typing import Any, Protocol
+from xml.etree.ElementTree import Element
 
 # Action that makes a resource -> its kind, and the parameter or the field of the answer that has its name.
 MADE = {
@@ -28,19 +32,25 @@ LISTED = {
 }
 
 
-class Young:
-    def __init__(self, settings):
-        self.settings, self.lock = settings, threading.Lock()
-        self.asked = {}  # (kind, name) -> how often each action has asked for the resource
+class Request(Protocol):
+    action: str
+    form: dict[str, str]
 
-    def observe(self, request, root):
+
+class Young:
+    def __init__(self, settings: dict[str, Any]) -> None:
+        self.settings, self.lock = settings, threading.Lock()
+        # (kind, name) -> how often each action has asked for the resource
+        self.asked: dict[tuple[str, str | None], collections.Counter[str]] = {}
+
+    def observe(self, request: Request, root: Element) -> None:
         """Records the resource that a successful request has made."""
         if request.action in MADE and self.settings["unknown_for"]:
             kind, field = MADE[request.action]
             with self.lock:
                 self.asked.setdefault((kind, request.form.get(field) or root.findtext(field)), collections.Counter())
 
-    def is_unknown(self, action, kind, name):
+    def is_unknown(self, action: str, kind: str, name: str | None) -> bool:
         with self.lock:
             asked = self.asked.get((kind, name))
             if asked is None:
@@ -48,7 +58,7 @@ class Young:
             asked[action] += 1
             return asked[action] <= self.settings["unknown_for"]
 
-    def refusal(self, request):
+    def refusal(self, request: Request) -> tuple[int, str, str] | None:
         """Status, code and message if the request names an unknown resource. A request that makes a resource always sees a duplicate."""
         for pattern, kind, refusal in NAMED:
             names = [value for key, value in request.form.items() if re.fullmatch(pattern, key)]
@@ -56,14 +66,14 @@ class Young:
                 return refusal
         return None
 
-    def hide(self, request, root):
+    def hide(self, request: Request, root: Element) -> None:
         """Removes unknown resources from a list."""
         if request.action not in LISTED:
             return
         list_, kind, field = LISTED[request.action]
         for item in root.findall(f"{list_}/item"):
             if self.is_unknown(request.action, kind, item.findtext(field)):
-                root.find(list_).remove(item)
+                root.findall(list_)[0].remove(item)
             elif self.is_unknown(request.action, "association", item.findtext("associationId")):
                 for part in item.findall("associationId") + item.findall("instanceId"):
                     item.remove(part)
