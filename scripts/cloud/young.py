@@ -56,7 +56,7 @@ class Young:
             if asked is None:
                 return False
             asked[action] += 1
-            return asked[action] <= self.settings["unknown_for"]
+            return asked[action] <= int(self.settings["unknown_for"])
 
     def refusal(self, request: Request) -> tuple[int, str, str] | None:
         """Status, code and message if the request names an unknown resource. A request that makes a resource always sees a duplicate."""
