@@ -12,9 +12,9 @@ use std::{collections::BTreeMap, fmt};
 const STATE_MAX: u64 = 10_000_000;
 /// The highest budget allowed for a short peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
-/// The only peak that may exceed `PEAK_MAX`: its name, and the highest budget allowed for it. The process that copies a volume needs more,
-/// because it keeps the index of the repository in memory.
-const COPYING_MAX: (&str, u64) = ("node-that-copies", 24_000_000);
+/// The only peaks that may exceed `PEAK_MAX`, each with the highest budget allowed for it. The process that copies a volume keeps the index
+/// of the repository in memory, and each open connection of a visitor takes about 16 KB.
+const LARGER_PEAKS: [(&str, u64); 2] = [("node-that-copies", 24_000_000), ("node-with-1000-visitors", 25_000_000)];
 /// The maximum growth of anonymous memory when work is repeated, in bytes. More growth than this is treated as a leak.
 const GROWTH_MAX: u64 = 262_144;
 /// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests
@@ -130,7 +130,7 @@ impl Budgets {
         let budgets: Budgets = toml::from_str(text)?;
         for (architecture, lines) in &budgets.0 {
             for (all, max) in [(&lines.states, STATE_MAX), (&lines.peaks, PEAK_MAX)] {
-                let max_of = |name: &str| if name == COPYING_MAX.0 && max == PEAK_MAX { COPYING_MAX.1 } else { max };
+                let max_of = |name: &str| LARGER_PEAKS.iter().find(|peak| peak.0 == name && max == PEAK_MAX).map_or(max, |peak| peak.1);
                 if let Some((name, bytes)) = all.iter().find(|(name, bytes)| **bytes > max_of(name)) {
                     return Err(BudgetError::TooMuch { state: format!("{architecture}.{name}"), bytes: *bytes, max: max_of(name) });
                 }
