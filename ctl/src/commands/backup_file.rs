@@ -33,7 +33,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     if let Some(earlier) = earlier {
         // Never overwrite another cluster's backup: a user who has lost a cluster may type `backup` instead of `restore`.
         let cluster = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster_id;
-        if !open(earlier, passphrase.clone()).await.is_ok_and(|(backup, _)| backup.state.cluster.to_string() == cluster) {
+        if !open(earlier, passphrase.clone()).await.is_ok_and(|backup| backup.state.cluster.to_string() == cluster) {
             let failure =
                 Failure::negative(what).because("this file exists, and has a different passphrase or belongs to a different cluster");
             return Err(failure.hint("choose another name"));
@@ -105,16 +105,16 @@ async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
 ///
 /// # Errors
 /// The file cannot be read or is damaged, or the passphrase is wrong.
-pub(super) async fn read(out: Out, file: &str) -> Result<(ClusterBackup, Vec<u8>), Failure> {
+pub(super) async fn read(out: Out, file: &str) -> Result<ClusterBackup, Failure> {
     let failed = || Failure::negative(format!("cannot use the backup {file}"));
     let bytes = read_whole(Path::new(file), BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
     let passphrase = passphrase(out, &format!("passphrase of {file}")).await?;
     open(bytes, passphrase).await.map_err(|why| failed().because(why))
 }
 
-async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<(ClusterBackup, Vec<u8>), String> {
+async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<ClusterBackup, String> {
     let content = smol::unblock(move || Key::of(&file, &passphrase)?.open(&file)).await.map_err(|error| error.to_string())?;
-    Ok((ClusterBackup::read(&content)?, content))
+    ClusterBackup::read(&content)
 }
 
 /// Describes the backup, for example: ``cluster `lab` with 2 services, 1 secret and 1 volume``

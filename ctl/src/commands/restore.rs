@@ -9,6 +9,7 @@ use crate::cluster::rollout;
 use crate::cluster::status_watch::StatusWatch;
 use crate::folder::context::Context;
 use crate::folder::modules::{self, Modules};
+use crate::folder::packed::PackedFiles;
 use crate::project::restore::Backup;
 use crate::project::take_over::Consent;
 use crate::project::{Project, disks, load, ports};
@@ -21,6 +22,7 @@ use crate::terminal::progress::Progress;
 use crate::terminal::prompt::ask;
 use crate::terminal::text::{age, plain};
 use agent::logic::state::{ClusterBackup, State};
+use agent::model::codec;
 use agent::model::disk::problem_subject;
 use agent::model::ids::NodeId;
 use proto::Spawner;
@@ -32,7 +34,14 @@ const CANNOT: &str = "cannot finish the restore; `disco restore FILE` continues 
 pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     Script::must_be_there(&context)?;
-    let (backup, content) = backup_file::read(out, file).await?;
+    let mut backup = backup_file::read(out, file).await?;
+    let own = modules::project(&context).ok();
+    backup.adopt_files(|service, mount| {
+        // `send_images` reports files that cannot be packed.
+        let here = own.as_ref()?.owns(service).then(|| PackedFiles::of(&context.folder, mount.written_path()))?.ok()??;
+        Some(here.digests).filter(|_| here.is_content_of(mount))
+    });
+    let content = codec::encode(&backup);
     let mut project = Project::open(context, out, spawner, site_of)?;
     if let Err(failure) = confirm(&project, &backup, yes).await {
         project.leave_no_trace();

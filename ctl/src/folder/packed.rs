@@ -8,7 +8,7 @@ use crate::folder::guard::{OWN, outside};
 use crate::folder::tar::{END, Header, Kind, padding};
 use crate::terminal::message::Failure;
 use crate::terminal::text::size;
-use agent::model::container::{CONTENT, Packed};
+use agent::model::container::{CONTENT, LocalFiles, Packed};
 use agent::model::digest::Digest;
 use agent::model::limits::{LAYER_DEPTH_MAX, LOCAL_FILES_BYTES_MAX};
 use ring::digest::{Context as Hash, SHA256};
@@ -113,6 +113,26 @@ impl PackedFiles {
         packed.layer_bytes = layer.bytes;
         packed.describe(layer.digest());
         Ok(Some(packed))
+    }
+
+    /// Whether these files have the content that the mount names, whatever their times are.
+    pub fn is_content_of(mut self, mount: &LocalFiles) -> bool {
+        if let Some(fingerprint) = mount.fingerprint {
+            return fingerprint == self.fingerprint;
+        }
+        // Releases before log kind 8 gave all files to root, and derived each file's time from its content.
+        let mut layer = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
+        let derived = self.entries.iter_mut().try_for_each(|entry| {
+            (entry.owner, entry.modified) = ((0, 0), 0);
+            if let What::File { bytes } = entry.what {
+                let mut content = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
+                io::copy(&mut File::open(&entry.path)?.take(bytes), &mut content)?;
+                let [a, b, c, d, ..] = *content.digest().bytes();
+                entry.modified = 1_000_000_000 + u64::from(u32::from_be_bytes([a, b, c, d])) % 500_000_000;
+            }
+            Ok(())
+        });
+        derived.and_then(|()| self.write_layer(&mut layer, true)).is_ok() && mount.packed.is_some_and(|old| old.layer == layer.digest())
     }
 
     /// Builds the documents that the OCI image specification requires in addition to the layer. The documents specify no platform, because

@@ -91,6 +91,8 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
 
     let (new, restore) = (folder(&image), ["restore", file, "--yes"]);
     new.write("cluster.js", &script.replace("replicas: 1", "replicas: 5"));
+    // As in a new checkout, the file has another time.
+    fs::File::open(new.path().join("note.txt")).and_then(|note| note.set_modified(std::time::UNIX_EPOCH)).expect("the disk works");
     let (cut, whole) = (files.path().join("cut.age"), fs::read(&path).expect("the file exists"));
     fs::write(&cut, &whole[..whole.len() - 1]).expect("the disk works");
     refused(&new, &["restore", cut.to_str().expect("it is text"), "--yes"], PASSPHRASE, "damaged");

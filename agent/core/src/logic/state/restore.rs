@@ -10,9 +10,10 @@ use crate::{
     model::{
         codec,
         command::KINDS_KNOWN,
-        container::MountSource,
+        container::{LocalFiles, MountSource, Packed, image_name},
         copies::{CopyRecord, EarlierCopy, LATEST, Repository},
         ids::{ClusterId, MemberId, NodeId},
+        local_files::{FileList, Found},
         node::NodeState,
         project::Project,
         secret::SecretValue,
@@ -23,7 +24,7 @@ use crate::{
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A placeholder for `ScriptRecord::digest`. Making a backup can change the specs of a project's services (see `forget_first_contents`),
+/// A placeholder for `ScriptRecord::digest`. A backup can change the specs of a project's services (`forget_first_contents`, `adopt_files`),
 /// and then the real digest of the project's declaration is unknown. With this placeholder, the next declaration from the same modules is
 /// treated as unchanged. Otherwise that declaration would be applied again, and would undo changes that users have made by hand.
 pub(super) const UNKNOWN_DIGEST: u64 = 0;
@@ -81,6 +82,43 @@ impl ClusterBackup {
             return Err("its parts do not fit together".into());
         }
         Ok(backup)
+    }
+
+    /// Lets mounts use the files of the restoring folder. Those have other times, and so other digests, than the files that the old cluster
+    /// had. `equal` returns the digests of the folder's files if their content is that of the mount. It gets the name of the service, too.
+    ///
+    /// Any other mount takes what the next `disco apply` sends.
+    pub fn adopt_files(&mut self, mut equal: impl FnMut(&str, &LocalFiles) -> Option<Packed>) {
+        let state = &mut self.state;
+        let newest_list =
+            |project: &Project| Some(FileList::of(&state.script_of(project)?.sets.iter().max_by_key(|set| set.version)?.files));
+        let lists: BTreeMap<_, _> = state.projects().filter_map(|project| Some((project.clone(), newest_list(project)?))).collect();
+        let mut changed = BTreeSet::new();
+        for service in state.services.values_mut() {
+            let project = Project::of(&service.name);
+            let containers = service.specs.values_mut().filter_map(|spec| spec.container.as_mut());
+            for mount in containers.flat_map(|container| &mut container.mounts) {
+                let MountSource::Local(files @ LocalFiles { packed: Some(_), .. }) = &mut mount.source else { continue };
+                let before = (files.packed, files.fingerprint);
+                if let Some(packed) = equal(&service.name, files) {
+                    files.packed = Some(packed);
+                    let pushed = state.images.as_mut().and_then(|images| images.get_mut(&image_name(&files.path)));
+                    pushed.into_iter().for_each(|pushed| pushed.digest = packed.image);
+                } else if let (Some(fingerprint), Some(list)) = (files.fingerprint.take(), lists.get(&project))
+                    && list.fingerprints.get(files.written_path()) == Some(&fingerprint)
+                    && let Some(Found::File(packed) | Found::Folder(Some(packed))) = list.found.get(files.written_path())
+                {
+                    // An apply from the old folder changes no module, and sends what the list names.
+                    files.packed = Some(*packed);
+                }
+                if before != (files.packed, files.fingerprint) {
+                    changed.insert(project.clone());
+                }
+            }
+        }
+        for project in changed {
+            state.script_mut(&project).into_iter().for_each(|script| script.digest = UNKNOWN_DIGEST);
+        }
     }
 
     /// The volumes that a restore cannot fill, because they have no copy in a bucket.
