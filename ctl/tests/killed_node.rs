@@ -62,7 +62,7 @@ fn longest_gap(caller: u32, service: &str, since: f64) -> f64 {
 }
 
 /// Waits until the task of `caller` is alone on its node, and the tasks of `one` and `two` run on the other two nodes. Until then, the
-/// function keeps restarting `one` and `two`, so that the cluster places their tasks again.
+/// function keeps updating `one` and `two`, so that the cluster places their tasks again. A restart would leave them on their nodes.
 fn spread(project: &Project) {
     let node = |service: &str| project.tasks(service).first().map(|task| task.node.clone());
     let is_spread = || {
@@ -70,9 +70,8 @@ fn spread(project: &Project) {
         let two = tasks::nodes_of(&project.tasks("two"));
         let is_good = caller.as_ref().is_some_and(|caller| !two.contains(caller)) && two.len() == 2 && node("one") != caller;
         if !is_good {
-            for service in ["two", "one"] {
-                project.disco(&["service", "restart", service]);
-            }
+            project.write("cluster.js", &script(&SERVICES.replace("server = {", &format!("server = {{ env: {{ AT: '{}' }},", now()))));
+            project.ok(&["apply", "--yes"]);
         }
         is_good
     };

@@ -203,7 +203,9 @@ fn files_beside_the_script_are_sent_to_all_nodes_and_a_folder_that_is_written_to
     run(&["apply", "--yes"], 0);
     wait_for(&project, "web", 1, "two");
     project.write("data/index.html", "three");
-    assert!(run(&["plan"], 0).contains("nothing to change"), "changes to the folder must not affect the volume");
+    assert!(run(&["plan"], 2).contains("./data:/www"));
+    run(&["apply", "--yes"], 0);
+    wait_for(&project, "web", 1, "three");
     assert!(run(&["volume", "ls"], 0).contains("data"));
     declare(&project, &serve("'./data:/www'", 2));
     assert!(run(&["plan"], 1).contains("`replicas` is at most 1 with the folder ./data"));
