@@ -8,9 +8,9 @@ pub fn vault_keeps_its_data(stacks: &Stacks) {
     stacks.post(8081, "/items", "first");
     stacks.project.ok(&["service", "restart", "vault-vault"]);
     stacks.all_contain(8081, "/items", "first");
-    // The file `/tmp/broken` makes the image's health check fail. So the node restarts the task, which gets a new `/tmp` without that file.
+    // This file makes the image's health check fail. So the node restarts the task, which gets an empty /dev/shm, as under Docker.
     let before = stacks.pids("vault-vault");
-    stacks.output("vault-vault", "touch /tmp/broken");
+    stacks.output("vault-vault", "touch /dev/shm/broken");
     let replaced = || stacks.pids("vault-vault").iter().all(|pid| *pid != 0 && !before.contains(pid));
     wait_until(SOON, "an unhealthy task to start again", replaced, || stacks.project.tell());
     stacks.all_show(8081, "/alive", "a date", |page| page.status == 200);
