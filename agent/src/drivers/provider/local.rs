@@ -251,10 +251,10 @@ fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"DISCO_") && name != "DISCO_LOG") {
         command.env_remove(name);
     }
-    // glibc caches the stacks of finished threads, which costs 0.6 MB on a node that has started many tasks. This variable is the only way
-    // to turn the cache off, and the node's other processes inherit it. Release builds use musl, which has no such cache.
+    // glibc caches the stacks of finished threads and small freed blocks, which costs up to 1 MB on a node with many tasks. This variable
+    // turns the caches off, and the node's other processes inherit it. Release builds use musl, which has no such caches.
     if std::env::var_os("GLIBC_TUNABLES").is_none() {
-        command.env("GLIBC_TUNABLES", "glibc.pthread.stack_cache_size=0");
+        command.env("GLIBC_TUNABLES", "glibc.pthread.stack_cache_size=0:glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0");
     }
     command.args(["--detach", "--await-record", "--config"]).arg(folder.config()).current_dir("/");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
