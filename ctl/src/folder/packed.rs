@@ -347,6 +347,21 @@ mod tests {
     }
 
     #[test]
+    fn files_are_recognized_in_the_mounts_of_an_earlier_release() {
+        let folder = tempfile::tempdir().unwrap();
+        // f15b0fb3 has made this layer of the first text.
+        let layer = "sha256:d0df790f47d5ec4ba6c9de1d91ce7c4045d85a84d72b2968579de599105d93f9".parse().unwrap();
+        let mount = LocalFiles { packed: Some(Packed { image: layer, layer }), ..LocalFiles::new("./conf".into()) };
+        for (text, is_equal) in [("note\n", true), ("edit\n", false)] {
+            write(&folder.path().join("conf/note.txt"), text);
+            for (path, mode) in [("conf", 0o755), ("conf/note.txt", 0o644)] {
+                fs::set_permissions(folder.path().join(path), fs::Permissions::from_mode(mode)).unwrap();
+            }
+            assert_eq!(PackedFiles::of(folder.path(), "./conf").unwrap().unwrap().is_content_of(&mount), is_equal);
+        }
+    }
+
+    #[test]
     fn only_files_of_the_project_are_sent_and_not_its_keys() {
         let folder = tempfile::tempdir().unwrap();
         write(&folder.path().join(".disco/admin.key"), "secret");
