@@ -39,7 +39,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: 
     backup.adopt_files(|service, mount| {
         // `send_images` reports files that cannot be packed.
         let here = own.as_ref()?.owns(service).then(|| PackedFiles::of(&context.folder, mount.written_path()))?.ok()??;
-        Some(here.digests).filter(|_| here.is_content_of(mount))
+        Some(here.digests).filter(|_| here.matches(mount))
     });
     let content = codec::encode(&backup);
     let mut project = Project::open(context, out, spawner, site_of)?;

@@ -116,7 +116,7 @@ impl PackedFiles {
     }
 
     /// Whether these files have the content that the mount names, whatever their times are.
-    pub fn is_content_of(mut self, mount: &LocalFiles) -> bool {
+    pub fn matches(mut self, mount: &LocalFiles) -> bool {
         if let Some(fingerprint) = mount.fingerprint {
             return fingerprint == self.fingerprint;
         }
@@ -357,7 +357,7 @@ mod tests {
             for (path, mode) in [("conf", 0o755), ("conf/note.txt", 0o644)] {
                 fs::set_permissions(folder.path().join(path), fs::Permissions::from_mode(mode)).unwrap();
             }
-            assert_eq!(PackedFiles::of(folder.path(), "./conf").unwrap().unwrap().is_content_of(&mount), is_equal);
+            assert_eq!(PackedFiles::of(folder.path(), "./conf").unwrap().unwrap().matches(&mount), is_equal);
         }
     }
 
