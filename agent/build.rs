@@ -1,4 +1,4 @@
-//! Adds the git commit and the target platform to the program's version string.
+//! Adds the git commit and the target platform to the version string of `discod`, and of `disco`, which has this build script too.
 //!
 //! The version string does not depend on when or in which folder the program is built, so a commit always builds to the same bytes. The
 //! commit comes from `DISCO_COMMIT` (the scripts set it), otherwise from git, otherwise from commit.txt, which `git archive` writes. A test
@@ -14,7 +14,7 @@ use std::{
 const DIGITS: usize = 12;
 
 fn main() {
-    println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed=../agent/build.rs");
     println!("cargo::rerun-if-env-changed=DISCO_COMMIT");
     let target = env::var("TARGET").expect("cargo sets it");
     let from_environment = env::var("DISCO_COMMIT").ok().filter(|commit| !commit.is_empty());
@@ -48,8 +48,8 @@ fn git(args: &[&str]) -> Option<String> {
 }
 
 fn from_archive() -> Option<String> {
-    println!("cargo::rerun-if-changed=commit.txt");
-    let text = fs::read_to_string(Path::new("commit.txt")).ok()?;
+    println!("cargo::rerun-if-changed=../agent/commit.txt");
+    let text = fs::read_to_string(Path::new("../agent/commit.txt")).ok()?;
     let digits = text.trim();
     // `git archive` replaces the placeholder in commit.txt (gitattributes(5), export-subst). Outside of an archive, the file still contains
     // the placeholder.

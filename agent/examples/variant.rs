@@ -3,13 +3,11 @@
 //! A test copies this executable and appends [`MARK`] and the name of a variant to the file. This gives each copy its own digest, so a node
 //! treats it as a different program.
 
-use agent::{
-    logic::{
-        replica::Build,
-        state::{Outcome, State},
-    },
-    model::command::{Command, KINDS_KNOWN, Proposal},
+use disco_core::logic::{
+    replica::Build,
+    state::{Outcome, State},
 };
+use disco_model::command::{Command, KINDS_KNOWN, Proposal};
 use std::{
     fs::File,
     io::{Read, Seek, SeekFrom},

@@ -2,7 +2,6 @@
 
 mod common;
 
-use agent::drivers::pki;
 use common::{BOUND, Daemon, intruder::Intruder, until};
 use futures_lite::future::or;
 use proto::{Channel, Spawner, v1};
@@ -119,7 +118,7 @@ fn a_renewal_over_the_port_keeps_the_entry_and_the_last_administrator_stays() {
     node.until("the node leads", |status| status.leader.is_some());
     let (certificate, key) = node.admin_called("b");
     let before = node.admins();
-    let csr = pki::new_csr(&key).expect("a valid key");
+    let csr = disco_pki::new_csr(&key).expect("a valid key");
     let ask = |shown: &(Vec<u8>, Vec<u8>), csr: Vec<u8>, name: &str| {
         common::block_on(async |spawner| {
             let request = v1::IssueAdminRequest { csr, name: name.into(), client: 7, sequence: 1, deploy: None };

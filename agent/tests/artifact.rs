@@ -2,11 +2,9 @@
 
 mod common;
 
-use agent::drivers::{
-    artifacts::Digest,
-    pki::{JoinToken, pem},
-};
 use common::Daemon;
+use disco_os::digest::Digest;
+use disco_pki::{JoinToken, pem};
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -24,7 +22,7 @@ impl Machine {
     fn for_cluster_of(node: &Daemon) -> Machine {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let ca = folder.path().join("ca.crt");
-        let certificates = agent::drivers::pki::KeyFiles::new(&node.data()).certificates().expect("this node created the cluster");
+        let certificates = disco_pki::KeyFiles::new(&node.data()).certificates().expect("this node created the cluster");
         fs::write(&ca, pem::certificate_to_pem(&certificates.1)).expect("the disk works");
         Machine { folder, ca }
     }

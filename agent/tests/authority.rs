@@ -2,11 +2,9 @@
 
 mod common;
 
-use agent::{
-    drivers::pki::{KeyFiles, ca_digest},
-    model::authority::Certificate,
-};
 use common::{BOUND, Daemon, until};
+use disco_model::authority::Certificate;
+use disco_pki::{KeyFiles, ca_digest};
 use proto::v1::{self, write_request::Op};
 use tonic::Code;
 

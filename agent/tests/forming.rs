@@ -2,9 +2,9 @@
 
 mod common;
 
-use agent::drivers::pki::{self, Authority, ImageFiles, JoinToken};
-use agent::model::ids::ClusterId;
 use common::{BOUND, Daemon, until};
+use disco_model::ids::ClusterId;
+use disco_pki::{Authority, ImageFiles, JoinToken};
 use proto::v1;
 use std::{fs, net::TcpListener, path::Path};
 
@@ -14,7 +14,7 @@ const LOOKS: usize = 8;
 
 fn bake(folder: &Path) {
     let authority = Authority::create(ClusterId(77), 1_700_000_000_000);
-    let token = JoinToken::new(pki::ca_digest(authority.certificate()), "i0123456789".into());
+    let token = JoinToken::new(disco_pki::ca_digest(authority.certificate()), "i0123456789".into());
     ImageFiles::new(folder).write(&authority.key(), authority.certificate(), &token.to_string()).expect("the disk works");
 }
 

@@ -3,19 +3,17 @@
 
 mod common;
 
-use agent::{
-    drivers::pki::{Authority, node_of, random_bytes},
-    model::{
-        codec,
-        ids::{ClusterId, NodeId},
-        io::Keyring,
-        limits::{ADMIN_CERTIFICATE_TTL_MS, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
-    },
-};
 use common::{
     Daemon,
     intruder::{Intruder, assert_refused, now_ms, stolen_authority},
 };
+use disco_model::{
+    codec,
+    ids::{ClusterId, NodeId},
+    io::Keyring,
+    limits::{ADMIN_CERTIFICATE_TTL_MS, RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
+};
+use disco_pki::{Authority, node_of, random_bytes};
 use futures_lite::{future::or, stream};
 use proto::v1;
 use std::time::{Duration, Instant};
@@ -133,7 +131,7 @@ fn a_worker_can_report_only_for_itself() {
         for address in ["", "\u{1b}[2J:1", "nowhere", &"x".repeat(100_000)] {
             assert_refused(peer.report(report(&me, address)).await, Code::InvalidArgument, &["address"]);
         }
-        let stolen = v1::RenewRequest { csr: agent::drivers::pki::new_csr(&agent::drivers::pki::new_key()).expect("a valid key") };
+        let stolen = v1::RenewRequest { csr: disco_pki::new_csr(&disco_pki::new_key()).expect("a valid key") };
         assert_refused(peer.renew(stolen).await, Code::InvalidArgument, &["a different key than the caller's"]);
     });
     assert_eq!((first.picture(), first.member().term), before);

@@ -3,12 +3,12 @@
 
 mod common;
 
-use agent::drivers::pki::{self, KeyFiles, pem, random_bytes};
 use common::{
     Daemon,
     intruder::{now_ms, stolen_authority},
     until,
 };
+use disco_pki::{KeyFiles, pem, random_bytes};
 use std::{
     collections::BTreeMap,
     fs,
@@ -77,9 +77,9 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
     let before = node.picture();
     assert_eq!(node.stop().code(), Some(0));
     let whole = files(&node.data());
-    let (own_key, other_key) = (KeyFiles::new(&node.data()).key().expect("the identity is complete"), pki::new_key());
-    let own_public = pki::public_key(&own_key).expect("the identity is complete");
-    let misnamed = stolen_authority(&node).sign_node(pki::node_of(b"another"), &own_public, now_ms()).expect("32 bytes");
+    let (own_key, other_key) = (KeyFiles::new(&node.data()).key().expect("the identity is complete"), disco_pki::new_key());
+    let own_public = disco_pki::public_key(&own_key).expect("the identity is complete");
+    let misnamed = stolen_authority(&node).sign_node(disco_pki::node_of(b"another"), &own_public, now_ms()).expect("32 bytes");
     let misnamed = pem::certificate_to_pem(&misnamed).into_bytes();
     let other_key = pem::key_to_pem(&other_key).into_bytes();
     let table: Vec<(&str, Harm, &str)> = vec![

@@ -2,13 +2,13 @@
 
 mod common;
 
-use agent::drivers::pki::random_bytes;
 use common::{
     Daemon,
     intruder::{Intruder, assert_refused, now_ms, stolen_authority},
     relay::{Relay, connect_from},
     until,
 };
+use disco_pki::random_bytes;
 use proto::v1;
 use std::{
     collections::VecDeque,
@@ -237,7 +237,7 @@ fn a_node_that_the_cluster_does_not_know_cannot_use_up_the_connections_of_member
     let node = leader();
     let authority = stolen_authority(&node);
     let admin = Intruder::let_in(&node);
-    let nobody = Intruder::node(&authority, agent::drivers::pki::node_of(b"nobody"), now_ms());
+    let nobody = Intruder::node(&authority, disco_pki::node_of(b"nobody"), now_ms());
     common::block_on(async |spawner| {
         let mut kept = Vec::new();
         for _ in 0..100 {

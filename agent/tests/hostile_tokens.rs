@@ -3,10 +3,7 @@
 
 mod common;
 
-use agent::drivers::{
-    peers::join::sign,
-    pki::{self, JoinToken},
-};
+use agent::drivers::peers::join::sign;
 use common::{
     Daemon,
     impostor::Impostor,
@@ -14,6 +11,7 @@ use common::{
     relay::Relay,
     until,
 };
+use disco_pki::JoinToken;
 use futures_lite::future::zip;
 use proto::{Channel, v1};
 use std::{
@@ -90,7 +88,7 @@ fn a_token_is_valid_for_its_number_of_nodes_and_counts_each_key_once() {
 /// A new node's request to join.
 fn request() -> v1::JoinRequest {
     v1::JoinRequest {
-        csr: pki::new_csr(&pki::new_key()).expect("a valid key"),
+        csr: disco_pki::new_csr(&disco_pki::new_key()).expect("a valid key"),
         name: "n".into(),
         address: "127.0.0.1:1".into(),
         commands_known: 1000,
@@ -243,7 +241,7 @@ fn a_join_request_is_valid_only_on_its_connection_and_a_download_pass_is_no_join
         // A man in the middle could forward the signed request on another connection, or send it again later.
         let not_ours = ["is not signed for this connection"];
         assert_refused(replayed.join_client().join(signed.clone()).await, Code::FailedPrecondition, &not_ours);
-        let pki::FetchPass(proof) = token.fetch_pass();
+        let disco_pki::FetchPass(proof) = token.fetch_pass();
         let mut with_pass = signed.clone();
         let inner = with_pass.signed.as_mut().expect("the request has a signature");
         inner.proof = Some(v1::TokenProof { key: proof.shown.key.0, signature: proof.signature, launch: String::new() });
@@ -292,7 +290,7 @@ fn junk_instead_of_a_join_request_is_refused_and_changes_nothing() {
         change(&mut request);
         request
     };
-    let junk: Vec<u8> = (0..64).flat_map(|_| pki::random_bytes::<64>()).collect();
+    let junk: Vec<u8> = (0..64).flat_map(|_| disco_pki::random_bytes::<64>()).collect();
     let table: Vec<(v1::JoinRequest, &str)> = vec![
         (with(&|r| r.csr = junk.clone()), "certificate request"),
         (with(&|r| r.csr = Vec::new()), "certificate request"),

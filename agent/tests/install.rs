@@ -2,7 +2,7 @@
 //!
 //! The programs in these archives are shell scripts, so that nothing has to be built. Everything else is as in a real release.
 
-use agent::drivers::syscall::{SIGTERM, effective_uid, signal_group};
+use disco_os::syscall::{SIGTERM, effective_uid, signal_group};
 use std::{
     fs,
     io::{Read, Write},

@@ -6,15 +6,17 @@
 
 mod common;
 
-use agent::{
-    drivers::{
-        provider::unit::{self, Beginning, NodeConfig},
-        runner::cgroup::{self, Cgroups},
-        syscall::{self, HeldChild, Identity, Program},
-    },
-    model::ids::{ClusterId, NodeId},
-};
 use common::{BOUND, ask};
+use disco_model::ids::{ClusterId, NodeId};
+use disco_os::{
+    syscall,
+    syscall::{HeldChild, Identity, Program},
+};
+use disco_provider::{
+    unit,
+    unit::{Beginning, NodeConfig},
+};
+use disco_runner::{cgroup, cgroup::Cgroups};
 use proto::v1::{self, read_reply::Result as Reply, read_request::Query, write_request::Op};
 use std::{
     fs::{self, File},

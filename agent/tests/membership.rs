@@ -3,8 +3,8 @@
 
 mod common;
 
-use agent::drivers::pki::{Authority, Identity, KeyFiles};
 use common::{BOUND, Daemon, until};
+use disco_pki::{Authority, Identity, KeyFiles};
 use proto::v1::{self, write_request::Op};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::Code;
@@ -94,7 +94,7 @@ fn below_the_minimum_services_stop_pause_or_continue_and_at_the_minimum_all_run(
     let both = |status: &v1::Status| tasks(status).iter().filter(|(state, _)| *state == "running").count() == 2;
     first.until("both tasks run", both);
 
-    let alive = |pid: u32| agent::drivers::syscall::process_started(pid).is_some();
+    let alive = |pid: u32| disco_os::syscall::process_started(pid).is_some();
     let pid_of = |status: &v1::Status, node: &str| {
         let id = &status.nodes.iter().find(|n| n.name == node).expect("the node exists").id;
         status.services[0].tasks.iter().find(|t| &t.node == id).expect("the service has a task").pid
@@ -141,7 +141,7 @@ fn wall_ms() -> u64 {
 /// Replaces a stopped node's certificate with one that is backdated by `days` days.
 fn age_certificate(node: &Daemon, authority: &Authority, days: u64) {
     let (files, shown) = (KeyFiles::new(&node.data()), identity(node));
-    let agent::drivers::pki::Subject::Node(id) = shown.subject else { panic!("expected a node's certificate") };
+    let disco_pki::Subject::Node(id) = shown.subject else { panic!("expected a node's certificate") };
     let then = wall_ms() - Duration::from_secs(days * 24 * 3600).as_millis() as u64;
     files.save_own(&[authority.sign_node(id, &shown.public_key, then).expect("a valid key")]).expect("the disk works");
 }
@@ -239,7 +239,7 @@ fn a_node_that_stops_keeps_or_ends_its_tasks_and_restarts_with_its_identity() {
             (ours.map(|_| false), ours),
             "huge pages must be disabled for the node, but not for its tasks"
         );
-        let lives = || agent::drivers::syscall::process_started(pid).is_some();
+        let lives = || disco_os::syscall::process_started(pid).is_some();
         assert_eq!(node.stop().code(), Some(0), "{}", node.log());
         assert_eq!(lives(), outlive, "{on_stop}");
         node.start();

@@ -2,11 +2,12 @@
 
 mod common;
 
-use agent::drivers::{
-    process::ProcessRecord,
-    syscall::{self, ProcessHandle, SIGCONT, SIGHUP, SIGSTOP},
-};
 use common::{BOUND, Daemon, block_on, until};
+use disco_os::{
+    process::ProcessRecord,
+    syscall,
+    syscall::{ProcessHandle, SIGCONT, SIGHUP, SIGSTOP},
+};
 use proto::{Channel, ChannelLimits, v1};
 use std::{
     fs,

@@ -3,7 +3,6 @@
 
 mod common;
 
-use agent::drivers::pki;
 use common::{BOUND, Daemon, until};
 use proto::{Channel, ChannelLimits, v1, v1::write_request::Op};
 use std::{fs, path::Path, process::Command};
@@ -129,7 +128,7 @@ fn a_remaining_manager_can_continue_without_the_lost_majority_and_returning_ones
     nodes[0].start();
     nodes[0].until("a leader", |status| status.leader.is_some());
     assert_eq!(nodes[0].value("k").expect("the cluster answers").as_deref(), Some("after"));
-    assert_eq!(pki::KeyFiles::new(&nodes[0].data()).keyring().expect("the identity is complete").map(|k| k.epoch), Some(1));
+    assert_eq!(disco_pki::KeyFiles::new(&nodes[0].data()).keyring().expect("the identity is complete").map(|k| k.epoch), Some(1));
 }
 
 /// Replaces a folder with a copy of another one.

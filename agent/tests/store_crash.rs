@@ -3,16 +3,12 @@
 //! The writer is a second process of this test program, started with `STORE_CRASH_CHILD` set. It runs only the test `child`, which
 //! writes batches until it is killed or fails, and prints the number of each acknowledged batch.
 
-use agent::{
-    drivers::{
-        store::{Expect, Store, StoreError, spawn},
-        syscall::{self, Resource},
-    },
-    model::{
-        ids::MemberId,
-        io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
-    },
+use agent::drivers::store::{Expect, Store, StoreError, spawn};
+use disco_model::{
+    ids::MemberId,
+    io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
 };
+use disco_os::{syscall, syscall::Resource};
 use std::{
     env, fs,
     io::{BufRead, BufReader, Write},

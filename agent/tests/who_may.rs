@@ -2,12 +2,12 @@
 
 mod common;
 
-use agent::drivers::pki::{KeyFiles, public_key};
 use common::{
     BOUND, Daemon,
     intruder::{Intruder, now_ms, stolen_authority},
     until,
 };
+use disco_pki::{KeyFiles, public_key};
 use futures_lite::stream;
 use proto::{Channel, ChannelLimits, Spawner, v1};
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};

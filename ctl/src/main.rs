@@ -18,17 +18,16 @@ mod script;
 mod terminal;
 mod web;
 
-use std::process::ExitCode;
-use std::sync::Arc;
+use std::{process::ExitCode, sync::Arc};
 use terminal::message::Failure;
 
 fn main() -> ExitCode {
     // A small, short-lived process needs only one malloc arena.
-    agent::drivers::syscall::tune_memory();
+    disco_os::syscall::tune_memory();
     let mut arguments = std::env::args_os().skip(1);
     // To run a script, `disco` re-executes itself as a child process with this argument.
     if std::env::args_os().nth(1).is_some_and(|word| word == "__script") {
-        agent::drivers::script::child_main();
+        disco_script::child_main();
     }
     let outcome = args::parse(&mut arguments).and_then(|invocation| {
         // One thread is enough: a command mostly waits for answers.

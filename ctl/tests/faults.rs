@@ -2,8 +2,8 @@
 
 mod common;
 
-use agent::drivers::{process::ProcessRecord, syscall::SIGSTOP};
 use common::{Chance, Project, Writing, is_running, kill, kill_together, rounds, text, wait_until};
+use disco_os::{process::ProcessRecord, syscall::SIGSTOP};
 use std::{
     collections::BTreeSet,
     io::{BufRead as _, BufReader},
@@ -168,7 +168,7 @@ fn a_lost_majority_is_reported_and_the_cluster_continues_without_it_only_after_c
     for (instance, _) in &lost {
         // Simulate a lost machine. Its tasks would be gone too, so kill them.
         let folder = project.path().join(".disco/instances").join(instance);
-        agent::drivers::runner::end_recorded(&folder.join("data/tasks"), Duration::ZERO).expect("the tasks end");
+        assert!(common::kill_tasks(&folder), "the tasks end");
         std::fs::remove_dir_all(folder).expect("the runner has ended");
     }
     let done = project.disco(&["recover"]);

@@ -6,8 +6,8 @@ mod common;
 #[allow(dead_code, reason = "this test needs only a part of it")]
 mod tasks;
 
-use agent::drivers::pki::sha256;
 use common::{Project, image::archive, text, wait_until};
+use disco_pki::sha256;
 use serde_json::{Value, json};
 use std::{
     fs::{self, File, Permissions},

@@ -3,8 +3,9 @@
 
 mod common;
 
-use agent::drivers::{artifacts::Digest, process::ProcessRecord, runner::RUNNER_PID};
 use common::{DISCO, Project, text, variant, wait_until};
+use disco_model::runner::RUNNER_PID;
+use disco_os::{digest::Digest, process::ProcessRecord};
 use proto::{
     Channel, ChannelLimits, Spawner,
     v1::{self, read_reply::Result as Reply, read_request::Query, write_request::Op},

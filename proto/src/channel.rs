@@ -31,10 +31,10 @@ use crate::{
     explain::explain,
     io::{HyperIo, SmolTimer, Spawner, with_timeout},
     is_streaming,
-    socket_path::SocketPath,
     tls::{SERVER_NAME, Session, session_of},
     v1::{disco_client::DiscoClient, join_client::JoinClient, peer_client::PeerClient},
 };
+use disco_os::socket_path::SocketPath;
 
 const WINDOW_BYTES: u32 = 64 * 1024;
 const SEND_BUFFER_BYTES: usize = 64 * 1024;

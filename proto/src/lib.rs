@@ -22,9 +22,9 @@ mod limits;
 mod plain;
 mod routes;
 mod server;
-mod socket_path;
 mod source;
 mod tls;
+pub mod wire;
 
 pub use admission::CallerStatusHandle;
 pub use callback::{CallbackId, Callbacks};
@@ -36,7 +36,6 @@ pub use limits::{Caller, CheckFreeMemory, FreeMemory, IdentifyCaller, ServerLimi
 pub use prost::Message;
 pub use routes::Routes;
 pub use server::{Listener, serve};
-pub use socket_path::SocketPath;
 pub use source::Source;
 pub use tls::{MANAGER_NAME, SERVER_NAME, Session, client_config, client_config_with, server_config};
 

@@ -30,10 +30,10 @@ use crate::{
     handshake::{Purpose, finish_handshake, purpose_of, until_evicted},
     io::Spawner,
     limits::{Caller, ServerLimits},
-    socket_path::SocketPath,
     source::Source,
     tls::session_of,
 };
+use disco_os::socket_path::SocketPath;
 
 /// How long to pause after accept(2) fails. Without the pause, the loop would use all processor time while there are no free file
 /// descriptors.

@@ -4,7 +4,7 @@ use disco_core::logic::{
     state::{Outcome, State},
     token,
 };
-use disco_core::model::{
+use disco_model::{
     admin::{Admins, Issuer, NotAdmitted, PublicKey},
     authority::Stage,
     command::{Command, Joiner, KINDS_KNOWN, Proposal},

@@ -6,7 +6,7 @@
 mod rng;
 
 use disco_core::logic::forming::{Forming, Next, Seen};
-use disco_core::model::ids::NodeId;
+use disco_model::ids::NodeId;
 use rng::Rng;
 
 const WINDOW_MS: u64 = 10_000;

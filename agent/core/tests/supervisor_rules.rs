@@ -1,7 +1,7 @@
 //! Tests the task supervisor. Each test gives the supervisor orders and process events, and checks the supervisor's calls to the runtime.
 
 use disco_core::logic::supervisor::{BACKOFF_MS_MAX, STEADY_AFTER_MS, TaskSupervisor};
-use disco_core::model::{
+use disco_model::{
     container::{ContainerSpec, Image},
     health::HealthLimits,
     lease::LAPSED,

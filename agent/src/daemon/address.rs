@@ -4,10 +4,9 @@
 //! the address changes, the daemon therefore restarts itself in the same process, as it does after an upgrade. Tasks keep running.
 
 use super::config::Config;
-use crate::{
-    drivers::{inbox::ReplicaHandle, programs::ProgramStore, syscall},
-    model::io::Input,
-};
+use crate::drivers::{inbox::ReplicaHandle, programs::ProgramStore};
+use disco_model::io::Input;
+use disco_os::syscall;
 use std::{net::SocketAddr, time::Duration};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);

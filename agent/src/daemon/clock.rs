@@ -1,6 +1,7 @@
 //! Reads the monotonic clock and the wall clock. Code in `logic/` never reads a clock, but gets the time as an argument.
 
-use crate::{drivers::wall_clock::wall_ms, model::ids::Now};
+use disco_model::ids::Now;
+use disco_os::wall_clock::wall_ms;
 use std::time::{Duration, Instant};
 
 /// `Now::mono` counts the milliseconds since this clock was started.

@@ -3,20 +3,16 @@
 //! When a node joins or originates a cluster, it writes `identity.toml` last. If this file exists, the node's key, its certificates and the
 //! store must exist too. If it is missing, the node joins or originates a cluster, and reuses its old key if it has one.
 
-use crate::{
-    drivers::{
-        lock_file::{self, LockError},
-        plain_file, process,
-    },
-    logic::seal::Sealer,
-    model::{
-        codec::{self, DecodeError},
-        ids::{ClusterId, NodeId},
-        link::LinkTable,
-        query::ManagerAddress,
-        task::{Orders, TaskOrder},
-    },
+use disco_core::logic::seal::Sealer;
+use disco_model::{
+    codec,
+    codec::DecodeError,
+    ids::{ClusterId, NodeId},
+    link::LinkTable,
+    query::ManagerAddress,
+    task::{Orders, TaskOrder},
 };
+use disco_os::{lock_file, lock_file::LockError, plain_file, process};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -250,7 +246,7 @@ fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Dat
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{
+    use disco_model::{
         project::Project,
         secret::{SecretName, SecretValue},
     };

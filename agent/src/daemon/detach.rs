@@ -4,7 +4,7 @@
 //! this byte after it has recorded the pid. If the starter dies before that, the background process exits too, because otherwise it would
 //! keep running although its pid was never recorded.
 
-use crate::drivers::syscall::{self, Fork};
+use disco_os::{syscall, syscall::Fork};
 use std::{
     fs::File,
     io::{self, Read, Write},

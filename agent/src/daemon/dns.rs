@@ -1,14 +1,12 @@
 //! Lets drivers call the DNS functions defined in cluster.js. The driver waits for the result on a helper thread.
 
-use crate::{
-    drivers::{inbox::ReplicaHandle, wire::refusal},
-    model::{
-        project::Project,
-        query::{Answer, Principal, Request},
-    },
+use crate::drivers::inbox::ReplicaHandle;
+use disco_model::{
+    project::Project,
+    query::{Answer, Principal, Request},
 };
 use futures_lite::future::block_on;
-use proto::with_timeout;
+use proto::{wire::refusal, with_timeout};
 use std::time::Duration;
 
 /// The time limit for a call. It is shorter than the three minutes after which the leader stops waiting for the driver's result.

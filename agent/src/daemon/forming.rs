@@ -14,15 +14,11 @@ use super::{
     image::Image,
     join::{Applicant, JoinError, Round},
 };
-use crate::{
-    drivers::{
-        api::unformed,
-        pki::{self, Trust},
-        wall_clock::wall_ms,
-    },
-    logic::forming::{Forming, Next},
-    model::ids::NodeId,
-};
+use crate::drivers::api::unformed;
+use disco_core::logic::forming::{Forming, Next};
+use disco_model::ids::NodeId;
+use disco_os::wall_clock::wall_ms;
+use disco_pki::Trust;
 use futures_lite::future::or;
 use proto::{Listener, ServerLimits, Spawner};
 use std::time::{Duration, Instant};
@@ -86,7 +82,7 @@ type Shown = (Vec<u8>, Vec<u8>, Vec<u8>);
 /// Makes the certificate that this node presents before it is in a cluster. `None` if the certificate cannot be made.
 fn applicant_certificate(applicant: &Applicant<'_>, image: &Image) -> Option<Shown> {
     // Joining nodes talk only to managers, so this node needs a manager's certificate. It can sign one, because the image has the CA's key.
-    let certificate = image.authority.sign_manager(applicant.node(), &pki::public_key(applicant.key()).ok()?, wall_ms()).ok()?;
+    let certificate = image.authority.sign_manager(applicant.node(), &disco_pki::public_key(applicant.key()).ok()?, wall_ms()).ok()?;
     Some((certificate, applicant.key().to_vec(), image.authority.certificate().to_vec()))
 }
 

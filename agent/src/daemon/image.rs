@@ -3,10 +3,8 @@
 //! once.
 
 use super::config::Config;
-use crate::{
-    drivers::pki::{Authority, BadToken, FilesError, ImageFiles, JoinToken, PkiError, ca_digest},
-    model::{node::Role, token::TokenRecord},
-};
+use disco_model::{node::Role, token::TokenRecord};
+use disco_pki::{Authority, BadToken, FilesError, ImageFiles, JoinToken, PkiError, ca_digest};
 use std::path::Path;
 
 /// Ten years, the longest lifetime of a token.

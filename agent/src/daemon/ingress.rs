@@ -5,7 +5,8 @@ use super::{
     detach::{Detached, detach},
     telemetry,
 };
-use crate::drivers::{ingress::process::Prepared, syscall};
+use disco_net::ingress::process::Prepared;
+use disco_os::syscall;
 use std::{io, process::ExitCode};
 
 /// The process goes to the background at once. It does not have to create its socket first, because it inherits the socket from its parent.

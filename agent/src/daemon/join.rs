@@ -10,19 +10,17 @@ use super::{
     config::Config,
     data_dir::{DataDir, DataDirError, Identity},
 };
-use crate::{
-    drivers::{
-        machine,
-        peers::join::{Admitted, Answer, JoinRequest, ask},
-        pki::{self, FilesError, JoinToken, KeyFiles, PkiError},
-        store::{Expect, Store, StoreError},
-    },
-    logic::forming::Seen,
-    model::{
-        ids::{ClusterId, NodeId},
-        limits::SEEDS_MAX,
-    },
+use crate::drivers::{
+    peers::join::{Admitted, Answer, JoinRequest, ask},
+    store::{Expect, Store, StoreError},
 };
+use disco_core::logic::forming::Seen;
+use disco_model::{
+    ids::{ClusterId, NodeId},
+    limits::SEEDS_MAX,
+};
+use disco_os::machine;
+use disco_pki::{FilesError, JoinToken, KeyFiles, PkiError};
 use proto::Spawner;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -67,7 +65,7 @@ pub async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Iden
             Round::Out { .. } => {}
         }
         // Randomize the pause, so that nodes that start together do not all ask at the same moment.
-        async_io::Timer::after(pause.mul_f32(0.5 + pki::random_fraction())).await;
+        async_io::Timer::after(pause.mul_f32(0.5 + disco_pki::random_fraction())).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
 }
@@ -112,7 +110,7 @@ impl<'a> Applicant<'a> {
         drop(Store::open(&data_dir.file("store.redb"), Expect::New)?);
         let key = files.key_or_new()?;
         let join_request = JoinRequest {
-            csr: pki::new_csr(&key)?,
+            csr: disco_pki::new_csr(&key)?,
             name,
             address,
             cpus: machine::cpus(),
@@ -120,7 +118,7 @@ impl<'a> Applicant<'a> {
             labels: config.labels.clone(),
             instance: config.instance.clone(),
         };
-        let node = pki::node_of(&pki::public_key(&key)?);
+        let node = disco_pki::node_of(&disco_pki::public_key(&key)?);
         Ok(Applicant { data_dir, files, token, key, node, join_request, spawner, logged: BTreeMap::new() })
     }
 
@@ -144,7 +142,7 @@ impl<'a> Applicant<'a> {
                 continue;
             }
             asked += 1;
-            let tls = pki::joiner_tls(self.token.as_ref().map_or([0; 32], |token| token.ca_digest));
+            let tls = disco_pki::joiner_tls(self.token.as_ref().map_or([0; 32], |token| token.ca_digest));
             match ask(&self.spawner, &address, tls, self.token.as_ref(), &self.join_request).await {
                 Answer::Admitted(admitted) => return self.take(&address, *admitted).map(|identity| Round::In(Box::new(identity))),
                 Answer::Unformed(id) => seen.unformed.extend(id),
@@ -188,7 +186,7 @@ impl<'a> Applicant<'a> {
 /// Checks that the certificate is for our key and is signed by the CA that the token names.
 fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: &[u8]) -> Result<ClusterId, JoinError> {
     let bad_reply = |why: &str| JoinError::BadReply { address: seed.to_owned(), why: why.to_owned() };
-    if pki::ca_digest(&admitted.ca) != token.ca_digest {
+    if disco_pki::ca_digest(&admitted.ca) != token.ca_digest {
         return Err(bad_reply("its CA is not the one in the token"));
     }
     if admitted.node != node.to_string() {
@@ -196,10 +194,10 @@ fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: 
     }
     // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make later, so a bad certificate is noticed before
     // any file is written.
-    let trust = pki::Trust::new();
+    let trust = disco_pki::Trust::new();
     trust.install(&admitted.certificate, key, &admitted.ca).map_err(|source| JoinError::Reply { address: seed.to_owned(), source })?;
     let identity = trust.identity().expect("the lines above have installed it");
-    if identity.subject != pki::Subject::Node(node) {
+    if identity.subject != disco_pki::Subject::Node(node) {
         return Err(bad_reply("the certificate belongs to another node"));
     }
     Ok(identity.cluster)

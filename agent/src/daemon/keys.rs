@@ -1,16 +1,12 @@
 //! Manages the node's certificate and the keyring, which holds the cluster's secret keys. Only members of the Raft group have a keyring.
 //! Each change updates both the files on disk and the TLS settings.
 
-use crate::{
-    drivers::{
-        api::Api,
-        pki::{self, FilesError, KeyFiles, PkiError, Subject, Trust},
-    },
-    model::{
-        authority::Authorities,
-        io::{Input, Keyring},
-    },
+use crate::drivers::api::Api;
+use disco_model::{
+    authority::Authorities,
+    io::{Input, Keyring},
 };
+use disco_pki::{FilesError, KeyFiles, PkiError, Subject, Trust};
 use futures_lite::future::or;
 use std::{sync::Arc, time::Duration};
 
@@ -105,12 +101,12 @@ impl Keys {
                 },
             };
             let alarm = async {
-                async_io::Timer::after(wait.mul_f32(0.5 + pki::random_fraction() / 2.0)).await;
+                async_io::Timer::after(wait.mul_f32(0.5 + disco_pki::random_fraction() / 2.0)).await;
             };
             let called = async {
                 // All nodes learn at about the same time that they must renew, so each waits a random time to spread the requests.
                 let _ = self.heard_due.recv().await;
-                async_io::Timer::after(SPREAD.mul_f32(pki::random_fraction())).await;
+                async_io::Timer::after(SPREAD.mul_f32(disco_pki::random_fraction())).await;
             };
             or(alarm, called).await;
         }

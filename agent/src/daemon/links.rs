@@ -5,7 +5,8 @@ use super::{
     detach::{Detached, detach},
     telemetry,
 };
-use crate::drivers::{links::process::Prepared, syscall};
+use disco_net::links::process::Prepared;
+use disco_os::syscall;
 use lexopt::{Arg, Parser};
 use std::{ffi::OsString, io, path::PathBuf, process::ExitCode};
 

@@ -1,9 +1,7 @@
 //! Returns memory to the kernel after the node has finished some work.
 
-use crate::drivers::{
-    api::activity::{Activity, Work},
-    syscall,
-};
+use crate::drivers::api::activity::{Activity, Work};
+use disco_os::syscall;
 use futures_lite::future::or;
 use std::time::Duration;
 

@@ -31,20 +31,27 @@ mod signals;
 pub mod telemetry;
 mod upgrade;
 
-use crate::{drivers, logic::replica::Build};
+use crate::drivers;
+use disco_core::logic::replica::Build;
+use disco_runner::{
+    archives::{fill, unpack},
+    container,
+    copies::child,
+    mover,
+};
 use std::process::ExitCode;
 
 /// Entry point of the binary: runs a node, or one of the helper processes that a node starts from its own binary.
 pub fn main(build: Build) -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
-        Some(argument) if argument == "__script" => drivers::script::child_main(),
-        Some(argument) if argument == "__container" => drivers::runner::container::main(arguments.next()),
-        Some(argument) if argument == "__mover" => drivers::runner::mover::main(),
+        Some(argument) if argument == "__script" => disco_script::child_main(),
+        Some(argument) if argument == "__container" => container::main(arguments.next()),
+        Some(argument) if argument == "__mover" => mover::main(),
         Some(argument) if argument == "__fetch" => drivers::images::fetch::main(),
-        Some(argument) if argument == "__unpack" => drivers::images::unpack::main(arguments),
-        Some(argument) if argument == "__fill" => drivers::images::fill::main(arguments),
-        Some(argument) if argument == "__copy" => drivers::copies::child::main(arguments),
+        Some(argument) if argument == "__unpack" => unpack::main(arguments),
+        Some(argument) if argument == "__fill" => fill::main(arguments),
+        Some(argument) if argument == "__copy" => child::main(arguments),
         Some(argument) if argument == "runner" => runner::main(arguments),
         Some(argument) if argument == "links" => links::main(arguments),
         Some(argument) if argument == "ingress" => ingress::main(),

@@ -8,14 +8,10 @@ use super::{
     data_dir::{DataDir, DataDirError, Identity},
     image::Image,
 };
-use crate::{
-    drivers::{
-        pki::{self, Authority, FilesError, KeyFiles, PkiError},
-        store::{Expect, Store, StoreError},
-        wall_clock::wall_ms,
-    },
-    model::{ids::ClusterId, io::Keyring},
-};
+use crate::drivers::store::{Expect, Store, StoreError};
+use disco_model::{ids::ClusterId, io::Keyring};
+use disco_os::wall_clock::wall_ms;
+use disco_pki::{Authority, FilesError, KeyFiles, PkiError};
 
 #[derive(Debug, thiserror::Error)]
 pub enum OriginError {
@@ -39,13 +35,13 @@ pub fn originate(data_dir: &DataDir, config: &Config, image: Option<&Image>, nam
     // A store that is not empty belongs to another node. Check that before anything is written.
     drop(Store::open(&data_dir.file("store.redb"), Expect::New)?);
     let key = files.key_or_new()?;
-    let public_key = pki::public_key(&key)?;
-    let node = pki::node_of(&public_key);
+    let public_key = disco_pki::public_key(&key)?;
+    let node = disco_pki::node_of(&public_key);
     let made;
     let authority = match image {
         Some(image) => &image.authority,
         None => {
-            let cluster = config.cluster_id.unwrap_or_else(|| ClusterId(u64::from_be_bytes(pki::random_bytes())));
+            let cluster = config.cluster_id.unwrap_or_else(|| ClusterId(u64::from_be_bytes(disco_pki::random_bytes())));
             made = Authority::create(cluster, now_ms);
             &made
         }
@@ -53,8 +49,8 @@ pub fn originate(data_dir: &DataDir, config: &Config, image: Option<&Image>, nam
     let cluster = authority.cluster();
     let keyring = Keyring {
         ca_key: authority.key(),
-        join_key: pki::random_bytes::<32>().into(),
-        secrets_key: pki::random_bytes::<32>().into(),
+        join_key: disco_pki::random_bytes::<32>().into(),
+        secrets_key: disco_pki::random_bytes::<32>().into(),
         epoch: 0,
         next: None,
     };

@@ -2,17 +2,13 @@
 //! answer, so each call runs on a helper thread.
 
 use super::config::ProviderConfig;
-use crate::{
-    drivers::{
-        helpers,
-        inbox::ReplicaHandle,
-        provider::{self, AwsConfig, AwsProvider, LocalProvider, Provider as Machines, ProviderError},
-    },
-    model::{
-        ids::ClusterId,
-        io::{Input, Provided, ProviderCall},
-    },
+use crate::drivers::inbox::ReplicaHandle;
+use disco_model::{
+    ids::ClusterId,
+    io::{Input, Provided, ProviderCall},
 };
+use disco_os::helpers;
+use disco_provider::{AwsConfig, AwsProvider, LocalProvider, Provider as Machines, ProviderError};
 use proto::Spawner;
 use smol::lock::Semaphore;
 use std::sync::Arc;
@@ -41,7 +37,7 @@ impl Provider {
         replica: ReplicaHandle,
     ) -> Result<Provider, ProviderError> {
         let machines: Arc<dyn Machines> = match kind.clone() {
-            ProviderConfig::Local { root, binary } => Arc::new(LocalProvider::new(root, cluster, name, binary)),
+            ProviderConfig::Local { root, binary } => Arc::new(LocalProvider::new(root, cluster, name, binary).in_daemon()),
             ProviderConfig::Aws { region, endpoint } => {
                 Arc::new(AwsProvider::new(&AwsConfig { region, endpoint, credentials_profile: None }, cluster, name)?.with_memory_sizes())
             }
@@ -54,7 +50,7 @@ impl Provider {
         let (machines, replica, turns) = (self.machines.clone(), self.replica.clone(), self.turns.clone());
         let carried_out = async move {
             let _turn = turns.acquire().await;
-            let outcome = helpers::unblock(move || provider::carry_out(&*machines, &call)).await;
+            let outcome = helpers::unblock(move || disco_provider::carry_out(&*machines, &call)).await;
             replica.report(Input::Provided { id, outcome });
         };
         self.spawner.0.spawn(carried_out).detach();

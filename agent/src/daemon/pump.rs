@@ -5,26 +5,24 @@
 use super::{
     clock::Clock, dns::evaluate, keys::Keys, provide::Provider, saved_state::SavedState, script::Script, service_manager::ServiceManager,
 };
-use crate::{
-    drivers::{
-        acme,
-        api::{Api, activity::Work, backup, copies, volumes},
-        dns, helpers,
-        inbox::{Inbox, ReplicaHandle},
-        ingress::Ingress,
-        links::Links,
-        notify,
-        peers::Peers,
-        runner::lease,
-        runtime::Runtime,
-        store::StoreHandle,
-    },
-    logic::replica::Replica,
-    model::{
-        io::{Effect, Input, Level},
-        task::TaskCall,
-    },
+use crate::drivers::{
+    acme,
+    api::{Api, activity::Work, backup, copies, volumes},
+    dns,
+    inbox::{Inbox, ReplicaHandle},
+    notify,
+    peers::Peers,
+    runtime::Runtime,
+    store::StoreHandle,
 };
+use disco_core::logic::replica::Replica;
+use disco_model::{
+    io::{Effect, Input, Level},
+    task::TaskCall,
+};
+use disco_net::{ingress::Ingress, links::Links};
+use disco_os::helpers;
+use disco_runner::lease;
 use std::{sync::Arc, time::Instant};
 
 /// The maximum number of inputs that are handled before their effects are carried out. A whole batch needs only one transaction in the

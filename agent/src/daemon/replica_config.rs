@@ -7,17 +7,14 @@ use super::{
     seeds,
     upgrade::Program,
 };
-use crate::{
-    drivers::{
-        machine,
-        pki::{self, Trust},
-        provider::unit,
-        wall_clock,
-        wall_clock::wall_ms,
-    },
-    logic::replica::{self, Genesis, Timings},
-    model::{certificate::CertificateAuthority, io::Keyring, limits, node::TaskUsers, query::ManagerAddress},
+use disco_core::logic::{
+    replica,
+    replica::{Genesis, Timings},
 };
+use disco_model::{certificate::CertificateAuthority, io::Keyring, limits, node::TaskUsers, query::ManagerAddress};
+use disco_os::{machine, wall_clock, wall_clock::wall_ms};
+use disco_pki::Trust;
+use disco_provider::unit;
 use std::path::Path;
 
 /// The node's certificate must already be installed in `trust`. `advertised`: where other nodes reach this node.
@@ -36,7 +33,7 @@ pub fn replica_config(
     let plain_seeds = config.seeds.iter().filter(|seed| !seeds::is_list(seed)).cloned().map(ManagerAddress::unknown);
     Ok(replica::Config {
         node: identity.node,
-        boot: u64::from_be_bytes(pki::random_bytes()),
+        boot: u64::from_be_bytes(disco_pki::random_bytes()),
         name: config.name.clone().unwrap_or_else(|| identity.name.clone()),
         address: advertised,
         cpus: machine::cpus(),

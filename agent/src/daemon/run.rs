@@ -29,32 +29,32 @@ use super::{
     telemetry,
     upgrade::{self, Program, with_own_program},
 };
-use crate::{
-    drivers::{
-        api::Api,
-        helpers,
-        images::{self, Images},
-        inbox::{self, ReplicaHandle},
-        ingress::Ingress,
-        links::{self, Links},
-        machine,
-        peers::Peers,
-        pki::{self, CallerVerifier, FilesError, JoinToken, KeyFiles, PkiError, Trust},
-        programs::{About, ProgramStore},
-        provider::ProviderError,
-        room,
-        runner::wire::NodeInfo,
-        runtime::{Place, Runtime},
-        store::{self, Expect, Store, StoreError},
-        syscall::{self, Resource},
-    },
-    logic::replica::{self, Build, Replica},
-    model::{
-        ids::{ClusterId, NodeId},
-        io::{Input, Keyring, Restored},
-        query::ManagerAddress,
-    },
+use crate::drivers::{
+    api::Api,
+    images,
+    images::Images,
+    inbox,
+    inbox::ReplicaHandle,
+    peers::Peers,
+    programs::{About, ProgramStore},
+    runtime::{Place, Runtime},
+    store,
+    store::{Expect, Store, StoreError},
 };
+use disco_core::logic::{
+    replica,
+    replica::{Build, Replica},
+};
+use disco_model::{
+    ids::{ClusterId, NodeId},
+    io::{Input, Keyring, Restored},
+    query::ManagerAddress,
+    runner::NodeInfo,
+};
+use disco_net::{ingress::Ingress, links, links::Links};
+use disco_os::{helpers, machine, room, syscall, syscall::Resource};
+use disco_pki::{CallerVerifier, FilesError, JoinToken, KeyFiles, PkiError, Trust};
+use disco_provider::ProviderError;
 use futures_lite::{
     FutureExt,
     future::{BoxedLocal, block_on, or},
@@ -103,7 +103,7 @@ enum RunError {
     #[error("node.key, node.crt and ca.crt in {0} cannot be used together")]
     Certificate(String, #[source] PkiError),
     #[error("node.crt is for {shown} of cluster {in_cluster}, but identity.toml says node {node} of cluster {cluster}")]
-    Mixed { shown: pki::Subject, in_cluster: ClusterId, node: NodeId, cluster: ClusterId },
+    Mixed { shown: disco_pki::Subject, in_cluster: ClusterId, node: NodeId, cluster: ClusterId },
     #[error(transparent)]
     Keys(#[from] KeysError),
     #[error("cannot use the provider")]
@@ -356,7 +356,7 @@ fn begin(
     let own_address = advertised.clone();
     let setup = replica_config(&config, &saved, &keys.trust, advertised, keyring, &program)?;
     let clock = Clock::start();
-    let seed = u64::from_be_bytes(pki::random_bytes());
+    let seed = u64::from_be_bytes(disco_pki::random_bytes());
     let replica =
         Replica::new(setup, restored, seed, clock.now()).map_err(|error| RunError::Replica(store_path.display().to_string(), error))?;
 
@@ -456,7 +456,7 @@ fn keyring_of(keys: &Keys, restored: &Restored, originating: bool) -> Result<Opt
 /// identity in the cluster's state.
 fn check_certificate(trust: &Trust, identity: &Identity) -> Result<(), RunError> {
     let shown = trust.identity().expect("the certificate was just installed");
-    if (shown.cluster, &shown.subject) == (identity.cluster, &pki::Subject::Node(identity.node)) {
+    if (shown.cluster, &shown.subject) == (identity.cluster, &disco_pki::Subject::Node(identity.node)) {
         return Ok(());
     }
     Err(RunError::Mixed { shown: shown.subject, in_cluster: shown.cluster, node: identity.node, cluster: identity.cluster })

@@ -1,6 +1,9 @@
 //! `discod runner`: the process that runs a node's tasks. It is started by the service manager or the daemon, not by users.
 //!
-//! `discod runner --end FOLDER` ends all tasks that are recorded in FOLDER. `discod runner --renew SOCKET` makes the runner that listens at
+//! `discod runner --end FOLDER` ends all tasks that are recorded in FOLDER, and `--kill` does so without waiting for them.
+//! `discod runner --release FOLDER` empties and unmounts the device of the volumes at FOLDER.
+//!
+//! `discod runner --renew SOCKET` makes the runner that listens at
 //! SOCKET switch to this executable, while its tasks keep running. Only a user who has the same privileges as the runner may request this
 //! switch.
 
@@ -8,19 +11,11 @@ use super::{
     detach::{Detached, detach},
     telemetry,
 };
-use crate::drivers::{
-    artifacts::Digest,
-    process::ProcessRecord,
-    runner::{
-        Prepared, RUNNER_PID, Setting, Starter, end_recorded,
-        renewal::{self, Inherited},
-        user,
-    },
-    runtime::renew::{Renewed, renew},
-    syscall,
-};
+use crate::drivers::runtime::renew::{Renewed, renew};
+use disco_model::runner::RUNNER_PID;
+use disco_os::{digest::Digest, process::ProcessRecord, syscall, user};
+use disco_runner::{Prepared, Setting, Starter, end_recorded, renewal, renewal::Inherited};
 use lexopt::{Arg, Parser, ValueExt};
-use proto::Spawner;
 use std::{
     ffi::OsString,
     io,
@@ -40,6 +35,8 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments: Vec<OsString> = arguments.collect();
     let done = match &arguments[..] {
         [end, folder] if end == "--end" => end_recorded(Path::new(folder), END_PATIENCE),
+        [kill, folder] if kill == "--kill" => end_recorded(Path::new(folder), Duration::ZERO),
+        [release, folder] if release == "--release" => disco_runner::storage::device::release(Path::new(folder)),
         [renew, socket] if renew == "--renew" => return replace(Path::new(socket)),
         [check] if check == "--check" => {
             print!("{}", renewal::FORM);
@@ -134,5 +131,5 @@ fn run(prepared: Prepared) -> io::Result<()> {
     syscall::give_back_memory();
     let executor = Arc::new(smol::Executor::new());
     // Do not use smol::block_on; `run.rs` explains why.
-    futures_lite::future::block_on(executor.run(prepared.run(Spawner(executor.clone()))))
+    futures_lite::future::block_on(executor.run(prepared.run(executor.clone())))
 }

@@ -2,10 +2,8 @@
 //! (The keys and the store are saved elsewhere.) If saving fails, the node logs the error and continues.
 
 use super::data_dir::{DataDir, DataDirError, Identity};
-use crate::{
-    logic::seal::Sealer,
-    model::{io::Input, query::ManagerAddress, task::Orders},
-};
+use disco_core::logic::seal::Sealer;
+use disco_model::{io::Input, query::ManagerAddress, task::Orders};
 
 pub struct SavedState {
     data_dir: DataDir,

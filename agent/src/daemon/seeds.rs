@@ -5,10 +5,8 @@
 //! it picks up changes to the list. An unreadable list is not an error: the other seeds may be enough.
 
 use super::config::seed_address;
-use crate::{
-    drivers::{helpers, plain_file},
-    model::limits::{SEED_LIST_BYTES_MAX, SEEDS_MAX},
-};
+use disco_model::limits::{SEED_LIST_BYTES_MAX, SEEDS_MAX};
+use disco_os::{helpers, plain_file};
 use std::{io::Read, path::Path, time::Duration};
 use ureq::tls::TlsConfig;
 

@@ -1,10 +1,10 @@
 //! The sockets on which a node answers: its port, and `control.sock` for callers on the same machine.
 
 use super::{config::Config, data_dir::DataDir, pump::Ended};
-use crate::{
-    drivers::{api::Api, links::Links, pki::Trust},
-    model::limits,
-};
+use crate::drivers::api::Api;
+use disco_model::limits;
+use disco_net::links::Links;
+use disco_pki::Trust;
 use futures_lite::future::or;
 use proto::{CheckFreeMemory, IdentifyCaller, Listener, Routes, ServerLimits, Spawner, TakeLink};
 use std::{io, sync::Arc, time::Duration};

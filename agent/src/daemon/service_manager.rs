@@ -1,6 +1,6 @@
 //! Reports the node's status to the service manager that started this process (sd_notify(3)).
 
-use crate::logic::watchdog::Pulse;
+use disco_core::logic::watchdog::Pulse;
 use std::{env, ffi::OsString, io, os::unix::net::UnixDatagram, process};
 
 pub struct ServiceManager {

@@ -3,10 +3,8 @@
 //! The node checks its memory use when new work arrives. It needs no timer for this, because the memory use of an idle node does not grow.
 
 use super::script::Script;
-use crate::{
-    drivers::cap::Caps,
-    logic::shedding::{MemoryPressure, next_pressure},
-};
+use crate::drivers::cap::Caps;
+use disco_core::logic::shedding::{MemoryPressure, next_pressure};
 use proto::{CheckFreeMemory, FreeMemory};
 use std::{
     sync::{Arc, Mutex, PoisonError},

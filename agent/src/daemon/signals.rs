@@ -1,7 +1,10 @@
 //! Receives signals through a file descriptor (signalfd(2)). Signals are queued there until the daemon reads them, so no signal handler
 //! runs.
 
-use crate::drivers::syscall::{self, SIGHUP, SIGINT, SIGTERM};
+use disco_os::{
+    syscall,
+    syscall::{SIGHUP, SIGINT, SIGTERM},
+};
 use smol::Async;
 use std::{fs::File, io};
 

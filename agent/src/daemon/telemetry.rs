@@ -1,16 +1,11 @@
-//! Writes the daemon's human-readable log to stderr. A line looks like this: `2026-08-01T10:00:00.123Z INFO  agent::daemon: text`.
+//! Writes the daemon's human-readable log to stderr. A line looks like this: `2026-08-01T10:00:00.123Z INFO  crate::daemon: text`.
 //!
 //! Other machines can cause a node to write many log lines. So there are limits on the length of a line, on the rate of lines, and on the
 //! size of the log file (an instance's `discod.log`). Control characters are escaped, so that a message cannot forge another log line. The
 //! daemon never waits for the reader of stderr. If the reader is too slow, lines are lost.
 
-use crate::{
-    drivers::{
-        syscall::{self, Ready},
-        wall_clock::wall_ms,
-    },
-    model::limits,
-};
+use disco_model::limits;
+use disco_os::{syscall, syscall::Ready, wall_clock::wall_ms};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use std::{
     fmt::Write as _,
@@ -22,7 +17,7 @@ use std::{
 };
 use time::UtcDateTime;
 
-/// Selects the lines to log. Examples: `info`, `debug`, `warn,agent::logic=debug`.
+/// Selects the lines to log. Examples: `info`, `debug`, `warn,disco_core::logic=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Filter {
     default: LevelFilter,

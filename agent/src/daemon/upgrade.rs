@@ -1,10 +1,9 @@
 //! Upgrades: the running program replaces itself with another version.
 
 use super::config::ProviderConfig;
-use crate::{
-    drivers::{process::execute, programs::ProgramStore},
-    logic::replica::Build,
-};
+use crate::drivers::programs::ProgramStore;
+use disco_core::logic::replica::Build;
+use disco_os::process::execute;
 use std::{ffi::OsString, io, process::Command};
 
 /// The features that this build supports, and the store of all programs on this node.

@@ -5,10 +5,9 @@
 //! final name only once the file is complete and its digest is correct. The running program is read from `/proc/self/exe`, which still
 //! refers to that program even if the file on disk is replaced.
 
-use crate::drivers::{helpers, plain_file};
 use async_channel::Receiver;
 use bytes::Bytes;
-use ring::digest;
+use disco_os::{digest::Digest, helpers, plain_file};
 use std::{
     fs::File,
     io::{self, Read},
@@ -19,56 +18,6 @@ use std::{
 /// Size of one read. A download holds a few chunks in memory.
 const CHUNK_BYTES: usize = 32 * 1024;
 const OWN: &str = "/proc/self/exe";
-
-/// SHA-256 of a program, as 64 lower-case hex digits.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Digest(String);
-
-impl Digest {
-    pub fn parse(text: &str) -> Option<Digest> {
-        let plain = text.len() == 64 && text.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
-        plain.then(|| Digest(text.to_owned()))
-    }
-
-    /// Computes a file's digest, reading the file in small pieces.
-    ///
-    /// # Errors
-    /// The file cannot be read.
-    pub fn of_file(path: &Path) -> io::Result<Digest> {
-        let mut file = File::open(path)?;
-        let mut hasher = Hasher::default();
-        let mut chunk = vec![0; CHUNK_BYTES];
-        loop {
-            match file.read(&mut chunk)? {
-                0 => return Ok(hasher.finish()),
-                length => hasher.update(&chunk[..length]),
-            }
-        }
-    }
-
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-/// Computes a digest piece by piece.
-pub struct Hasher(digest::Context);
-
-impl Default for Hasher {
-    fn default() -> Hasher {
-        Hasher(digest::Context::new(&digest::SHA256))
-    }
-}
-
-impl Hasher {
-    pub fn update(&mut self, piece: &[u8]) {
-        self.0.update(piece);
-    }
-
-    pub fn finish(self) -> Digest {
-        Digest(hex::encode(self.0.finish()))
-    }
-}
 
 /// The programs in `artifacts/` and `programs/`, and the running one. Clones share the cached digest of the running program.
 #[derive(Debug, Clone)]
@@ -150,6 +99,7 @@ pub fn chunks(mut file: File) -> Receiver<io::Result<Bytes>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use disco_os::digest::Hasher;
     use futures_lite::future::block_on;
     use std::fs;
 

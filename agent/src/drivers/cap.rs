@@ -3,7 +3,7 @@
 //! See the section "Memory" in the kernel's Documentation/admin-guide/cgroup-v2.rst. Every group up to the root imposes its own
 //! `memory.max`, which may change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
 
-use super::runner::cgroup;
+use disco_runner::cgroup;
 use std::{
     fs,
     path::{Path, PathBuf},

@@ -1,6 +1,6 @@
 //! Finds the files to which a service would lose access if it ran as another Unix user.
 
-use super::helpers;
+use disco_os::helpers;
 use futures_lite::FutureExt;
 use rustix::fs::{Access, access};
 use std::{

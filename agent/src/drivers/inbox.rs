@@ -8,7 +8,8 @@
 //! - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so does its sender.
 //! - `requests`: requests from users and nodes. When the queue is full, the caller gets `Busy` at once.
 
-use crate::model::{
+use async_channel::{Receiver, Sender};
+use disco_model::{
     digest::Digest,
     ids::Ticket,
     io::Input,
@@ -18,7 +19,6 @@ use crate::model::{
     secret::{SecretValue, TaskSecrets},
     task::TaskNumber,
 };
-use async_channel::{Receiver, Sender};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard},
@@ -189,7 +189,7 @@ impl Drop for Asking<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::query::Query;
+    use disco_model::query::Query;
     use futures_lite::future::{block_on, poll_once, zip};
 
     fn read() -> Request {

@@ -6,17 +6,18 @@
 //! it within the trial time, an alarm signal kills the process, and the node returns to the previous program. The kernel keeps the alarm
 //! across execve(2), so the alarm also kills a program that hangs at its first instruction.
 
-use super::{
-    artifacts::{Artifacts, Digest, Hasher},
+use super::artifacts::Artifacts;
+use async_channel::Receiver;
+use disco_model::{
+    codec,
+    program::{Programs, Start, Trial},
+};
+use disco_os::{
+    digest::{Digest, Hasher},
     plain_file,
     probe::answer_of,
     process, syscall,
 };
-use crate::model::{
-    codec,
-    program::{Programs, Start, Trial},
-};
-use async_channel::Receiver;
 use std::{
     ffi::OsStr,
     fs::{self, File, OpenOptions, Permissions},

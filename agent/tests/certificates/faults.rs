@@ -7,10 +7,8 @@ use crate::{
     is_accepted, no_script,
     pebble::{LONG_SECS, Pebble, inside},
 };
-use agent::{
-    drivers::acme,
-    model::certificate::{CertificateAuthority, CertificateCall, Certified},
-};
+use agent::drivers::acme;
+use disco_model::certificate::{CertificateAuthority, CertificateCall, Certified};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned,

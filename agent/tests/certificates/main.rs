@@ -5,15 +5,13 @@ mod common;
 mod faults;
 mod pebble;
 
-use agent::{
-    drivers::acme,
-    model::{
-        certificate::{CertificateAuthority, CertificateCall, Certified},
-        dns::{DnsAccess, DnsProvider},
-        secret::SecretValue,
-    },
-};
+use agent::drivers::acme;
 use common::{BOUND, until};
+use disco_model::{
+    certificate::{CertificateAuthority, CertificateCall, Certified},
+    dns::{DnsAccess, DnsProvider},
+    secret::SecretValue,
+};
 use pebble::{LONG_SECS, Pebble, RECORDS, inside};
 use rustls::{
     RootCertStore,

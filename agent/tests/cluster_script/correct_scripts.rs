@@ -4,7 +4,10 @@ use crate::{
     common::{BOUND, Daemon, until},
     rig::{eval, executors, leader, load, plan, script, until_key, until_runs},
 };
-use agent::drivers::syscall::{self, ProcessHandle, SIGHUP, SIGKILL};
+use disco_os::{
+    syscall,
+    syscall::{ProcessHandle, SIGHUP, SIGKILL},
+};
 
 #[test]
 fn declared_services_run_and_registered_functions_are_called() {

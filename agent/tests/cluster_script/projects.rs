@@ -4,7 +4,7 @@ use crate::{
     common::{BOUND, Daemon, until},
     rig::{executors, leader, load, script, until_runs},
 };
-use agent::drivers::syscall;
+use disco_os::syscall;
 use proto::v1::{self, project_write::Change, read_reply, read_request, write_request};
 use std::time::Duration;
 

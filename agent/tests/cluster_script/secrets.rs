@@ -5,7 +5,7 @@ use crate::{
     common::{BOUND, Daemon, until},
     rig::{leader, load, script},
 };
-use agent::drivers::runner::{end_recorded, record::all_in};
+use disco_runner::{end_recorded, record::all_in};
 use proto::v1::{self, project_write::Change, write_request::Op};
 use std::{fs, path::Path, time::Duration};
 

@@ -1,7 +1,7 @@
 //! A server with a stolen certificate. It records the requests of joining nodes and forwards them to the real cluster.
 
 use super::{Daemon, address, intruder::Intruder};
-use agent::drivers::pki::{KeyFiles, Trust};
+use disco_pki::{KeyFiles, Trust};
 use proto::{
     Listener, Routes, ServerLimits, Spawner,
     v1::{self, join_server::Join},

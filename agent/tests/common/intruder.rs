@@ -2,10 +2,8 @@
 //! accept every server.
 
 use super::{AnyServer, Daemon};
-use agent::{
-    drivers::pki::{self, Authority, KeyFiles},
-    model::ids::NodeId,
-};
+use disco_model::ids::NodeId;
+use disco_pki::{Authority, KeyFiles};
 use proto::{Channel, ChannelLimits, Spawner, v1};
 use rustls::{
     ClientConfig,
@@ -46,15 +44,15 @@ impl Intruder {
     /// A client with an administrator's certificate, signed by `authority` at `issued_ms`. The administrator is not in any cluster's list
     /// of administrators.
     pub fn admin(authority: &Authority, issued_ms: u64) -> Intruder {
-        let key = pki::new_key();
-        let certificate = authority.sign_admin(&pki::public_key(&key).expect("the key is valid"), issued_ms).expect("32 bytes");
+        let key = disco_pki::new_key();
+        let certificate = authority.sign_admin(&disco_pki::public_key(&key).expect("the key is valid"), issued_ms).expect("32 bytes");
         Intruder::showing(certificate, key)
     }
 
     /// A client with a certificate for `node`, signed by `authority`. The certificate has a new key instead of the node's own.
     pub fn node(authority: &Authority, node: NodeId, issued_ms: u64) -> Intruder {
-        let key = pki::new_key();
-        let certificate = authority.sign_node(node, &pki::public_key(&key).expect("the key is valid"), issued_ms).expect("32 bytes");
+        let key = disco_pki::new_key();
+        let certificate = authority.sign_node(node, &disco_pki::public_key(&key).expect("the key is valid"), issued_ms).expect("32 bytes");
         Intruder::showing(certificate, key)
     }
 

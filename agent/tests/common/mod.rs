@@ -5,11 +5,9 @@ pub mod impostor;
 pub mod intruder;
 pub mod relay;
 
-use agent::drivers::{
-    pki::{self, KeyFiles},
-    process::ProcessRecord,
-    runner::end_recorded,
-};
+use disco_os::process::ProcessRecord;
+use disco_pki::KeyFiles;
+use disco_runner::end_recorded;
 use proto::{Channel, ChannelLimits, Spawner, v1};
 use rustls::{
     DigitallySignedStruct, SignatureScheme,
@@ -273,8 +271,9 @@ impl Daemon {
     /// Like [`Daemon::admin`], for an administrator with this name.
     pub fn admin_called(&self, name: &str) -> (Vec<u8>, Vec<u8>) {
         let path = self.data().join("control.sock");
-        let key = pki::new_key();
-        let request = v1::IssueAdminRequest { csr: pki::new_csr(&key).expect("a valid key"), name: name.into(), ..Default::default() };
+        let key = disco_pki::new_key();
+        let request =
+            v1::IssueAdminRequest { csr: disco_pki::new_csr(&key).expect("a valid key"), name: name.into(), ..Default::default() };
         // A node that has just become a manager may not know the leader yet.
         let issued = until("an administrator's certificate", BOUND, || {
             let reply = block_on(async |spawner| {

@@ -4,7 +4,8 @@ use crate::{
     rig::{Ground, busybox},
     sizes::with_size,
 };
-use agent::drivers::{runner::storage::device::release, syscall};
+use disco_os::syscall;
+use disco_runner::storage::device::release;
 use rustix::mount::{UnmountFlags, unmount};
 use std::{
     fs::{self, File},

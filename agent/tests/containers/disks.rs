@@ -1,13 +1,9 @@
 //! Tests a node's side of a volume with a `disk`. The disks are loop devices, whose serial numbers are in a private /sys/block.
 
 use crate::device::{disk as loop_device, make_ext4};
-use agent::{
-    drivers::{
-        runner::storage::{disk, sized},
-        syscall,
-    },
-    model::disk::DiskOrder,
-};
+use disco_model::disk::DiskOrder;
+use disco_os::syscall;
+use disco_runner::storage::{disk, sized};
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use std::{fs, io, os::unix::fs::FileExt, path::Path};
 

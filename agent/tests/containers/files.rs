@@ -1,7 +1,7 @@
 //! Tests what a container can mount: volumes, the node's folders, and temporary files that are deleted with the container.
 
 use crate::rig::{Ground, HOST, busybox, layer, order, shell};
-use agent::model::{
+use disco_model::{
     container::{ContainerSpec, ImageVolumes, LocalFiles, Mount, MountSource, Packed},
     digest::Digest,
     ids::ClusterId,

@@ -1,7 +1,7 @@
 //! Tests that health checks run inside the container, with the container's files, environment variables and network.
 
 use crate::rig::{Ground, Rig, busybox, order, shell};
-use agent::model::{
+use disco_model::{
     health::{Check, Health, HttpCheck},
     task::{TaskCall, TaskEvent, TaskNumber},
 };

@@ -15,7 +15,7 @@ mod rootless;
 mod runners;
 mod sizes;
 
-use agent::model::task::Exit;
+use disco_model::task::Exit;
 use rig::{Ground, HOST, busybox, order, port, shell};
 
 #[test]

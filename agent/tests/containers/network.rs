@@ -4,7 +4,7 @@ use crate::{
     common::{BOUND, until},
     rig::{Ground, HOST, Network, busybox, layer, order, port, shell},
 };
-use agent::model::{
+use disco_model::{
     container::{Mount, MountSource},
     service::PortSpec,
     task::TaskOrder,

@@ -1,25 +1,17 @@
 //! Helpers for tests of containers: a runner in a network of its own, busybox images, and functions that send messages to the runner.
 
 use crate::common::{BOUND, until};
-use agent::{
-    drivers::{
-        process::ProcessRecord,
-        runner::{
-            RUNNER_PID,
-            record::{TaskFile, all_in},
-            wire::{self, ExecInput, ExecOrder, ExecOutput, NodeInfo, Reply, Request},
-        },
-        syscall::{self, SIGKILL},
-    },
-    model::{
-        container::{ContainerSpec, Image, ImageConfig},
-        digest::Digest,
-        ids::{ClusterId, NodeId},
-        secret::TaskSecrets,
-        service::{PortSpec, ServiceSpec},
-        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
-    },
+use disco_model::{
+    container::{ContainerSpec, Image, ImageConfig},
+    digest::Digest,
+    ids::{ClusterId, NodeId},
+    runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, RUNNER_PID, Reply, Request},
+    secret::TaskSecrets,
+    service::{PortSpec, ServiceSpec},
+    task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
+use disco_os::{frame, process::ProcessRecord, syscall, syscall::SIGKILL};
+use disco_runner::record::{TaskFile, all_in};
 use futures_lite::{future::block_on, io::AssertAsync};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::{
@@ -240,7 +232,7 @@ impl Ground {
         command.args(["--node", &self.node.to_string(), "--folder"]).arg(self.tasks());
         command.arg("--logs").arg(self.path().join("data/logs")).stdin(Stdio::null()).stdout(Stdio::null());
         assert!(command.status().expect("the process runs").success());
-        let stream = UnixStream::connect(self.tasks().join(wire::SOCKET)).expect("the runner listens");
+        let stream = UnixStream::connect(self.tasks().join(disco_model::runner::SOCKET)).expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let mut rig = Rig { stream, last: 0, logs: self.path().join("data/logs"), found: BTreeMap::new() };
         let volumes_device = self.volumes_device.clone();
@@ -252,8 +244,8 @@ impl Ground {
     }
 
     /// Runs a program in the environment of a task. Returns its output and how it ended.
-    pub fn exec(&self, task: u64, command: &[&str], terminal: Option<wire::TerminalSize>) -> Result<(String, Exit), String> {
-        let stream = UnixStream::connect(self.tasks().join(wire::SOCKET)).expect("the runner listens");
+    pub fn exec(&self, task: u64, command: &[&str], terminal: Option<disco_model::runner::TerminalSize>) -> Result<(String, Exit), String> {
+        let stream = UnixStream::connect(self.tasks().join(disco_model::runner::SOCKET)).expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let order = ExecOrder {
             task: TaskNumber(task),
@@ -264,11 +256,11 @@ impl Ground {
         };
         block_on(async {
             let mut stream = AssertAsync::new(&stream);
-            wire::send(&mut stream, &Request::Exec(order)).await.expect("the runner listens");
-            wire::send(&mut stream, &ExecInput::End).await.expect("the runner listens");
+            frame::send(&mut stream, &Request::Exec(order)).await.expect("the runner listens");
+            frame::send(&mut stream, &ExecInput::End).await.expect("the runner listens");
             let mut text = Vec::new();
             loop {
-                match wire::receive::<ExecOutput>(&mut stream).await.expect("the node answers").expect("the node answers") {
+                match frame::receive::<ExecOutput>(&mut stream).await.expect("the node answers").expect("the node answers") {
                     ExecOutput::Started => {}
                     ExecOutput::Refused(why) => return Err(why),
                     ExecOutput::Out(more) | ExecOutput::Err(more) => text.extend(more),
@@ -332,11 +324,11 @@ pub struct Rig {
 
 impl Rig {
     fn send(&self, request: &Request) {
-        block_on(wire::send(&mut AssertAsync::new(&self.stream), request)).expect("the runner lives");
+        block_on(frame::send(&mut AssertAsync::new(&self.stream), request)).expect("the runner lives");
     }
 
     fn receive(&self) -> Reply {
-        block_on(wire::receive(&mut AssertAsync::new(&self.stream))).expect("the runner lives").expect("the runner lives")
+        block_on(frame::receive(&mut AssertAsync::new(&self.stream))).expect("the runner lives").expect("the runner lives")
     }
 
     pub fn call(&mut self, call: TaskCall, image: Option<&ImageConfig>) {

@@ -4,13 +4,12 @@ use crate::{
     common::{BOUND, until},
     rig::{Ground, busybox, lives, order, port, shell},
 };
-use agent::{
-    drivers::{process, runner::wire::TerminalSize},
-    model::{
-        container::{Mount, MountSource},
-        task::{Exit, TaskEvent},
-    },
+use disco_model::{
+    container::{Mount, MountSource},
+    runner::TerminalSize,
+    task::{Exit, TaskEvent},
 };
+use disco_os::process;
 use std::{fs, net::SocketAddr, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
 
 /// A node address like those that the provider `local` assigns.

@@ -4,14 +4,13 @@ use crate::{
     common::{BOUND, until},
     rig::{Ground, busybox, layer, lives, order, port, shell},
 };
-use agent::{
-    drivers::{process, runner::record::TaskFile},
-    model::{
-        codec,
-        container::{Mount, MountSource},
-        task::{Exit, TaskEvent},
-    },
+use disco_model::{
+    codec,
+    container::{Mount, MountSource},
+    task::{Exit, TaskEvent},
 };
+use disco_os::process;
+use disco_runner::record::TaskFile;
 use std::{collections::BTreeSet, fs, time::Duration};
 
 #[test]

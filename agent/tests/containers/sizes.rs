@@ -4,7 +4,7 @@ use crate::{
     common::{BOUND, until},
     rig::{Ground, Rig, busybox, layer, order},
 };
-use agent::model::{
+use disco_model::{
     container::{ImageConfig, Mount, MountSource},
     task::{TaskEvent, TaskOrder},
 };

@@ -7,7 +7,8 @@ use crate::{
     registry::{Registry, config, digest},
     rig::{Rig, block_on, image},
 };
-use agent::{drivers::images::Login, model::digest::Digest};
+use agent::drivers::images::Login;
+use disco_model::digest::Digest;
 use futures_lite::{FutureExt, future::zip};
 use serde_json::json;
 use std::{

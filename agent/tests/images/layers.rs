@@ -8,7 +8,8 @@ use crate::{
     registry::digest,
     rig::{Rig, processes},
 };
-use agent::{drivers::syscall, model::digest::Digest};
+use disco_model::digest::Digest;
+use disco_os::syscall;
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use std::{
     fs::{self, Metadata},

@@ -1,7 +1,7 @@
 //! Runs a real registry (Debian's `docker-registry`) on a loopback address, and pushes images to it.
 
 use crate::{archive::gzip, common};
-use agent::model::digest::Digest;
+use disco_model::digest::Digest;
 use serde_json::{Value, json};
 use std::{
     fs,

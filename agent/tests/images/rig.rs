@@ -1,17 +1,14 @@
 //! Helpers for tests of images: sets up the image store of one node, and starts the node's runner.
 
 use crate::common;
-use agent::{
-    drivers::{
-        images::{Images, Setting},
-        process,
-        runner::{
-            end_recorded, layers,
-            wire::{self, LayerAnswer, Request},
-        },
-    },
-    model::{container::Image, digest::Digest},
+use agent::drivers::images::{Images, Setting};
+use disco_model::{
+    container::Image,
+    digest::Digest,
+    runner::{LayerAnswer, Request},
 };
+use disco_os::{frame, process};
+use disco_runner::{end_recorded, layers};
 use futures_lite::AsyncWriteExt;
 use smol::Async;
 use std::{
@@ -57,7 +54,7 @@ impl Rig {
         command.arg("runner").arg("--folder").arg(&folder).arg("--logs").arg(self.path().join("logs")).args(["--node", "00000000000000c1"]);
         command.stdout(Stdio::null());
         assert!(command.status().expect("discod runs").success());
-        folder.join(wire::SOCKET)
+        folder.join(disco_model::runner::SOCKET)
     }
 
     /// Returns the pids of the test's child processes that are fetching images.
@@ -70,13 +67,13 @@ impl Rig {
         let socket = self.runner();
         let answer = block_on(async {
             let mut stream = Async::<UnixStream>::connect(&socket).await?;
-            wire::send(&mut stream, &Request::Layer { digest, bytes: packed.len() as u64, below: below.to_vec() }).await?;
+            frame::send(&mut stream, &Request::Layer { digest, bytes: packed.len() as u64, below: below.to_vec() }).await?;
             // This fails if the runner refuses the layer early.
             let _ = stream.write_all(&packed[..packed.len().min(most)]).await;
             if most < packed.len() {
                 stream.get_ref().shutdown(Shutdown::Write)?;
             }
-            wire::receive::<LayerAnswer>(&mut stream).await
+            frame::receive::<LayerAnswer>(&mut stream).await
         });
         match answer {
             Ok(Some(LayerAnswer::Unpacked)) => Ok(()),
@@ -91,7 +88,7 @@ impl Rig {
         block_on(async {
             let mut stream = Async::<UnixStream>::connect(&socket).await.expect("the runner listens");
             let request = Request::Layer { digest, bytes: packed.len() as u64, below: Vec::new() };
-            wire::send(&mut stream, &request).await.expect("the runner listens");
+            frame::send(&mut stream, &request).await.expect("the runner listens");
             stream.write_all(&packed[..most]).await.expect("the runner accepts the data");
             stream
         })

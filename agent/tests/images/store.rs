@@ -5,7 +5,7 @@ use crate::{
     registry::{Registry, config, digest},
     rig::{Rig, block_on, image},
 };
-use agent::model::digest::Digest;
+use disco_model::digest::Digest;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 

@@ -6,11 +6,9 @@ use crate::{
     rig::{Rig, ask, get, read},
     task::Task,
 };
-use agent::{
-    drivers::syscall::raise_files_max,
-    model::limits::{VISITORS_CROWDED, VISITORS_MAX},
-};
 use base64::{Engine, engine::general_purpose::STANDARD};
+use disco_model::limits::{VISITORS_CROWDED, VISITORS_MAX};
+use disco_os::syscall::raise_files_max;
 use std::{
     io::{Read as _, Write as _},
     net::TcpStream,

@@ -2,22 +2,19 @@
 //! ingress talks to: the daemon, and `discod links`, which opens connections to tasks.
 
 use super::task::Task;
-use agent::{
-    drivers::{
-        descriptor,
-        ingress::{Batch, Count, Message, Seen, Wanted},
-        links::{Visit, Visited},
-        runner::{
-            ingress::{SOCKET, start},
-            wire,
-        },
-    },
-    model::{
-        ingress::{IngressTable, Route, ServedCertificate},
-        public::PublicName,
-        secret::SecretValue,
-        task::TaskNumber,
-    },
+use disco_model::{
+    ingress::{IngressTable, Route, ServedCertificate},
+    public::PublicName,
+    secret::SecretValue,
+    task::TaskNumber,
+};
+use disco_net::{
+    ingress::{Batch, Count, Message, Seen, Wanted},
+    links::{Visit, Visited},
+};
+use disco_os::{
+    descriptor, frame,
+    resident::{SOCKET, start},
 };
 use futures_lite::future::block_on;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, pki_types::ServerName};
@@ -87,21 +84,21 @@ impl Rig {
     }
 
     fn tell(&self, message: &Message) {
-        block_on(wire::send(&mut &self.daemon, message)).expect("the process listens");
+        block_on(frame::send(&mut &self.daemon, message)).expect("the process listens");
     }
 
     /// Waits until the ingress process has handled all earlier messages.
     pub fn look(&self) -> Seen {
         self.tell(&Message::Look);
-        block_on(wire::receive(&mut &self.daemon)).expect("the process answers").expect("the process runs")
+        block_on(frame::receive(&mut &self.daemon)).expect("the process answers").expect("the process runs")
     }
 
     /// Sends a query on a separate connection, as the daemon does, and returns the answer.
     fn ask<T: for<'b> minicbor::Decode<'b, ()>>(&self, question: &Message) -> T {
         let stream = UnixStream::connect(self.folder.path().join(SOCKET)).expect("the process listens");
         let stream = Async::new(stream).expect("a socket can be asynchronous");
-        block_on(wire::send(&mut &stream, question)).expect("the process listens");
-        block_on(wire::receive(&mut &stream)).expect("the process answers").expect("the process runs")
+        block_on(frame::send(&mut &stream, question)).expect("the process listens");
+        block_on(frame::receive(&mut &stream)).expect("the process answers").expect("the process runs")
     }
 
     /// Returns the recent requests that the ingress process has recorded, and its request counters.
@@ -119,16 +116,16 @@ impl Rig {
         thread::spawn(move || {
             let serve = || -> io::Result<()> {
                 let answer = Async::new(UnixStream::from(block_on(descriptor::receive(&ours))?))?;
-                let visit: Visit = block_on(wire::receive(&mut &ours))?.ok_or(io::ErrorKind::UnexpectedEof)?;
+                let visit: Visit = block_on(frame::receive(&mut &ours))?.ok_or(io::ErrorKind::UnexpectedEof)?;
                 let known = tasks.lock().expect("no test panics with it").clone();
                 let wanted = known.iter().filter(|task| visit.wanted == Some(number(task)));
                 let found = wanted.chain(&known).find_map(|task| Some((number(task), TcpStream::connect(task).ok()?)));
                 match found {
                     Some((task, stream)) => {
-                        block_on(wire::send(&mut &answer, &Visited::Direct { task: Some(task) }))?;
+                        block_on(frame::send(&mut &answer, &Visited::Direct { task: Some(task) }))?;
                         block_on(descriptor::send(&answer, stream))
                     }
-                    None => block_on(wire::send(&mut &answer, &Visited::Refused("no task".into()))),
+                    None => block_on(frame::send(&mut &answer, &Visited::Refused("no task".into()))),
                 }
             };
             while serve().is_ok() {}

@@ -2,27 +2,25 @@
 
 mod status;
 
-use agent::{
-    drivers::{
-        api::Api,
-        images::{Images, Setting},
-        inbox::{self, Inbox, ReplicaHandle},
-        ingress::Ingress,
-        links::{self, Links},
-        peers::Peers,
-        pki::{self, Authority, CallerVerifier, Expected, Trust},
-        programs::ProgramStore,
-        runner::wire::NodeInfo,
-        runtime::{Place, Runtime},
-    },
-    model::{
-        ids::{ClusterId, MemberId, NodeId},
-        io::{Access, Clocks, Input, Keyring},
-        query::{Answer, ManagerAddress, Peer, Report, View},
-        service::ServiceSpec,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
-    },
+use agent::drivers::{
+    api::Api,
+    images::{Images, Setting},
+    inbox,
+    inbox::{Inbox, ReplicaHandle},
+    peers::Peers,
+    programs::ProgramStore,
+    runtime::{Place, Runtime},
 };
+use disco_model::{
+    ids::{ClusterId, MemberId, NodeId},
+    io::{Access, Clocks, Input, Keyring},
+    query::{Answer, ManagerAddress, Peer, Report, View},
+    runner::NodeInfo,
+    service::ServiceSpec,
+    task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+};
+use disco_net::{ingress::Ingress, links, links::Links};
+use disco_pki::{Authority, CallerVerifier, Expected, Trust};
 use futures_lite::FutureExt;
 use proto::{Listener, ServerLimits, Spawner};
 use status::status;
@@ -53,9 +51,9 @@ struct End {
 
 impl End {
     fn new(authority: &Authority, spawner: &Spawner) -> End {
-        let secret = pki::new_key();
-        let key = pki::public_key(&secret).expect("the authority was just created");
-        let node = pki::node_of(&key);
+        let secret = disco_pki::new_key();
+        let key = disco_pki::public_key(&secret).expect("the authority was just created");
+        let node = disco_pki::node_of(&key);
         let trust = Trust::new();
         let certificate = authority.sign_node(node, &key, 1_700_000_000_000).expect("a key has 32 bytes");
         trust.install(&certificate, &secret, authority.certificate()).expect("the key belongs to the certificate");

@@ -1,6 +1,6 @@
 //! The status with which the tests answer in place of a replica.
 
-use agent::model::{
+use disco_model::{
     ids::{ClusterId, NodeId},
     node::{NodeRecord, NodeState, Role},
     query::{ServiceView, StatusView},

@@ -4,19 +4,22 @@ use crate::{
     common::{self, BOUND, until},
     rig::{Ground, Rig, fresh_node, lives, order, shell},
 };
-use agent::{
-    drivers::{
-        process::{self, ProcessRecord},
-        runner::{RUNNER_PID, end_recorded, record::all_in},
-        syscall::{HeldChild, Program, SIGKILL},
-        task_logs::{file::LogFile, lines::Wanted},
-    },
-    model::{
-        ids::NodeId,
-        io::Input,
-        limits,
-        task::{Exit, TaskEvent},
-    },
+use disco_model::{
+    ids::NodeId,
+    io::Input,
+    limits,
+    runner::RUNNER_PID,
+    task::{Exit, TaskEvent},
+};
+use disco_os::{
+    process,
+    process::ProcessRecord,
+    syscall::{HeldChild, Program, SIGKILL},
+};
+use disco_runner::{
+    end_recorded,
+    record::all_in,
+    task_logs::{file::LogFile, lines::Wanted},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -4,10 +4,9 @@ use crate::{
     common,
     rig::{Ground, Rig, fresh_node, order},
 };
-use agent::{
-    drivers::{syscall, task_logs::lines::Wanted},
-    model::task::TaskEvent,
-};
+use disco_model::task::TaskEvent;
+use disco_os::syscall;
+use disco_runner::task_logs::lines::Wanted;
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},

@@ -4,13 +4,11 @@ use crate::{
     common::{BOUND, until},
     rig::{Rig, lives, on_a_node, shell},
 };
-use agent::{
-    drivers::{
-        runner::wire::{ExecOrder, ExecOutput},
-        syscall::effective_uid,
-    },
-    model::task::{Exit, TaskCall, TaskNumber},
+use disco_model::{
+    runner::{ExecOrder, ExecOutput},
+    task::{Exit, TaskCall, TaskNumber},
 };
+use disco_os::syscall::effective_uid;
 use std::{
     io,
     time::{Duration, Instant},

@@ -4,7 +4,7 @@ use crate::{
     common,
     rig::{Ground, Rig, fresh_node, lives, on_a_node, shell},
 };
-use agent::model::{
+use disco_model::{
     health::{Check, Health, HttpCheck},
     secret::SecretValue,
     service::PortSpec,

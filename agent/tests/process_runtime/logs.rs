@@ -4,12 +4,10 @@ use crate::{
     common::{BOUND, until},
     rig::{on_a_node, shell},
 };
-use agent::{
-    drivers::task_logs::{
-        file::LogFile,
-        lines::{Line, Reader, Wanted},
-    },
-    model::limits,
+use disco_model::limits;
+use disco_runner::task_logs::{
+    file::LogFile,
+    lines::{Line, Reader, Wanted},
 };
 use std::{
     collections::BTreeSet,

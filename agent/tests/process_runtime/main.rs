@@ -11,19 +11,14 @@ mod logs;
 mod renewal;
 mod rig;
 
-use agent::{
-    drivers::{
-        runner::{record::all_in, sweep::sweep},
-        task_logs::lines::Wanted,
-    },
-    model::{
-        limits,
-        service::PortSpec,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber},
-    },
-};
 use common::{BOUND, until};
 use crash::AgentSide;
+use disco_model::{
+    limits,
+    service::PortSpec,
+    task::{Exit, TaskCall, TaskEvent, TaskNumber},
+};
+use disco_runner::{record::all_in, sweep::sweep, task_logs::lines::Wanted};
 use rig::{alone_on_a_node, lives, on_a_node, order, shell};
 use std::{
     fs,

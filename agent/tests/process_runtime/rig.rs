@@ -2,24 +2,22 @@
 //! send it calls, and wait for its events.
 
 use crate::common::{self, BOUND, until};
-use agent::{
-    drivers::{
-        images::{Images, Setting},
-        process::ProcessRecord,
-        runner::{self, wire::NodeInfo},
-        runtime::{Place, Runtime},
-        syscall,
-        task_logs::lines::{Line, Reader, Wanted},
-    },
-    model::{
-        ids::{ClusterId, NodeId},
-        io::Input,
-        secret::TaskSecrets,
-        service::ServiceSpec,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
-    },
+use agent::drivers::{
+    images::{Images, Setting},
+    runtime::{Place, Runtime},
 };
 use async_channel::Receiver;
+use disco_model::{
+    ids::{ClusterId, NodeId},
+    io::Input,
+    runner,
+    runner::NodeInfo,
+    secret::TaskSecrets,
+    service::ServiceSpec,
+    task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+};
+use disco_os::{process::ProcessRecord, syscall};
+use disco_runner::task_logs::lines::{Line, Reader, Wanted};
 use futures_lite::FutureExt;
 use proto::Spawner;
 use std::{
@@ -183,7 +181,7 @@ impl Ground {
 
 impl Drop for Ground {
     fn drop(&mut self) {
-        if let Err(error) = runner::end_recorded(&self.path().join("tasks"), Duration::ZERO) {
+        if let Err(error) = disco_runner::end_recorded(&self.path().join("tasks"), Duration::ZERO) {
             eprintln!("processes of {} may still run: {error}", self.path().display());
         }
     }

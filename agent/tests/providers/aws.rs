@@ -5,27 +5,23 @@ use crate::{
     cloud::Cloud,
     conformance::{self, Stage},
 };
-use agent::{
-    drivers::{
-        pki::Authority,
-        provider::{
-            AwsProvider, FirstLaunch, Provider,
-            aws::{
-                parameter,
-                site::{MachineChoice, PortChanges},
-                tags,
-            },
-            carry_out,
-        },
+use disco_model::{
+    ids::{ClusterId, OperationId},
+    instance::parameter::{SEEDS, SPOT},
+    io::{Provided, ProviderCall},
+    limits::EVENT_TEXT_BYTES_MAX,
+    open_port::OpenPort,
+    query::LaunchRequest,
+};
+use disco_pki::Authority;
+use disco_provider::{
+    AwsProvider, FirstLaunch, Provider,
+    aws::{
+        parameter,
+        site::{MachineChoice, PortChanges},
+        tags,
     },
-    model::{
-        ids::{ClusterId, OperationId},
-        instance::parameter::{SEEDS, SPOT},
-        io::{Provided, ProviderCall},
-        limits::EVENT_TEXT_BYTES_MAX,
-        open_port::OpenPort,
-        query::LaunchRequest,
-    },
+    carry_out,
 };
 use sigv4_ec2::{Architecture, Filter, Peer, Rule, RunInstances};
 use std::{
@@ -261,7 +257,7 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
         drifted,
         ["has an open port that no node needs", "has an open port that no node needs", "has lost its Name tag", "has port 22 open"]
     );
-    assert_eq!(agent::drivers::provider::aws::site::repair(&aws, &parameters).expect("EC2 answers").len(), 4);
+    assert_eq!(disco_provider::aws::site::repair(&aws, &parameters).expect("EC2 answers").len(), 4);
     assert_eq!(drift(), []);
 
     let mut progress = Vec::new();

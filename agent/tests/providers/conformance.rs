@@ -1,13 +1,11 @@
 //! Tests the guarantees that every provider must give. `drivers/provider/mod.rs` describes them.
 
-use agent::{
-    drivers::provider::{FirstLaunch, Provider, ProviderError, carry_out, first_operation},
-    model::{
-        instance::{InstanceSeen, InstanceState},
-        io::{Provided, ProviderCall},
-        query::LaunchRequest,
-    },
+use disco_model::{
+    instance::{InstanceSeen, InstanceState},
+    io::{Provided, ProviderCall},
+    query::LaunchRequest,
 };
+use disco_provider::{FirstLaunch, Provider, ProviderError, carry_out, first_operation};
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},

@@ -1,15 +1,13 @@
 //! Tests the disks of volumes in the test cloud, with the permissions of the nodes' role.
 
 use crate::cloud::Cloud;
-use agent::{
-    drivers::provider::{
-        AwsProvider, Provider,
-        aws::{site::MachineChoice, tags},
-    },
-    model::{
-        disk::{Attachment, DiskAnswer, DiskCall, DiskChange},
-        ids::ClusterId,
-    },
+use disco_model::{
+    disk::{Attachment, DiskAnswer, DiskCall, DiskChange},
+    ids::ClusterId,
+};
+use disco_provider::{
+    AwsProvider, Provider,
+    aws::{site::MachineChoice, tags},
 };
 use sigv4_ec2::{Error, Filter, RootDisk, RunInstances};
 

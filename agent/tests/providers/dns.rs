@@ -1,12 +1,10 @@
 //! Tests that the cluster changes only its own records in Route 53. The AWS simulator moto takes the place of Amazon's service.
 
 use crate::running::Running;
-use agent::{
-    drivers::dns::carry_out,
-    model::{
-        dns::{DnsAccess, DnsCall, DnsProvider},
-        secret::SecretValue,
-    },
+use agent::drivers::dns::carry_out;
+use disco_model::{
+    dns::{DnsAccess, DnsCall, DnsProvider},
+    secret::SecretValue,
 };
 use sigv4_ec2::{Client, Credentials, RecordChange, RecordSet};
 use std::{env, process::Command};

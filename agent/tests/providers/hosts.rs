@@ -1,13 +1,11 @@
 //! Tests the hosts provider, which uses existing machines. A listening socket simulates the node on each machine.
 
 use crate::conformance::{self, Stage};
-use agent::{
-    drivers::provider::{Host, HostsProvider, Provider},
-    model::{
-        ids::{ClusterId, OperationId},
-        query::LaunchRequest,
-    },
+use disco_model::{
+    ids::{ClusterId, OperationId},
+    query::LaunchRequest,
 };
+use disco_provider::{Host, HostsProvider, Provider};
 use std::{collections::BTreeMap, net::TcpListener};
 
 struct Machines {

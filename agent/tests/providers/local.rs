@@ -2,18 +2,14 @@
 //! recorded its pid, appends the pid to the file `started`, and sleeps.
 
 use crate::conformance::{self, Stage};
-use agent::{
-    drivers::{
-        process::ProcessRecord,
-        provider::{FirstLaunch, Launched, LocalProvider, Provider, address_of, carry_out},
-    },
-    model::{
-        ids::{ClusterId, OperationId},
-        instance::InstanceState,
-        io::{Provided, ProviderCall},
-        query::LaunchRequest,
-    },
+use disco_model::{
+    ids::{ClusterId, OperationId},
+    instance::InstanceState,
+    io::{Provided, ProviderCall},
+    query::LaunchRequest,
 };
+use disco_os::process::ProcessRecord;
+use disco_provider::{FirstLaunch, Launched, LocalProvider, Provider, address_of, carry_out};
 use std::{
     env, fs,
     os::unix::fs::PermissionsExt,

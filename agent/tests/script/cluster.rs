@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
-use agent::{
-    drivers::script::{Limits, ScriptError, ScriptHost, ScriptOptions},
-    model::{
-        script::RegistrationKind,
-        service::{Replicas, ServiceSpec},
-        settings::SettingsChange,
-    },
+use disco_model::{
+    script::RegistrationKind,
+    service::{Replicas, ServiceSpec},
+    settings::SettingsChange,
 };
+use disco_script::{Limits, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
 
 use crate::session::{Session, is_dead, memory, options, wait_until};

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use agent::drivers::script::{Arg, Modules, ScriptHost};
+use disco_script::{Arg, Modules, ScriptHost};
 use serde_json::json;
 
 use crate::session::{Session, body, bootstrap, is_dead, memory, options, returns, seen, wait_until};

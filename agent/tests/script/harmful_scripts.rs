@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use agent::drivers::script::{Arg, Limits, ScriptHost, ScriptOptions};
+use disco_script::{Arg, Limits, ScriptHost, ScriptOptions};
 use serde_json::json;
 
 use crate::session::{Session, body, bootstrap, children, is_dead, memory, options, returns, seen, wait_until};
@@ -124,7 +124,7 @@ fn an_executor_killed_from_outside_is_named_and_the_next_one_runs() {
         host.load("client.js", &session).await.expect("the script loads");
         let pid = host.pid().expect("the process runs");
         let kill = async {
-            agent::drivers::syscall::signal_group(pid, agent::drivers::syscall::SIGKILL).expect("the executor was killed");
+            disco_os::syscall::signal_group(pid, disco_os::syscall::SIGKILL).expect("the executor was killed");
             futures_lite::future::pending().await
         };
         let error = futures_lite::future::or(host.call("bootstrap", vec![Arg::Json(json!(true))], &session), kill)

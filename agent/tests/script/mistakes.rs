@@ -1,6 +1,6 @@
 //! Tests scripts with mistakes. The error message must name each mistake, in most cases with its file and line.
 
-use agent::drivers::script::{Modules, ScriptHost};
+use disco_script::{Modules, ScriptHost};
 use serde_json::json;
 
 use crate::session::{Session, bootstrap, memory, options, returns, seen};

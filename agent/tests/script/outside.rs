@@ -9,10 +9,8 @@ use std::{
     thread,
 };
 
-use agent::drivers::{
-    script::{HostOps, Limits, Modules, ScriptError, ScriptHost, ScriptOptions},
-    syscall,
-};
+use disco_os::syscall;
+use disco_script::{HostOps, Limits, Modules, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
 
 struct Nobody;

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use agent::drivers::script::{HostOps, Modules, ScriptError, ScriptHost, ScriptOptions};
+use disco_script::{HostOps, Modules, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
 
 /// A host that answers calls at once and records them.
@@ -97,7 +97,7 @@ pub fn wait_until(condition: impl Fn() -> bool) {
 
 /// Whether a process has ended. A zombie counts as ended.
 pub fn is_dead(pid: u32) -> bool {
-    agent::drivers::syscall::process_started(pid).is_none()
+    disco_os::syscall::process_started(pid).is_none()
 }
 
 pub fn children(parent: u32) -> Vec<u32> {

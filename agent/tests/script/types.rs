@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, future::Future, path::PathBuf, pin::Pin};
 
-use agent::drivers::script::{HostOps, Modules, ScriptHost, ScriptOptions};
+use disco_script::{HostOps, Modules, ScriptHost, ScriptOptions};
 use serde_json::Value;
 
 const TYPES: &str = include_str!("../../../docs/disco.d.ts");

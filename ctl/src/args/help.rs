@@ -4,7 +4,7 @@ use super::{
     spec::Flag,
     table::{self, Spec},
 };
-use agent::model::duration::TIME_HELP;
+use disco_model::duration::TIME_HELP;
 use std::fmt::Write as _;
 
 /// The usage line of a command: `disco kv set KEY VALUE`.

@@ -12,10 +12,9 @@ pub mod units;
 pub use table::Command;
 
 use crate::terminal::message::Failure;
-use agent::model::spelling::nearest;
+use disco_model::spelling::nearest;
 use spec::ParsedArguments;
-use std::ffi::OsString;
-use std::path::PathBuf;
+use std::{ffi::OsString, path::PathBuf};
 use table::Spec;
 
 /// The flags that every command takes.

@@ -1,8 +1,10 @@
 //! Parses times and durations as people type them, like `14:30` or `5m`.
 
-use crate::terminal::local_time::{self, LocalTime};
-use crate::terminal::message::Failure;
-use agent::model::duration::duration_ms;
+use crate::terminal::{
+    local_time::{self, LocalTime},
+    message::Failure,
+};
+use disco_model::duration::duration_ms;
 
 /// A start time, relative to now or absolute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

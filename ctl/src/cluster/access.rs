@@ -3,10 +3,12 @@
 //! `disco ca issue -` prints this line, and `disco connect` reads it. The line contains a private key, so the line is as secret as a
 //! password. The key was made only for this line, so `disco ca revoke` can revoke it without affecting any other key.
 
-use crate::cluster::certificate;
-use crate::folder::context::{ClusterFile, Context, Identity, JOURNAL};
-use crate::terminal::message::Failure;
-use agent::model::ids::NodeId;
+use crate::{
+    cluster::certificate,
+    folder::context::{ClusterFile, Context, Identity, JOURNAL},
+    terminal::message::Failure,
+};
+use disco_model::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
@@ -98,8 +100,8 @@ impl Access {
 mod tests {
     use super::*;
     use crate::args::Global;
-    use agent::drivers::pki::{Authority, new_key, pem, public_key};
-    use agent::model::ids::ClusterId;
+    use disco_model::ids::ClusterId;
+    use disco_pki::{Authority, new_key, pem, public_key};
 
     fn context() -> (tempfile::TempDir, Context) {
         let dir = tempfile::tempdir().unwrap();

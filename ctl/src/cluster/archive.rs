@@ -1,20 +1,21 @@
 //! Sends an image archive to the cluster.
 
 use super::client::{Client, mismatched};
-use crate::terminal::message::Failure;
-use crate::terminal::out::Out;
-use crate::terminal::progress::Meter;
-use crate::terminal::text::size;
-use agent::model::{image::owner, local_files::is_image_name};
+use crate::terminal::{message::Failure, out::Out, progress::Meter, text::size};
 use async_channel::Sender;
+use disco_model::{image::owner, local_files::is_image_name};
 use futures_lite::FutureExt as _;
 use proto::v1::{self, push_progress::Progress};
-use std::fs::File;
-use std::io::{self, IsTerminal as _, Read as _, stdin};
-use std::os::fd::AsFd as _;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::{
+    fs::File,
+    io::{self, IsTerminal as _, Read as _, stdin},
+    os::fd::AsFd as _,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 /// Bytes of the archive in one message.
 const PIECE: usize = 64 * 1024;

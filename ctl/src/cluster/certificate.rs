@@ -1,9 +1,8 @@
 //! The certificate that a folder shows to the cluster, and the certificate authorities (CAs) that it trusts.
 
-use crate::folder::context::Identity;
-use crate::terminal::message::Failure;
-use agent::drivers::pki::{PkiError, Trust, pem};
-use agent::model::authority::{Authorities, Certificate};
+use crate::{folder::context::Identity, terminal::message::Failure};
+use disco_model::authority::{Authorities, Certificate};
+use disco_pki::{PkiError, Trust, pem};
 use std::sync::Arc;
 
 /// Prepares the folder's certificate, its key and the trusted CAs for TLS.

@@ -1,16 +1,17 @@
 //! Obtains and renews a folder's administrator certificate. The folder's first certificate comes from a node's `control.sock`, or from
 //! `disco ca issue` in another folder. Later commands renew the certificate when necessary.
 
-use crate::cluster::certificate::{authorities, trust, unusable};
-use crate::cluster::client::Client;
-use crate::folder::context::{Context, Identity};
-use crate::terminal::message::Failure;
-use crate::terminal::out::now_ms;
-use agent::drivers::{
-    machine,
-    pki::{self, PkiError, pem},
+use crate::{
+    cluster::{
+        certificate::{authorities, trust, unusable},
+        client::Client,
+    },
+    folder::context::{Context, Identity},
+    terminal::{message::Failure, out::now_ms},
 };
-use agent::model::limits::CERTIFICATE_BACKDATE_MS;
+use disco_model::limits::CERTIFICATE_BACKDATE_MS;
+use disco_os::machine;
+use disco_pki::{PkiError, pem};
 use proto::v1;
 
 /// This is below the cluster's limit of 64 bytes for a name, because some characters take more than one byte.
@@ -32,7 +33,7 @@ pub fn own_name() -> String {
 /// The key is damaged.
 pub fn own_key(context: &Context) -> Result<Option<Vec<u8>>, Failure> {
     let Some(text) = context.key()? else { return Ok(None) };
-    pem::key_from_pem(text.as_bytes(), "key in admin.key").and_then(|key| pki::public_key(&key)).map(Some).map_err(|e| unusable(&e))
+    pem::key_from_pem(text.as_bytes(), "key in admin.key").and_then(|key| disco_pki::public_key(&key)).map(Some).map_err(|e| unusable(&e))
 }
 
 /// Asks a node to issue a certificate for this folder's key. Returns the certificate and the managers' addresses. If the folder has no
@@ -46,12 +47,12 @@ pub async fn issue(context: &Context, client: &mut Client, name: &str) -> Result
     let key = match context.key()? {
         Some(text) => pem::key_from_pem(text.as_bytes(), "key in admin.key").map_err(|e| damaged(&e))?,
         None => {
-            let key = pki::new_key();
+            let key = disco_pki::new_key();
             context.write_key(&pem::key_to_pem(&key))?;
             key
         }
     };
-    let csr = pki::new_csr(&key).map_err(|e| damaged(&e))?;
+    let csr = disco_pki::new_csr(&key).map_err(|e| damaged(&e))?;
     let reply = client.issue_admin(csr, name, None).await.map_err(|e| e.failure(what))?;
     let identity = issued(&reply, &key);
     // An unusable certificate must not replace a working one.
@@ -88,12 +89,12 @@ pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option
     let Some(identity) = context.identity()? else { return Ok(()) };
     let (trust, trusted) = (trust(&identity)?, authorities(&identity)?.len());
     // A certificate that is limited to one project cannot be renewed. The user must get a new certificate with `disco ca issue --deploy`.
-    if trust.identity().is_some_and(|own| matches!(own.subject, pki::Subject::Deploy(..))) {
+    if trust.identity().is_some_and(|own| matches!(own.subject, disco_pki::Subject::Deploy(..))) {
         return Ok(());
     }
     // Nodes renew after two thirds of the lifetime. A folder renews after half of it, because the folder may stay unused for months. This
     // way, the certificate is still valid half a year after the last use.
-    let half = |own: &pki::Identity| own.not_before_ms / 2 + own.not_after_ms / 2;
+    let half = |own: &disco_pki::Identity| own.not_before_ms / 2 + own.not_after_ms / 2;
     let is_old = trust.identity().as_ref().is_some_and(|own| now_ms() > half(own) || is_unlisted(own));
     let certificates = trust.certificate_status();
     let is_behind = match change {
@@ -128,20 +129,20 @@ pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure
 /// use the key's id as the subject, and earlier releases use other subjects. A node of an earlier release would answer each renewal with
 /// another unlisted certificate. To keep `disco` from renewing with every command, this function returns false during a certificate's first
 /// hour.
-fn is_unlisted(own: &pki::Identity) -> bool {
-    let of_its_key = pki::Subject::Admin(pki::admin_id(&own.public_key).to_string());
+fn is_unlisted(own: &disco_pki::Identity) -> bool {
+    let of_its_key = disco_pki::Subject::Admin(disco_pki::admin_id(&own.public_key).to_string());
     own.subject != of_its_key && now_ms() > own.not_before_ms + CERTIFICATE_BACKDATE_MS + UNLISTED_AGAIN_MS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Global;
-    use crate::cluster::client::tests::with_node;
-    use crate::folder::context::ClusterFile;
-    use agent::drivers::pki::{Authority, public_key};
-    use agent::model::ids::{ClusterId, NodeId};
-    use agent::model::limits::ADMIN_CERTIFICATE_TTL_MS;
+    use crate::{args::Global, cluster::client::tests::with_node, folder::context::ClusterFile};
+    use disco_model::{
+        ids::{ClusterId, NodeId},
+        limits::ADMIN_CERTIFICATE_TTL_MS,
+    };
+    use disco_pki::{Authority, public_key};
 
     /// A folder with a certificate of this age.
     fn folder(authority: &Authority, age_ms: u64) -> (tempfile::TempDir, Context) {
@@ -150,7 +151,7 @@ mod tests {
         context.make_disco().unwrap();
         let cluster = ClusterFile { id: ClusterId(7).to_string(), name: "c".into(), provider: "local".into() };
         context.write_cluster(&cluster).unwrap();
-        let key = pki::new_key();
+        let key = disco_pki::new_key();
         let certificate = authority.sign_admin(&public_key(&key).unwrap(), now_ms() - age_ms).unwrap();
         let identity = Identity {
             ca_pem: pem::certificate_to_pem(authority.certificate()),

@@ -4,22 +4,22 @@
 //! (cluster.js and its imports). With these digests, `disco plan` can report a changed file without sending it, and `disco apply` sends
 //! only what the cluster lacks.
 
-use super::archive::Archive;
-use super::client::Client;
-use crate::folder::context::Context;
-use crate::folder::modules::Modules;
-use crate::folder::packed::{PackedFiles, place};
-use crate::terminal::message::Failure;
-use crate::terminal::out::Out;
-use agent::model::container::image_name;
-use agent::model::local_files::{FileList, Found};
-use agent::model::project::Project;
+use super::{archive::Archive, client::Client};
+use crate::{
+    folder::{
+        context::Context,
+        modules::Modules,
+        packed::{PackedFiles, place},
+    },
+    terminal::{message::Failure, out::Out},
+};
+use disco_model::{
+    container::image_name,
+    local_files::{FileList, Found},
+    project::Project,
+};
 use proto::v1;
-use std::fs::File;
-use std::io;
-use std::os::fd::OwnedFd;
-use std::path::Path;
-use std::sync::Arc;
+use std::{fs::File, io, os::fd::OwnedFd, path::Path, sync::Arc};
 
 /// The packed files and folders, each with its path in cluster.js.
 pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);

@@ -4,22 +4,24 @@
 //! `disco apply` sends these images before it sends the modules. For a folder, the image is built on this machine with Docker, Podman or
 //! Buildah. The file `.disco/images` records the source of each image that was sent, so that an unchanged image is not sent again.
 
-use super::archive::Archive;
-use super::client::Client;
-use crate::folder::context::Context;
-use crate::terminal::message::Failure;
-use crate::terminal::out::Out;
-use agent::drivers::artifacts::Digest;
-use agent::drivers::pki::random_bytes;
-use agent::model::project::Project;
+use super::{archive::Archive, client::Client};
+use crate::{
+    folder::context::Context,
+    terminal::{message::Failure, out::Out},
+};
+use disco_model::project::Project;
+use disco_os::digest::Digest;
+use disco_pki::random_bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::env::temp_dir;
-use std::fs::{self, File};
-use std::io::{ErrorKind, stderr};
-use std::os::fd::{AsFd as _, OwnedFd};
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::{
+    collections::BTreeMap,
+    env::temp_dir,
+    fs::{self, File},
+    io::{ErrorKind, stderr},
+    os::fd::{AsFd as _, OwnedFd},
+    path::PathBuf,
+    process::{Command, Stdio},
+};
 
 const SENT: &str = "images";
 

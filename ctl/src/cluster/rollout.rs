@@ -1,14 +1,19 @@
 //! Waits until services run as declared, and reports the progress. The cluster does the work; this code only watches.
 
-use crate::cluster::client::{CallError, Client};
-use crate::cluster::status_watch::StatusWatch;
-use crate::render::services::{is_healthy, tasks_on};
-use crate::terminal::message::Failure;
-use crate::terminal::text::counted;
-use agent::model::project::Project;
+use crate::{
+    cluster::{
+        client::{CallError, Client},
+        status_watch::StatusWatch,
+    },
+    render::services::{is_healthy, tasks_on},
+    terminal::{message::Failure, text::counted},
+};
+use disco_model::project::Project;
 use proto::v1;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// If there is no progress for this long, the wait ends with an error. The cluster continues by itself.
 pub const STILL_MAX: Duration = Duration::from_secs(120);
@@ -302,8 +307,7 @@ pub fn restarted_with(status: &v1::Status, names: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::status_watch::QUIET;
-    use crate::render::samples;
+    use crate::{cluster::status_watch::QUIET, render::samples};
 
     fn names() -> Vec<String> {
         vec!["web".to_owned()]

@@ -1,9 +1,8 @@
 //! Stores the private values from Compose files as secrets in the cluster. `compose/secrets.rs` finds these values.
 
 use super::client::Client;
-use crate::folder::modules::Modules;
-use crate::terminal::message::Failure;
-use agent::model::project::Project;
+use crate::{folder::modules::Modules, terminal::message::Failure};
+use disco_model::project::Project;
 use proto::v1::{self, project_write::Change};
 
 /// Sets all secrets in `modules`, even unchanged ones, because a secret cannot be read back for comparison. Setting the same value again

@@ -1,18 +1,19 @@
 //! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are running.
 
 use super::{held_files, plan, session::ClusterSession};
-use crate::cluster::local_files::LocalFiles;
-use crate::cluster::local_images::send_changed;
-use crate::cluster::rollout;
-use crate::cluster::stack_secrets::set_secrets;
-use crate::folder::modules::Modules;
-use crate::provider;
-use crate::render::{json, plan as difference};
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::progress::Progress;
-use crate::terminal::prompt::ask;
-use crate::terminal::text::Paint;
-use agent::model::{project::Project, service::single_of};
+use crate::{
+    cluster::{local_files::LocalFiles, local_images::send_changed, rollout, stack_secrets::set_secrets},
+    folder::modules::Modules,
+    provider,
+    render::{json, plan as difference},
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+        prompt::ask,
+        text::Paint,
+    },
+};
+use disco_model::{project::Project, service::single_of};
 use proto::v1::{self, project_write::Change};
 
 const CANNOT: &str = "cannot apply";

@@ -3,13 +3,17 @@
 //! The cluster does the work, and continues even if this process ends. This process only waits for the result.
 
 use super::session::ClusterSession;
-use crate::cluster::status_watch::StatusWatch;
-use crate::render::volumes::{self, keeper_of};
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
-use crate::terminal::progress::Progress;
-use crate::terminal::prompt::ask;
-use crate::terminal::text::{age, size};
+use crate::{
+    cluster::status_watch::StatusWatch,
+    render::volumes::{self, keeper_of},
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        progress::Progress,
+        prompt::ask,
+        text::{age, size},
+    },
+};
 use proto::v1::{self, write_request::Op};
 
 /// Copies the volume to another node, or to the project's bucket.
@@ -104,7 +108,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
             return Err(Failure::negative("nothing was changed"));
         }
     }
-    let import = u64::from_be_bytes(agent::drivers::pki::random_bytes());
+    let import = u64::from_be_bytes(disco_pki::random_bytes());
     let at_ms = target.at_ms.map(|_| copy.at_ms);
     let request = v1::VolumeFromCopy { name: name.clone(), node: node.id.clone(), repository: copies.repository, import, at_ms };
     let reply = session.client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(what.as_str()))?;

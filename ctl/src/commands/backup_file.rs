@@ -4,22 +4,25 @@
 //! it to encrypt all later backups.
 
 use super::{secret, session::ClusterSession};
-use crate::folder::context::replace_file;
-use crate::folder::files::read_whole;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::Out;
-use crate::terminal::prompt::hidden;
-use crate::terminal::text::{counted, plain, size};
-use agent::drivers::syscall::{Resource, set_soft_limit};
-use agent::logic::state::ClusterBackup;
-use agent::model::limits::BACKUP_BYTES_MAX;
-use agent::model::project::Project;
-use agent::model::secret::BACKUP_KEY;
+use crate::{
+    folder::{context::replace_file, files::read_whole},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        prompt::hidden,
+        text::{counted, plain, size},
+    },
+};
 use disco_copies::age::{self, Key};
+use disco_core::logic::state::ClusterBackup;
+use disco_model::{limits::BACKUP_BYTES_MAX, project::Project, secret::BACKUP_KEY};
+use disco_os::syscall::{Resource, set_soft_limit};
 use proto::v1::{self, project_write::Change};
-use std::io::{ErrorKind, IsTerminal as _, stdin};
-use std::path::{Path, absolute};
-use std::time::Duration;
+use std::{
+    io::{ErrorKind, IsTerminal as _, stdin},
+    path::{Path, absolute},
+    time::Duration,
+};
 
 /// The passphrase must be long, because an attacker who has the file can try any number of passphrases.
 const PASSPHRASE_BYTES_MIN: usize = 12;
@@ -59,7 +62,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
 
     let state = &backup.state;
     let nightly = state.script.backups.as_ref().and_then(|backups| backups.bucket.as_ref());
-    let nightly = nightly.map(|bucket| format!("s3://{}/{}", bucket.folder_of(state.cluster).path, agent::model::backup::FILE));
+    let nightly = nightly.map(|bucket| format!("s3://{}/{}", bucket.folder_of(state.cluster).path, disco_model::backup::FILE));
     warn(session.out, &backup);
     if session.out.json {
         let missing: Vec<&str> = backup.volumes_without_copy().collect();

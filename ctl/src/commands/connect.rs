@@ -2,18 +2,23 @@
 //! another folder access to the cluster.
 
 use super::session::ClusterSession;
-use crate::args::Global;
-use crate::cluster::access::Access;
-use crate::cluster::identity::{CANNOT_ISSUE, issued};
-use crate::folder::context::{ClusterFile, Context, read_small};
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::Out;
-use crate::terminal::text::plain;
-use agent::drivers::pki::{self, PkiError};
-use agent::model::project::Project;
+use crate::{
+    args::Global,
+    cluster::{
+        access::Access,
+        identity::{CANNOT_ISSUE, issued},
+    },
+    folder::context::{ClusterFile, Context, read_small},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        text::plain,
+    },
+};
+use disco_model::project::Project;
+use disco_pki::PkiError;
 use proto::Spawner;
-use std::io::Read as _;
-use std::path::Path;
+use std::{io::Read as _, path::Path};
 
 /// Maximum size of the line. A valid line is only about 2,000 bytes long.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
@@ -44,15 +49,15 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Op
     let deploy = deploy.map(|text| Project::parse(&text).ok_or_else(|| unnamed(&text))).transpose()?;
     let name = name.or_else(|| deploy.as_ref().map(|project| format!("deploy {project}"))).unwrap_or_default();
     let broken = |e: &PkiError| Failure::error(CANNOT_ISSUE).caused_by(e);
-    let key = pki::new_key();
-    let csr = pki::new_csr(&key).map_err(|e| broken(&e))?;
+    let key = disco_pki::new_key();
+    let csr = disco_pki::new_csr(&key).map_err(|e| broken(&e))?;
     let reply = session.client.issue_admin(csr, &name, deploy.as_ref()).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
     // A node with an older release does not support single-project certificates, and signs an administrator's certificate instead. So check
     // what the node signed.
-    let signed = pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
+    let signed = disco_pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
     let is_asked_for = match (&deploy, &signed.subject) {
-        (Some(project), pki::Subject::Deploy(_, of)) => project == of,
-        (None, pki::Subject::Admin(_)) => true,
+        (Some(project), disco_pki::Subject::Deploy(_, of)) => project == of,
+        (None, disco_pki::Subject::Admin(_)) => true,
         _ => false,
     };
     if !is_asked_for {

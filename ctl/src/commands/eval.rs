@@ -1,10 +1,11 @@
 //! `disco eval`: evaluates a JavaScript expression on the cluster's leader.
 
 use super::session::ClusterSession;
-use crate::cluster::client::Client;
-use crate::terminal::message::{Exit, Failure};
-use agent::model::limits::SCRIPT_PRINTED_BYTES_MAX;
-use agent::model::project::Project;
+use crate::{
+    cluster::client::Client,
+    terminal::message::{Exit, Failure},
+};
+use disco_model::{limits::SCRIPT_PRINTED_BYTES_MAX, project::Project};
 use proto::v1::EvalRequest;
 use serde_json::{Value, json};
 

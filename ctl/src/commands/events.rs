@@ -1,13 +1,15 @@
 //! `disco events [-f]`: prints what has happened in the cluster.
 
 use super::session::ClusterSession;
-use crate::cluster::client::mismatched;
-use crate::cluster::watcher::Watcher;
-use crate::render::json;
-use crate::render::status::event_line;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
-use agent::model::{event, limits, project::Project};
+use crate::{
+    cluster::{client::mismatched, watcher::Watcher},
+    render::{json, status::event_line},
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+    },
+};
+use disco_model::{event, limits, project::Project};
 use proto::v1::{self, read_reply, read_request};
 
 const CANNOT: &str = "cannot show the events";

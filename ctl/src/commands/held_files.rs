@@ -3,14 +3,13 @@
 //! Only the node can compare the files, which it does when a task starts. So it starts the task without the changes, and reports them.
 
 use super::session::ClusterSession;
-use crate::cluster::rollout;
-use crate::folder::modules::Modules;
-use crate::terminal::message::Failure;
-use crate::terminal::progress::Progress;
-use crate::terminal::prompt::ask;
-use crate::terminal::text::plain;
-use agent::drivers::pki::random_bytes;
-use agent::model::{container::Agreement, project::Project};
+use crate::{
+    cluster::rollout,
+    folder::modules::Modules,
+    terminal::{message::Failure, progress::Progress, prompt::ask, text::plain},
+};
+use disco_model::{container::Agreement, project::Project};
+use disco_pki::random_bytes;
 use proto::v1::{self, project_write::Change};
 use std::io::{self, IsTerminal as _};
 

@@ -1,14 +1,18 @@
 //! `disco image push | ls | rm`: images that the cluster stores itself, without a registry.
 
 use super::session::ClusterSession;
-use crate::args::table::ImageCommand;
-use crate::cluster::archive::Archive;
-use crate::render::json;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
-use crate::terminal::table::Table;
-use crate::terminal::text::{age, size};
-use agent::model::image::full_name;
+use crate::{
+    args::table::ImageCommand,
+    cluster::archive::Archive,
+    render::json,
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        table::Table,
+        text::{age, size},
+    },
+};
+use disco_model::image::full_name;
 use proto::v1::{self, write_reply, write_request};
 
 pub async fn run(session: ClusterSession, command: ImageCommand) -> Result<Exit, Failure> {

@@ -1,20 +1,25 @@
 //! `disco init`: writes the files of a new project folder. The files are copies of the examples in `scripts/examples/`. The tests run those
 //! examples.
 
-use crate::args::Global;
-use crate::folder::context::Context;
-use crate::provider::aws::type_with_program;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::{Out, now_ms};
-use crate::terminal::text::plain;
-use agent::drivers::pki::{Authority, ImageFiles, JoinToken, ca_digest, random_bytes};
-use agent::drivers::provider::aws::site::INSTANCE_TYPE;
-use agent::model::ids::ClusterId;
-use agent::model::project::Project;
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
+use crate::{
+    args::Global,
+    folder::context::Context,
+    provider::aws::type_with_program,
+    terminal::{
+        message::{Exit, Failure},
+        out::{Out, now_ms},
+        text::plain,
+    },
+};
+use disco_model::{ids::ClusterId, project::Project};
+use disco_pki::{Authority, ImageFiles, JoinToken, ca_digest, random_bytes};
+use disco_provider::aws::site::INSTANCE_TYPE;
+use std::{
+    fs::{self, DirBuilder, OpenOptions},
+    io::{self, Write as _},
+    os::unix::fs::DirBuilderExt as _,
+    path::PathBuf,
+};
 
 type Files = &'static [(&'static str, &'static str)];
 

@@ -1,18 +1,23 @@
 //! `disco instance ls | start | stop | terminate`: the cluster's instances.
 
 use super::session::ClusterSession;
-use crate::args::Global;
-use crate::args::table::InstanceCommand;
-use crate::folder::context::Context;
-use crate::provider::machines_of;
-use crate::render::{json, status as screen};
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::Out;
-use crate::terminal::prompt::ask;
-use crate::terminal::text::plain;
-use agent::model::instance::{InstanceDesired, InstanceSeen};
-use proto::Spawner;
-use proto::v1::{self, write_request};
+use crate::{
+    args::{Global, table::InstanceCommand},
+    folder::context::Context,
+    provider::machines_of,
+    render::{json, status as screen},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        prompt::ask,
+        text::plain,
+    },
+};
+use disco_model::instance::{InstanceDesired, InstanceSeen};
+use proto::{
+    Spawner,
+    v1::{self, write_request},
+};
 
 const CANNOT_LIST: &str = "cannot list the instances";
 

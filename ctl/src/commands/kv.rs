@@ -1,14 +1,19 @@
 //! `disco kv get | set | del | ls | watch`: the keys that people and scripts store in the cluster.
 
 use super::session::ClusterSession;
-use crate::args::table::KvCommand;
-use crate::cluster::client::mismatched;
-use crate::cluster::client::projects::query;
-use crate::cluster::watcher::Watcher;
-use crate::render::json;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::table::Table;
-use agent::model::limits;
+use crate::{
+    args::table::KvCommand,
+    cluster::{
+        client::{mismatched, projects::query},
+        watcher::Watcher,
+    },
+    render::json,
+    terminal::{
+        message::{Exit, Failure},
+        table::Table,
+    },
+};
+use disco_model::limits;
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply, write_reply};
 use std::io::Read as _;
 

@@ -1,13 +1,17 @@
 //! `disco link ls | add | rm | why`: shows and changes the links between services, and explains why a link does not work.
 
 use super::session::ClusterSession;
-use crate::args::table::LinkCommand;
-use crate::cluster::rollout;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::progress::Progress;
-use crate::terminal::table::Table;
-use crate::terminal::text::plain;
-use agent::model::project::Project;
+use crate::{
+    args::table::LinkCommand,
+    cluster::rollout,
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+        table::Table,
+        text::plain,
+    },
+};
+use disco_model::project::Project;
 use proto::v1;
 use serde_json::{Value, json};
 

@@ -8,19 +8,24 @@
 //! Nodes keep the logs of a removed service for a while. So the command can still print them, and `-f` prints their rest and ends.
 
 use super::{service, session::ClusterSession};
-use crate::args::table::Logs;
-use crate::render::json;
-use crate::render::services::name_of;
-use crate::terminal::local_time;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::{Out, now_ms};
-use crate::terminal::text::Paint;
-use agent::model::project::Project;
+use crate::{
+    args::table::Logs,
+    render::{json, services::name_of},
+    terminal::{
+        local_time,
+        message::{Exit, Failure},
+        out::{Out, now_ms},
+        text::Paint,
+    },
+};
+use disco_model::project::Project;
 use futures_lite::future::poll_once;
 use proto::v1;
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::IsTerminal as _;
-use std::time::Duration;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::IsTerminal as _,
+    time::Duration,
+};
 
 const CANNOT: &str = "cannot show the logs";
 /// After a lost connection, the command requests the logs again, starting this long before the newest printed line. The overlap is needed

@@ -44,10 +44,14 @@ pub mod update;
 pub mod upgrade;
 pub mod volume;
 
-use crate::args::{Command, Invocation, completions, help};
-use crate::project::take_over::Consent;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::Out;
+use crate::{
+    args::{Command, Invocation, completions, help},
+    project::take_over::Consent,
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+    },
+};
 use proto::Spawner;
 use session::ClusterSession;
 
@@ -57,7 +61,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     let session = || ClusterSession::open(&global, out, spawner);
     match command {
         Command::Help(words) => out.data(help::text(&words)).map(|()| Exit::Done),
-        Command::Version => out.data(format!("disco {}\n", agent::VERSION)).map(|()| Exit::Done),
+        Command::Version => out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done),
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
         Command::Init { image: true, .. } => init::image(&global, out),
         Command::Init { compose: Some(file), provider, eject, .. } => add::init(&global, out, &provider, &file, eject),

@@ -2,9 +2,11 @@
 //! them when the user presses Tab.
 
 use super::session::ClusterSession;
-use crate::cluster::client::TimeLimits;
-use crate::terminal::message::{Exit, Failure};
-use agent::model::project::Project;
+use crate::{
+    cluster::client::TimeLimits,
+    terminal::message::{Exit, Failure},
+};
+use disco_model::project::Project;
 use proto::v1;
 use std::time::Duration;
 
@@ -38,8 +40,7 @@ fn names(status: &v1::Status, project: &Project, kind: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::completions::KINDS;
-    use crate::render::samples;
+    use crate::{args::completions::KINDS, render::samples};
 
     #[test]
     fn each_kind_of_name_is_known() {

@@ -1,14 +1,18 @@
 //! `disco node ls | inspect | drain | promote | demote | rm`: the cluster's nodes.
 
 use super::{session::ClusterSession, volume::give_up};
-use crate::args::table::NodeCommand;
-use crate::cluster::rollout;
-use crate::render::{json, status as screen, volumes};
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
-use crate::terminal::progress::Progress;
-use crate::terminal::prompt::ask;
-use agent::model::node::Role;
+use crate::{
+    args::table::NodeCommand,
+    cluster::rollout,
+    render::{json, status as screen, volumes},
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        progress::Progress,
+        prompt::ask,
+    },
+};
+use disco_model::node::Role;
 use proto::v1::{self, write_request};
 
 pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, Failure> {

@@ -1,21 +1,21 @@
 //! `disco plan`: shows what `disco apply` would change.
 
 use super::session::ClusterSession;
-use crate::args::Global;
-use crate::cluster::client::Client;
-use crate::cluster::local_files::LocalFiles;
-use crate::folder::context::Context;
-use crate::folder::modules::Modules;
-use crate::provider;
-use crate::render::{json, plan as difference};
-use crate::script::hooks::Script;
-use crate::script::rehearsal;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::Out;
-use crate::terminal::text::plain;
-use agent::model::project::Project;
-use proto::Spawner;
-use proto::v1;
+use crate::{
+    args::Global,
+    cluster::{client::Client, local_files::LocalFiles},
+    folder::{context::Context, modules::Modules},
+    provider,
+    render::{json, plan as difference},
+    script::{hooks::Script, rehearsal},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        text::plain,
+    },
+};
+use disco_model::project::Project;
+use proto::{Spawner, v1};
 
 /// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as a change of a service's Unix user.
 pub const LATER: &str = "!";

@@ -1,13 +1,16 @@
 //! `disco project ls | rm`: the projects that share the cluster.
 
 use super::session::ClusterSession;
-use crate::args::table::ProjectCommand;
-use crate::render::{json, projects as screen, volumes};
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::prompt::ask;
-use crate::terminal::text::plain;
-use agent::model::project::Project;
-use agent::model::spelling::nearest;
+use crate::{
+    args::table::ProjectCommand,
+    render::{json, projects as screen, volumes},
+    terminal::{
+        message::{Exit, Failure},
+        prompt::ask,
+        text::plain,
+    },
+};
+use disco_model::{project::Project, spelling::nearest};
 use proto::v1::{self, project_write::Change};
 
 pub async fn run(session: ClusterSession, command: ProjectCommand) -> Result<Exit, Failure> {

@@ -8,20 +8,28 @@
 //! confirm both, the user must type the cluster's name to confirm that those managers are gone.
 
 use super::session::ClusterSession;
-use crate::cluster::client::{CallError, Client, TimeLimits};
-use crate::folder::context::JOURNAL;
-use crate::folder::journal::{Journal, What};
-use crate::provider::machines_of;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
-use agent::model::{
+use crate::{
+    cluster::client::{CallError, Client, TimeLimits},
+    folder::{
+        context::JOURNAL,
+        journal::{Journal, What},
+    },
+    provider::machines_of,
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+    },
+};
+use disco_model::{
     instance::{InstanceSeen, InstanceState},
     recovery::{Survivor, find_survivor},
 };
 use proto::{Spawner, v1};
-use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{
+    io::{self, BufRead as _, IsTerminal as _, Read as _},
+    path::PathBuf,
+    time::Duration,
+};
 
 const WHAT: &str = "cannot recover the cluster";
 /// The step's name in the journal.

@@ -3,30 +3,36 @@
 //! Each step can be repeated, so running the same command again continues an interrupted restore.
 
 use super::{backup_file, bootstrap};
-use crate::args::Global;
-use crate::cluster::client::{Client, random};
-use crate::cluster::rollout;
-use crate::cluster::status_watch::StatusWatch;
-use crate::folder::context::Context;
-use crate::folder::modules::{self, Modules};
-use crate::folder::packed::PackedFiles;
-use crate::project::restore::Backup;
-use crate::project::take_over::Consent;
-use crate::project::{Project, disks, load, ports};
-use crate::provider::site_of;
-use crate::render::volumes::{newest, numbered};
-use crate::script::hooks::Script;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::{Out, now_ms};
-use crate::terminal::progress::Progress;
-use crate::terminal::prompt::ask;
-use crate::terminal::text::{age, plain};
-use agent::logic::state::{ClusterBackup, State};
-use agent::model::codec;
-use agent::model::disk::problem_subject;
-use agent::model::ids::NodeId;
-use proto::Spawner;
-use proto::v1::{self, write_request::Op};
+use crate::{
+    args::Global,
+    cluster::{
+        client::{Client, random},
+        rollout,
+        status_watch::StatusWatch,
+    },
+    folder::{
+        context::Context,
+        modules::{self, Modules},
+        packed::PackedFiles,
+    },
+    project::{Project, disks, load, ports, restore::Backup, take_over::Consent},
+    provider::site_of,
+    render::volumes::{newest, numbered},
+    script::hooks::Script,
+    terminal::{
+        message::{Exit, Failure},
+        out::{Out, now_ms},
+        progress::Progress,
+        prompt::ask,
+        text::{age, plain},
+    },
+};
+use disco_core::logic::state::{ClusterBackup, State};
+use disco_model::{codec, disk::problem_subject, ids::NodeId};
+use proto::{
+    Spawner,
+    v1::{self, write_request::Op},
+};
 use std::collections::BTreeMap;
 
 const CANNOT: &str = "cannot finish the restore; `disco restore FILE` continues it";

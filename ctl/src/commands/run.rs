@@ -5,11 +5,15 @@
 //! minute.
 
 use super::{exec, service::find, session::ClusterSession};
-use crate::cluster::status_watch::StatusWatch;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::progress::Progress;
-use crate::terminal::text::plain;
-use agent::model::service::single_name;
+use crate::{
+    cluster::status_watch::StatusWatch,
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+        text::plain,
+    },
+};
+use disco_model::service::single_name;
 use proto::v1::{self, write_request::Op};
 
 pub async fn run(mut session: ClusterSession, service: &str, command: Vec<String>, terminal: bool) -> Result<Exit, Failure> {

@@ -1,17 +1,20 @@
 //! `disco secret set | ls | rm`: values like passwords, which the cluster gives only to the services that name them.
 
 use super::session::ClusterSession;
-use crate::args::table::SecretCommand;
-use crate::cluster::client::mismatched;
-use crate::render::json;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
-use crate::terminal::prompt::hidden;
-use crate::terminal::table::Table;
-use crate::terminal::text::age;
-use agent::drivers::syscall::{Resource, set_soft_limit};
-use agent::model::limits::SECRET_BYTES_MAX;
-use agent::model::secret::REGISTRY;
+use crate::{
+    args::table::SecretCommand,
+    cluster::client::mismatched,
+    render::json,
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        prompt::hidden,
+        table::Table,
+        text::age,
+    },
+};
+use disco_model::{limits::SECRET_BYTES_MAX, secret::REGISTRY};
+use disco_os::syscall::{Resource, set_soft_limit};
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply, write_reply};
 use std::io::{IsTerminal as _, Read as _, stdin};
 

@@ -1,13 +1,17 @@
 //! `disco service ls | inspect | scale | restart | update | rollback | rm`: the services that a project declares.
 
 use super::{session::ClusterSession, update};
-use crate::args::table::ServiceCommand;
-use crate::cluster::rollout;
-use crate::render::{json, services as screen};
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::progress::Progress;
-use crate::terminal::prompt::ask;
-use agent::model::{service::single_of, spelling::nearest};
+use crate::{
+    args::table::ServiceCommand,
+    cluster::rollout,
+    render::{json, services as screen},
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+        prompt::ask,
+    },
+};
+use disco_model::{service::single_of, spelling::nearest};
 use proto::v1::{self, write_request};
 
 pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exit, Failure> {

@@ -1,13 +1,15 @@
 //! A command's connection to the cluster, and the reply handling that all commands share.
 
-use crate::args::Global;
-use crate::cluster::client::{CallError, Client, Roster};
-use crate::folder::context::Context;
-use crate::folder::modules;
-use crate::folder::modules::Modules;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::Out;
-use agent::model::project::Project;
+use crate::{
+    args::Global,
+    cluster::client::{CallError, Client, Roster},
+    folder::{context::Context, modules, modules::Modules},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+    },
+};
+use disco_model::project::Project;
 use proto::{Spawner, v1};
 
 pub struct ClusterSession {

@@ -1,15 +1,19 @@
 //! `disco token create | ls | rotate | revoke`: the tokens with which machines join the cluster.
 
 use super::session::ClusterSession;
-use crate::args::table::TokenCommand;
-use crate::cluster::client::mismatched;
-use crate::render::json;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
-use crate::terminal::table::Table;
-use crate::terminal::text::age;
-use agent::drivers::pki::JoinToken;
-use agent::model::node::Role;
+use crate::{
+    args::table::TokenCommand,
+    cluster::client::mismatched,
+    render::json,
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        table::Table,
+        text::age,
+    },
+};
+use disco_model::node::Role;
+use disco_pki::JoinToken;
 use proto::v1::{self, read_reply, read_request, write_reply, write_request};
 
 pub async fn run(session: ClusterSession, command: TokenCommand) -> Result<Exit, Failure> {

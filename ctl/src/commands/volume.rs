@@ -1,20 +1,23 @@
 //! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node. To "give up" a volume means to remove it from
 //! the cluster. Its node keeps the data for a time (normally 7 days), so that the user can bring the volume back.
 
-use super::backup::{self, Target};
-use super::import;
-use super::session::ClusterSession;
-use crate::args::table::VolumeCommand;
-use crate::cluster::client::CallError;
-use crate::cluster::status_watch::StatusWatch;
-use crate::render::{json, services::name_of, volumes as screen};
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::now_ms;
-use crate::terminal::progress::Progress;
-use crate::terminal::prompt::ask;
-use agent::model::disk::problem_subject;
-use agent::model::project::Project;
-use agent::model::spelling::nearest;
+use super::{
+    backup::{self, Target},
+    import,
+    session::ClusterSession,
+};
+use crate::{
+    args::table::VolumeCommand,
+    cluster::{client::CallError, status_watch::StatusWatch},
+    render::{json, services::name_of, volumes as screen},
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        progress::Progress,
+        prompt::ask,
+    },
+};
+use disco_model::{disk::problem_subject, project::Project, spelling::nearest};
 use proto::v1::{self, volume_output::Output, write_request};
 use std::path::Path;
 

@@ -18,14 +18,13 @@ mod yaml;
 #[cfg(test)]
 mod tests;
 
-use agent::model::limits::NAME_BYTES_MAX;
+use disco_model::limits::NAME_BYTES_MAX;
 use load::{Loader, ReadText, is_default};
 use notes::Notes;
 use secrets::Secrets;
 use serde_json::{Map as Options, Value as Json, json};
 use service::{Service, Shared, full_name};
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 use variables::Variables;
 use yaml::{Entry, Map, Value};
 

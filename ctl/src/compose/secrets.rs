@@ -5,11 +5,10 @@
 //! in the modules nor in a plan.
 
 use super::yaml::Text;
-use agent::drivers::pki::sha256;
-use agent::model::limits::NAME_BYTES_MAX;
+use disco_model::limits::NAME_BYTES_MAX;
+use disco_pki::sha256;
 use serde_json::{Value, json};
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::{cell::RefCell, collections::BTreeMap};
 
 #[derive(Debug)]
 pub struct Secrets {

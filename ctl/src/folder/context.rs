@@ -12,20 +12,24 @@
 //!
 //! All files except the lock and the journal are replaced as a whole, never changed in place.
 
-use crate::args::Global;
-use crate::folder::files::read_whole;
-use crate::folder::programs::Places;
-use crate::terminal::message::Failure;
-use agent::drivers::lock_file::{self, LockError};
-use agent::drivers::process;
-use agent::model::ids::{ClusterId, NodeId};
-use agent::model::limits;
+use crate::{
+    args::Global,
+    folder::{files::read_whole, programs::Places},
+    terminal::message::Failure,
+};
+use disco_model::{
+    ids::{ClusterId, NodeId},
+    limits,
+};
+use disco_os::{lock_file, lock_file::LockError, process};
 use proto::v1;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
+    path::{Path, PathBuf},
+};
 
 /// The name of the journal file, which records the steps that created the cluster. A folder has this file only if it created the cluster's
 /// machines or took them over.

@@ -7,12 +7,14 @@
 //! An incomplete last line is dropped with a warning: `disco` was killed while it wrote this line, so no step has relied on it.
 //! Any other damage is an error, because a wrong guess could lead `disco` to create a second cluster.
 
-use agent::drivers::process::sync_folder_of;
-use agent::model::ids::ClusterId;
+use disco_model::ids::ClusterId;
+use disco_os::process::sync_folder_of;
 use serde::{Deserialize, Serialize};
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, Read as _, Seek as _, Write as _},
+    path::{Path, PathBuf},
+};
 
 /// The journal is read as a whole. `disco` never writes a journal that exceeds this size, so it refuses a larger file.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;

@@ -4,19 +4,28 @@
 //! The result is a container image with one layer, because nodes already know how to distribute images. The files keep their modes,
 //! owners and times. The fingerprint leaves out what differs between two checkouts of the same files, so that these restart no service.
 
-use crate::folder::guard::{OWN, outside};
-use crate::folder::tar::{END, Header, Kind, padding};
-use crate::terminal::message::Failure;
-use crate::terminal::text::size;
-use agent::model::container::{CONTENT, LocalFiles, Packed};
-use agent::model::digest::Digest;
-use agent::model::limits::{LAYER_DEPTH_MAX, LOCAL_FILES_BYTES_MAX};
+use crate::{
+    folder::{
+        guard::{OWN, outside},
+        tar::{END, Header, Kind, padding},
+    },
+    terminal::{message::Failure, text::size},
+};
+use disco_model::{
+    container::{CONTENT, LocalFiles, Packed},
+    digest::Digest,
+    limits::{LAYER_DEPTH_MAX, LOCAL_FILES_BYTES_MAX},
+};
 use ring::digest::{Context as Hash, SHA256};
-use std::fs::{self, File};
-use std::io::{self, BufWriter, ErrorKind, Read as _, Write};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::{
+    fs::{self, File},
+    io::{self, BufWriter, ErrorKind, Read as _, Write},
+    os::unix::{
+        ffi::{OsStrExt as _, OsStringExt as _},
+        fs::{MetadataExt as _, PermissionsExt as _},
+    },
+    path::{Path, PathBuf},
+};
 
 /// The latest time that fits into the header of a tar archive.
 const TIME_MAX: i64 = 0o77_777_777_777;
@@ -292,8 +301,10 @@ fn digest_of(text: &str) -> Digest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::symlink;
-    use std::process::{Command, Stdio};
+    use std::{
+        os::unix::fs::symlink,
+        process::{Command, Stdio},
+    };
 
     fn write(path: &Path, text: &str) {
         fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, text)).unwrap();

@@ -6,12 +6,13 @@
 //!
 //! The name of a file does not say reliably which architecture the program is for. So `disco` reads the architecture from the ELF header.
 
-use crate::folder::files::read_whole;
-use crate::terminal::message::Failure;
-use agent::drivers::pki::sha256;
-use std::fs::File;
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use crate::{folder::files::read_whole, terminal::message::Failure};
+use disco_pki::sha256;
+use std::{
+    fs::File,
+    io::Read as _,
+    path::{Path, PathBuf},
+};
 
 /// The size limit for a program. No real `discod` is larger.
 const BYTES_MAX: u64 = 256 * 1024 * 1024;

@@ -4,12 +4,15 @@
 //! which it needs to find the machines, then the two files that name the cluster, and finally the lock file. So the remaining files show
 //! whether there may still be machines to look for.
 
-use crate::folder::context::{CLUSTER, Context, JOURNAL, LOCK, Lock};
-use crate::terminal::message::Failure;
-use agent::drivers::runner::layers;
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use crate::{
+    folder::context::{CLUSTER, Context, JOURNAL, LOCK, Lock},
+    terminal::message::Failure,
+};
+use disco_os::folder;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 /// These files are removed after all others, in this order.
 const LAST: [&str; 3] = [CLUSTER, JOURNAL, LOCK];
@@ -48,7 +51,7 @@ impl Context {
         let last = |path: &PathBuf| LAST.iter().position(|n| path.ends_with(n)).map_or(usize::from(is_providers(path)), |i| i + 2);
         paths.sort_by_key(last);
         for path in paths {
-            let removed = if path.is_dir() && !path.is_symlink() { layers::delete(&path) } else { fs::remove_file(&path) };
+            let removed = if path.is_dir() && !path.is_symlink() { folder::delete(&path) } else { fs::remove_file(&path) };
             removed.map_err(|e| broken(&path, &e))?;
         }
         fs::remove_dir(&folder).map_err(|e| broken(&folder, &e))?;

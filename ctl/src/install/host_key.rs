@@ -4,12 +4,18 @@
 //! data. So during the first connection, the machine creates a new key that never leaves the machine. The machine uses the new key from
 //! then on.
 
-use super::error::SshError;
-use super::machine::{Machine, QUICK};
-use agent::drivers::pki::random_bytes;
-use russh::keys::PrivateKey;
-use russh::keys::ssh_key::LineEnding;
-use russh::keys::ssh_key::private::{Ed25519Keypair, KeypairData};
+use super::{
+    error::SshError,
+    machine::{Machine, QUICK},
+};
+use disco_pki::random_bytes;
+use russh::keys::{
+    PrivateKey,
+    ssh_key::{
+        LineEnding,
+        private::{Ed25519Keypair, KeypairData},
+    },
+};
 
 /// An ed25519 key pair in OpenSSH's format.
 pub struct HostKey {

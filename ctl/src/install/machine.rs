@@ -1,16 +1,17 @@
 //! A machine that `disco` reaches over SSH, and the steps that turn it into a node. Each step first checks what was done already, so
 //! it can be repeated.
 
-use super::error::SshError;
-use super::session::Session;
-use super::socket_forward::SocketForward;
-use super::target::Target;
-use crate::folder::programs::{Places, Program};
-use crate::terminal::message::Failure;
-use agent::drivers::artifacts::Digest;
-use agent::drivers::provider::unit;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use super::{error::SshError, session::Session, socket_forward::SocketForward, target::Target};
+use crate::{
+    folder::programs::{Places, Program},
+    terminal::message::Failure,
+};
+use disco_os::digest::Digest;
+use disco_provider::unit;
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
 
 /// The time limit for commands that only read something or move a file.
 pub(super) const QUICK: Duration = Duration::from_secs(20);
@@ -202,7 +203,7 @@ impl Machine {
     pub async fn set_up(&self, config: Option<String>) -> Result<(), SshError> {
         if let Some(text) = config {
             self.as_root("make /etc/disco", "mkdir -p -m 750 /etc/disco", Vec::new(), QUICK).await?;
-            let sum = hex::encode(agent::drivers::pki::sha256(text.as_bytes()));
+            let sum = hex::encode(disco_pki::sha256(text.as_bytes()));
             self.upload(text.into_bytes(), &sum, unit::CONFIG_NEW).await?;
         }
         self.as_root_by_stdin("set up the service", unit::setup(), SETUP_MAX).await.map(drop)

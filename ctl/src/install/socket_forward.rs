@@ -4,15 +4,18 @@
 //! login user, and the control socket refuses that user. So `disco` runs `discod __door` on the node's machine as the daemon's user,
 //! through sudo or doas.
 
-use super::session::Session;
-use super::thread::on_tokio;
+use super::{session::Session, thread::on_tokio};
 use crate::terminal::message::Failure;
-use agent::drivers::pki::random_bytes;
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
-use tokio::io::copy_bidirectional;
-use tokio::net::{UnixListener, UnixStream};
+use disco_pki::random_bytes;
+use std::{
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+};
+use tokio::{
+    io::copy_bidirectional,
+    net::{UnixListener, UnixStream},
+};
 
 /// The longest path of a socket, including its final NUL (unix(7), `sun_path`).
 const SOCKET_PATH_MAX: usize = 108;

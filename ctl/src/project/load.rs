@@ -4,16 +4,13 @@
 //! A second bootstrap must not undo a rollback or a change that an administrator made by hand. So this step sends the modules only if the
 //! cluster has none yet, or if they have changed since this folder last sent them.
 
-use crate::cluster::local_files::LocalFiles;
-use crate::cluster::local_images::send_changed;
-use crate::cluster::rollout;
-use crate::cluster::stack_secrets::set_secrets;
-use crate::folder::modules;
-use crate::folder::modules::Modules;
-use crate::project::Project as Folder;
-use crate::project::{disks, ports};
-use crate::terminal::message::Failure;
-use agent::model::project::Project;
+use crate::{
+    cluster::{local_files::LocalFiles, local_images::send_changed, rollout, stack_secrets::set_secrets},
+    folder::{modules, modules::Modules},
+    project::{Project as Folder, disks, ports},
+    terminal::message::Failure,
+};
+use disco_model::project::Project;
 use proto::v1::{self, project_write::Change};
 
 const STEP: &str = "load cluster.js";

@@ -11,25 +11,31 @@ pub mod restore;
 pub mod steps;
 pub mod take_over;
 
-use crate::cluster::client::{Client, Roster, TimeLimits, distinct};
-use crate::folder::context::{ClusterFile, Context, JOURNAL, Lock};
-use crate::folder::journal::{Journal, What};
-use crate::folder::programs::Program;
-use crate::install::socket_forward;
-use crate::project::options::Options;
-use crate::project::take_over::Consent;
-use crate::terminal::message::Failure;
-use crate::terminal::out::{Out, now_ms};
-use crate::terminal::progress::Progress;
-use agent::drivers::artifacts::Digest;
-use agent::drivers::provider::Provider;
-use agent::model::ids::ClusterId;
-use agent::model::instance::{InstanceSeen, InstanceState};
-use agent::model::limits;
+use crate::{
+    cluster::client::{Client, Roster, TimeLimits, distinct},
+    folder::{
+        context::{ClusterFile, Context, JOURNAL, Lock},
+        journal::{Journal, What},
+        programs::Program,
+    },
+    install::socket_forward,
+    project::{options::Options, take_over::Consent},
+    terminal::{
+        message::Failure,
+        out::{Out, now_ms},
+        progress::Progress,
+    },
+};
+use disco_model::{
+    ids::ClusterId,
+    instance::{InstanceSeen, InstanceState},
+    limits,
+};
+use disco_os::digest::Digest;
+use disco_provider::Provider;
 use proto::{Spawner, v1};
 use serde_json::Value;
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// These limits are longer than those of a command that sends a single request, because nodes start and stop during a bootstrap.
 const TIME_LIMITS: TimeLimits = TimeLimits { answered: Duration::from_secs(20), unreached: Duration::from_secs(4) };

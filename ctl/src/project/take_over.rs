@@ -4,14 +4,15 @@
 //! `disco` must never take over a cluster by mistake, so the user has to confirm the takeover. `--yes` is accepted as a confirmation only
 //! together with `--take-over` and the cluster's id.
 
-use crate::folder::context::{ClusterFile, JOURNAL};
-use crate::folder::journal::{Journal, What};
-use crate::project::Project;
-use crate::terminal::message::Failure;
-use crate::terminal::out::now_ms;
-use crate::terminal::prompt::ask;
-use crate::terminal::text::plain;
-use agent::model::ids::ClusterId;
+use crate::{
+    folder::{
+        context::{ClusterFile, JOURNAL},
+        journal::{Journal, What},
+    },
+    project::Project,
+    terminal::{message::Failure, out::now_ms, prompt::ask, text::plain},
+};
+use disco_model::ids::ClusterId;
 use std::io::{self, IsTerminal as _};
 
 /// The step's name in the journal.

@@ -2,12 +2,13 @@
 //! `disco destroy` finds the machine even if client.js no longer lists it. Each machine has a sequence number (its ordinal), which does not
 //! change while the machine is in this file.
 
-use crate::folder::context::Context;
-use crate::install::ssh_config::HostConfig;
-use crate::install::target::Target;
-use crate::terminal::message::Failure;
-use agent::drivers::provider::{Host, unit};
-use agent::model::node::PORT;
+use crate::{
+    folder::context::Context,
+    install::{ssh_config::HostConfig, target::Target},
+    terminal::message::Failure,
+};
+use disco_model::node::PORT;
+use disco_provider::{Host, unit};
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "hosts.json";

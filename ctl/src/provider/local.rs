@@ -1,21 +1,23 @@
 //! The `local` provider: each instance is a process on this machine.
 
 use super::revive;
-use crate::cluster::client::TimeLimits;
-use crate::cluster::ready::{self, NotReady};
-use crate::folder::context::{ClusterFile, Context};
-use crate::project::admission;
-use crate::project::options::Options;
-use crate::project::{Project, Site};
-use crate::terminal::message::Failure;
-use crate::terminal::text::host_of;
-use agent::drivers::provider::{FirstLaunch, LocalProvider, Provider, ProviderError};
-use agent::model::ids::ClusterId;
-use agent::model::instance::{InstanceSeen, InstanceState};
+use crate::{
+    cluster::{
+        client::TimeLimits,
+        ready::{self, NotReady},
+    },
+    folder::context::{ClusterFile, Context},
+    project::{Project, Site, admission, options::Options},
+    terminal::{message::Failure, text::host_of},
+};
+use disco_model::{
+    ids::ClusterId,
+    instance::{InstanceSeen, InstanceState},
+};
+use disco_provider::{FirstLaunch, LocalProvider, Provider, ProviderError};
 use proto::v1::{self, write_request};
 use serde_json::{Value, json};
-use std::path::PathBuf;
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 /// How many lines of an instance's log to include in an error message.
 const LOG_LINES_SHOWN: usize = 3;

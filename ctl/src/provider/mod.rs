@@ -7,13 +7,13 @@ mod local;
 mod ownership;
 mod revive;
 
-use crate::folder::context::{ClusterFile, Context};
-use crate::project::{Site, disks, ports};
-use crate::terminal::message::Failure;
-use crate::terminal::out::Out;
-use crate::terminal::text::plain;
-use agent::drivers::provider::Provider;
-use agent::model::ids::ClusterId;
+use crate::{
+    folder::context::{ClusterFile, Context},
+    project::{Site, disks, ports},
+    terminal::{message::Failure, out::Out, text::plain},
+};
+use disco_model::ids::ClusterId;
+use disco_provider::Provider;
 use proto::v1;
 
 /// The `Site` for the kind of provider that `cluster.json` or client.js names. An empty kind counts as `local`. The kind is empty in a

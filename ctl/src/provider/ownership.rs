@@ -5,11 +5,9 @@
 //! these checks, the renamed machine would look like a new host with an unknown node on it, and `disco` would delete the data of a working
 //! node. With the checks, `disco` gives the node the newly listed address instead (`hosts/moved.rs`).
 
-use crate::install::machine::Found;
-use crate::provider::inventory::Entry;
-use crate::terminal::message::Failure;
-use agent::drivers::provider::unit;
-use agent::model::ids::ClusterId;
+use crate::{install::machine::Found, provider::inventory::Entry, terminal::message::Failure};
+use disco_model::ids::ClusterId;
+use disco_provider::unit;
 use proto::v1;
 
 /// Checks that the machine is not a node of another cluster, which `disco` must leave alone.

@@ -3,10 +3,8 @@
 //! A leader repairs the cluster by itself, so `disco` starts instances only if there is no leader. If an administrator has stopped an
 //! instance on purpose, `disco` starts that instance only if the cluster needs it for a majority.
 
-use crate::cluster::client::TimeLimits;
-use crate::project::Project;
-use crate::terminal::message::Failure;
-use agent::model::instance::{InstanceSeen, InstanceState};
+use crate::{cluster::client::TimeLimits, project::Project, terminal::message::Failure};
+use disco_model::instance::{InstanceSeen, InstanceState};
 use std::time::Duration;
 
 /// Long enough for an election, and short enough not to delay the command much.

@@ -3,8 +3,8 @@
 //!
 //! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets the same objects.
 
-pub use agent::drivers::wire::json::{event, image, instance, leader, node, nodes, project, service, services_of, status, volume};
 use proto::v1;
+pub use proto::wire::json::{event, image, instance, leader, node, nodes, project, service, services_of, status, volume};
 use serde_json::{Value, json};
 
 /// An item of `plan --json`.

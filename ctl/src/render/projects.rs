@@ -1,8 +1,10 @@
 //! Shows the projects that share a cluster.
 
-use crate::terminal::table::Table;
-use crate::terminal::text::{Paint, counted};
-use agent::model::project::Project;
+use crate::terminal::{
+    table::Table,
+    text::{Paint, counted},
+};
+use disco_model::project::Project;
 use proto::v1;
 
 /// A table with one line for each project.

@@ -1,8 +1,10 @@
 //! Shows services and their tasks.
 
-use crate::terminal::table::Table;
-use crate::terminal::text::{Paint, plain, short};
-use agent::model::{project::Project, units};
+use crate::terminal::{
+    table::Table,
+    text::{Paint, plain, short},
+};
+use disco_model::{project::Project, units};
 use proto::v1;
 use std::fmt::Write as _;
 

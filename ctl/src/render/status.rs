@@ -1,10 +1,12 @@
 //! Shows the whole cluster (for `disco status`), as well as individual nodes and instances.
 
 use super::services;
-use crate::terminal::live::Expendable::{self, First, Last};
-use crate::terminal::table::Table;
-use crate::terminal::text::{Paint, age, plain, short, size};
-use agent::model::node::TaskUsers;
+use crate::terminal::{
+    live::Expendable::{self, First, Last},
+    table::Table,
+    text::{Paint, age, plain, short, size},
+};
+use disco_model::node::TaskUsers;
 use proto::v1;
 use std::fmt::Write as _;
 

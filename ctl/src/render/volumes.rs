@@ -1,10 +1,12 @@
 //! Shows volumes: which node has which data, and who uses it.
 
 use super::services::name_of;
-use crate::terminal::local_time;
-use crate::terminal::table::Table;
-use crate::terminal::text::{Paint, age, short, size};
-use agent::model::disk::DiskStep;
+use crate::terminal::{
+    local_time,
+    table::Table,
+    text::{Paint, age, short, size},
+};
+use disco_model::disk::DiskStep;
 use proto::v1;
 
 /// A table with one line for each volume.

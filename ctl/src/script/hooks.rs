@@ -1,13 +1,8 @@
 //! Loads client.js and calls the functions that it exports (its hooks). A child process runs them.
 
-use crate::folder::context::Context;
-use crate::project::options::Options;
-use crate::script::ops::Ops;
-use crate::terminal::message::Failure;
-use agent::drivers::{
-    script::{Arg, Exports, Modules, ScriptError, ScriptHost, ScriptOptions},
-    syscall,
-};
+use crate::{folder::context::Context, project::options::Options, script::ops::Ops, terminal::message::Failure};
+use disco_os::syscall;
+use disco_script::{Arg, Exports, Modules, ScriptError, ScriptHost, ScriptOptions};
 use futures_lite::future::or;
 
 const FILE: &str = "client.js";

@@ -1,21 +1,17 @@
 //! Carries out the operations that a running client.js requests, such as `cluster.scale`, `key.get` and `ask`.
 
-use crate::cluster::client::mismatched;
-use crate::folder::modules;
-use crate::project::Project;
-use crate::project::options::Options;
-use crate::project::steps;
-use crate::render::json;
-use crate::terminal::message::Failure;
-use crate::terminal::out::Out;
-use crate::terminal::prompt::ask;
-use crate::terminal::text::plain;
-use agent::drivers::script::HostOps;
+use crate::{
+    cluster::client::mismatched,
+    folder::modules,
+    project::{Project, options::Options, steps},
+    render::json,
+    terminal::{message::Failure, out::Out, prompt::ask, text::plain},
+};
+use disco_script::HostOps;
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply};
 use serde_json::Value;
 use smol::lock::Mutex;
-use std::cell::RefCell;
-use std::pin::Pin;
+use std::{cell::RefCell, pin::Pin};
 
 pub struct Ops {
     /// Locked during each step: a script may start several steps at once, but they must run one after the other.

@@ -3,17 +3,20 @@
 //! Nothing is changed. The script's questions are printed and answered with "no". The script functions `run` and `fetch` would have real
 //! effects, so each call to them fails with an error that names the function.
 
-use crate::folder::context::Context;
-use crate::project::options::Options;
-use crate::provider::site_of;
-use crate::script::ops;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::out::Out;
-use crate::terminal::text::plain;
-use agent::drivers::script::{Arg, HostOps, Modules, ScriptError, ScriptHost, ScriptOptions};
+use crate::{
+    folder::context::Context,
+    project::options::Options,
+    provider::site_of,
+    script::ops,
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+        text::plain,
+    },
+};
+use disco_script::{Arg, HostOps, Modules, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
-use std::cell::RefCell;
-use std::pin::Pin;
+use std::{cell::RefCell, pin::Pin};
 
 const FILE: &str = "client.js";
 /// A placeholder address for the script, because there is no machine yet.

@@ -39,7 +39,7 @@ impl LocalTime {
 
 /// How far the local time is ahead of UTC at `at_ms`.
 pub fn zone(at_ms: u64) -> UtcOffset {
-    let seconds = agent::drivers::syscall::local_offset((at_ms / 1000).cast_signed());
+    let seconds = disco_os::syscall::local_offset((at_ms / 1000).cast_signed());
     i32::try_from(seconds).ok().and_then(|seconds| UtcOffset::from_whole_seconds(seconds).ok()).unwrap_or(UtcOffset::UTC)
 }
 

@@ -1,6 +1,6 @@
 //! Makes container images for tests. Each image contains busybox.
 
-use agent::drivers::pki::sha256;
+use disco_pki::sha256;
 use serde_json::json;
 use std::{
     fs,

@@ -26,6 +26,12 @@ const CLIENT_JS: &str = include_str!("../../../scripts/examples/local/client.js"
 const CLUSTER_JS: &str = include_str!("../../../scripts/examples/local/cluster.js");
 const SERVER_JS: &str = include_str!("../../../scripts/examples/local/server.js");
 
+/// Kills the tasks and the runner of a local instance whose daemon has ended. Returns whether all of them have ended.
+pub fn kill_tasks(instance: &Path) -> bool {
+    let discod = Path::new(env!("CARGO_BIN_EXE_disco")).with_file_name("discod");
+    Command::new(discod).args(["runner", "--kill"]).arg(instance.join("data/tasks")).status().is_ok_and(|status| status.success())
+}
+
 /// Makes a `discod` that differs from the normal one. `agent/examples/variant.rs` describes the variants.
 pub fn variant(folder: &Path, name: &str) -> PathBuf {
     let built = Path::new(DISCO).with_file_name("examples").join("variant");
@@ -290,7 +296,7 @@ impl Drop for Project {
         }
         // Tasks outlive their daemon, so kill them too, and remove their control groups.
         for instance in self.instances() {
-            let _ = agent::drivers::runner::end_recorded(&instance.join("data/tasks"), Duration::ZERO);
+            kill_tasks(&instance);
         }
         for task in memprof::tasks_of(&addresses) {
             kill(task);

@@ -56,7 +56,7 @@ fn folder_of(project: &Project, name: &str) -> PathBuf {
 
 /// Bytes that cannot be compressed.
 fn noise(kib: usize) -> Vec<u8> {
-    (0..kib).flat_map(|_| agent::drivers::pki::random_bytes::<1024>()).collect()
+    (0..kib).flat_map(|_| disco_pki::random_bytes::<1024>()).collect()
 }
 
 /// Inserts `options` into the script's `configure()`, and applies the script.

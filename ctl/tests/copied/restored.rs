@@ -12,7 +12,7 @@ use crate::{
     },
     fails, folder_of, noise, volumes,
 };
-use agent::logic::state::ClusterBackup;
+use disco_core::logic::state::ClusterBackup;
 use std::{fs, path::Path, process::Command};
 
 const SCRIPT: &str = r#"

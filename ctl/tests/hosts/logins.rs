@@ -1,8 +1,10 @@
 //! Tests which SSH keys and settings `disco` uses to log in to machines.
 
-use crate::common::{text, wait_until};
-use crate::lab::{Lab, SOON};
-use agent::drivers::provider::unit;
+use crate::{
+    common::{text, wait_until},
+    lab::{Lab, SOON},
+};
+use disco_provider::unit;
 use std::{
     fs,
     path::{Path, PathBuf},

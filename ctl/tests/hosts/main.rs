@@ -7,8 +7,9 @@ mod lab;
 mod logins;
 mod lost;
 
-use agent::drivers::{artifacts::Digest, provider::unit};
 use common::{Chance, Project, rounds, text, variant, wait_until};
+use disco_os::digest::Digest;
+use disco_provider::unit;
 use lab::{Lab, SOON};
 use std::{
     fs,

@@ -4,7 +4,7 @@
 //! stand-in consists of this base image, the scripts in `images/stand-in`, and the real image's settings from `images/images.json`.
 
 use crate::common::{Project, text};
-use agent::drivers::pki::sha256;
+use disco_pki::sha256;
 use serde_json::{Value, json};
 use std::{
     env, fs,

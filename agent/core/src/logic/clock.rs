@@ -9,7 +9,7 @@
 //!   zero when the process restarts.
 
 use super::state::SetBack;
-use crate::model::limits::CLOCK_TOLERANCE_MS;
+use disco_model::limits::CLOCK_TOLERANCE_MS;
 use heapless::Vec;
 
 /// Entries that are applied within this time of each other share one mark.

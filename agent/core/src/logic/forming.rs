@@ -4,7 +4,7 @@
 //! creates a cluster, and the others keep searching until they find that cluster. A cluster may answer but be unable to admit nodes for the
 //! moment, because it has no leader or no room. A node that has seen such a cluster never creates a second one, however long it must wait.
 
-use crate::model::ids::NodeId;
+use disco_model::ids::NodeId;
 
 pub struct Forming {
     node: NodeId,

@@ -4,7 +4,7 @@
 //! running while the daemon is down. This is intentional: without the daemon, nothing would restart the task.
 
 use super::state::bounded;
-use crate::model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, units::duration};
+use disco_model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, units::duration};
 
 /// If a task is still not healthy this long after its start, its status shows the reason. The delay avoids needless log entries: most tasks
 /// start faster, and each change of the status text becomes a log entry of the cluster.

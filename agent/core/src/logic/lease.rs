@@ -1,7 +1,7 @@
 //! Tracks this node's lease, a time-limited permission from the leader to run certain tasks (see `model::lease`). Decides which tasks may
 //! run now, and when the lease must be passed to the task runtime.
 
-use crate::model::{lease::Lease, service::ServiceSpec, task::TaskCall};
+use disco_model::{lease::Lease, service::ServiceSpec, task::TaskCall};
 
 #[derive(Default)]
 pub(super) struct HeldLease {

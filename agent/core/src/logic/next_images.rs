@@ -3,7 +3,7 @@
 //! A task with a volume must end before its successor starts. Without the early fetch, the service would be down for the whole download.
 
 use super::state::bounded;
-use crate::model::{
+use disco_model::{
     limits::EVENT_TEXT_BYTES_MAX,
     secret::SecretValue,
     task::{ImageNews, NextImage, TaskCall, TaskNumber, TaskSeen},

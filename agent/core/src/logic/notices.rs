@@ -7,7 +7,7 @@
 //! problem.
 
 use super::state::bounded;
-use crate::model::{
+use disco_model::{
     limits::{NOTICE_TEXT_BYTES_MAX, NOTICED_MAX},
     notice::{Notice, Posted, Problem},
 };

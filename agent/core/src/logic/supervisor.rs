@@ -17,11 +17,12 @@ use super::{
     state::bounded,
     task::{Entry, Phase, doubled},
 };
-use crate::model::{
+use disco_model::{
     lease::{LAPSED, Lease},
     limits::{DRAIN_MS, EVENT_TEXT_BYTES_MAX},
     project::Project,
-    secret::{self, NodeSecrets, TaskSecrets},
+    secret,
+    secret::{NodeSecrets, TaskSecrets},
     task::{Exit, Hold, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
 };
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
 use super::{health::TaskHealth, state::bounded};
-use crate::model::{
+use disco_model::{
     lease::LAPSED,
     limits::EVENT_TEXT_BYTES_MAX,
     service::{RestartPolicy, ServiceSpec},

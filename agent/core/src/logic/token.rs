@@ -9,7 +9,7 @@
 //! secret, and the state stores only the public key. Builds before kind 6 stored the SHA-256 itself. Tokens from those builds yield their
 //! key pairs in the same way, and remain valid.
 
-use crate::model::{
+use disco_model::{
     admin::PublicKey,
     ids::{AdminId, ClusterId, OperationId, RequestId},
     io::Keyring,

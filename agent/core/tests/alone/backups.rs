@@ -3,7 +3,7 @@
 
 use crate::world::{PLAIN, World, config, spec};
 use disco_core::logic::{replica::Config, state::ClusterBackup};
-use disco_core::model::{
+use disco_model::{
     backup::{Backups, Bucket, DAY_MS},
     codec,
     command::{Command, KINDS_KNOWN},

@@ -2,7 +2,7 @@
 
 use crate::world::{World, config, spec};
 use disco_core::logic::replica::{Config, Replica};
-use disco_core::model::{
+use disco_model::{
     authority::{CertificateStatus, NextKeys},
     command::{Command, Joiner, KINDS_KNOWN},
     ids::{ClusterId, MemberId, NodeId, Now, RequestId, Ticket},
@@ -57,7 +57,7 @@ fn the_log_is_compacted_and_a_restart_reads_the_snapshot() {
     }
     assert!(world.disk.snapshot.as_ref().is_some_and(|s| s.index > 1), "expected a compacted log");
     let bytes: usize = world.disk.entries.iter().map(|e| e.bytes.len()).sum();
-    assert!(bytes < disco_core::model::limits::LOG_BYTES_MAX, "{bytes}");
+    assert!(bytes < disco_model::limits::LOG_BYTES_MAX, "{bytes}");
     let digest = world.replica.state().digest();
     let again = restarted(&world);
     assert_eq!(again.replica.state().kv, world.replica.state().kv);
@@ -110,8 +110,7 @@ fn a_new_leader_decides_about_a_join_only_when_its_state_is_up_to_date() {
     // Restart from a disk that contains the log entry for the token, but no record that the entry is committed. Make the disk slow, so that
     // join requests arrive before the node can act as the leader.
     let now = Now { mono: 1000, wall: 1_000_000 };
-    let mut replica =
-        Replica::new(config(false), disco_core::model::io::Restored { hard_state: before, ..world.disk }, 1, now).expect("starts");
+    let mut replica = Replica::new(config(false), disco_model::io::Restored { hard_state: before, ..world.disk }, 1, now).expect("starts");
     for ticket in 0..20 {
         let request = Request::Join { token: token.clone(), node: node.clone() };
         replica.handle(Input::Request { ticket: Ticket(ticket), principal: Principal::Joiner, request }, now);

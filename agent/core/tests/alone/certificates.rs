@@ -1,7 +1,7 @@
 //! Tests how a cluster of one node orders and renews certificates. The tests act as the certificate authority.
 
 use crate::world::{PLAIN, World, spec};
-use disco_core::model::{
+use disco_model::{
     certificate::{CertificateAuthority, CertificateCall, CertificateState, CertificateView, Certified},
     command::Command,
     io::Input,

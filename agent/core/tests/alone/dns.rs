@@ -1,7 +1,7 @@
 //! Tests how the leader sets the DNS records of public names. The tests act as the DNS provider.
 
 use crate::world::{World, spec};
-use disco_core::model::{
+use disco_model::{
     command::Command,
     dns::{DnsCall, DnsProvider},
     io::Input,

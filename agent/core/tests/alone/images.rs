@@ -2,7 +2,7 @@
 //! working while it downloads an image.
 
 use crate::world::World;
-use disco_core::model::{
+use disco_model::{
     command::Command,
     container::{ContainerSpec, Image},
     digest::Digest,

@@ -1,21 +1,19 @@
 //! Tests several projects on one cluster: a change in one project must not affect another.
 
 use crate::world::{World, spec};
-use disco_core::{
-    logic::state::State,
-    model::{
-        backup::Backups,
-        command::{Command, ProjectChange},
-        container::{ContainerSpec, Image},
-        ids::{RequestId, Ticket},
-        io::Input,
-        limits::{PROJECTS_MAX, SCRIPT_TURN_MS},
-        project::Project,
-        query::{Answer, Op, PlannedChange, Principal, Query, Request, View, Written},
-        script::{Declaration, Hook, Registration, RegistrationKind, ScriptReport},
-        service::ServiceSpec,
-        settings::SettingsChange,
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    backup::Backups,
+    command::{Command, ProjectChange},
+    container::{ContainerSpec, Image},
+    ids::{RequestId, Ticket},
+    io::Input,
+    limits::{PROJECTS_MAX, SCRIPT_TURN_MS},
+    project::Project,
+    query::{Answer, Op, PlannedChange, Principal, Query, Request, View, Written},
+    script::{Declaration, Hook, Registration, RegistrationKind, ScriptReport},
+    service::ServiceSpec,
+    settings::SettingsChange,
 };
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -4,7 +4,7 @@
 mod samples;
 
 use crate::world::World;
-use disco_core::model::{
+use disco_model::{
     admin::AdminAccess,
     authority::{Authorities, NextKeys},
     command::Command,

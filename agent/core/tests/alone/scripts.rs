@@ -1,7 +1,7 @@
 //! Tests when the leader calls the hooks of a script, and what it does with their results.
 
 use crate::world::{World, spec};
-use disco_core::model::{
+use disco_model::{
     command::Command,
     project::Project,
     query::{Answer, Op, PlannedChange, Principal, Query, Request, UserChange},

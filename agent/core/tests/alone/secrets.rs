@@ -1,7 +1,7 @@
 //! Tests secrets on a cluster of one node. `World` also checks that no secret appears on the disk or in the `Debug` output of an effect.
 
 use crate::world::{PLAIN, World, spec};
-use disco_core::model::{
+use disco_model::{
     authority::{NextKeys, Stage},
     command::{Command, ProjectChange},
     container::{ContainerSpec, Image},

@@ -1,7 +1,7 @@
 //! Tests services on a cluster of one node: from the declaration to running tasks.
 
 use crate::world::{World, spec};
-use disco_core::model::{
+use disco_model::{
     command::Command,
     ids::NodeId,
     io::Input,

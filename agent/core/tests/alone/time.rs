@@ -2,7 +2,7 @@
 
 use crate::world::World;
 use disco_core::logic::token::key_of;
-use disco_core::model::{
+use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN},
     ids::{NodeId, RequestId, Ticket},
     io::Input,

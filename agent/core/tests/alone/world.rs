@@ -2,7 +2,7 @@
 //! `agent/src/daemon/pump.rs` does in the daemon. The disk, the running tasks and the script's calls exist only in memory.
 
 use disco_core::logic::replica::{Config, Genesis, Replica, Timings};
-use disco_core::model::{
+use disco_model::{
     authority::Authorities,
     certificate::{CertificateAuthority, CertificateCall},
     command::Command,

@@ -10,13 +10,11 @@ use crate::{
     samples::{name, samples},
     walk::{Entry, walk},
 };
-use disco_core::{
-    logic::state::State,
-    model::{
-        codec,
-        command::{Command, KINDS_KNOWN, Proposal},
-        ids::MemberId,
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    codec,
+    command::{Command, KINDS_KNOWN, Proposal},
+    ids::MemberId,
 };
 use std::{collections::BTreeSet, fmt::Write, fs};
 

@@ -9,7 +9,7 @@ mod logs;
 mod samples;
 mod walk;
 
-use disco_core::model::{codec, command::KINDS_KNOWN};
+use disco_model::{codec, command::KINDS_KNOWN};
 use std::{fmt::Debug, fs};
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/commands/commands.txt");

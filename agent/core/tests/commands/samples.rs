@@ -7,7 +7,7 @@ mod certificates;
 mod specs;
 
 use certificates::certificate_changes;
-use disco_core::model::{
+use disco_model::{
     admin::{Issuer, PublicKey},
     authority::{CertificateStatus, Stage},
     backup::{Backup, Backups, Bucket},

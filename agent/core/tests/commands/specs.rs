@@ -1,7 +1,7 @@
 //! Samples of services' specs, one for each kind that has added fields. See `samples.rs`.
 
 use super::texts;
-use disco_core::model::{
+use disco_model::{
     container::{Agreement, ContainerSpec, Content, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, Packed, Part},
     digest::Digest,
     health::{Check, Health, HttpCheck, Milestone},

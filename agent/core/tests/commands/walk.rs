@@ -2,21 +2,19 @@
 //! nodes, services and so on with names that exist in the state at that moment. So most commands succeed, and some are refused.
 
 use crate::samples::{name, samples, values};
-use disco_core::{
-    logic::state::{Outcome, State},
-    model::{
-        authority::{CertificateStatus, Stage},
-        certificate::CertificateChange,
-        codec,
-        command::{Command, Joiner, KINDS_KNOWN, ProjectChange, Proposal},
-        digest::Digest,
-        ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
-        instance::InstanceDesired,
-        service::ServiceRecord,
-        task::{TaskNumber, TaskState},
-        token::Credential,
-        volume::{GivenUpVolume, VolumeChange},
-    },
+use disco_core::logic::state::{Outcome, State};
+use disco_model::{
+    authority::{CertificateStatus, Stage},
+    certificate::CertificateChange,
+    codec,
+    command::{Command, Joiner, KINDS_KNOWN, ProjectChange, Proposal},
+    digest::Digest,
+    ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
+    instance::InstanceDesired,
+    service::ServiceRecord,
+    task::{TaskNumber, TaskState},
+    token::Credential,
+    volume::{GivenUpVolume, VolumeChange},
 };
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Tests which machines may get the cluster's public address from the leader.
 
 use super::*;
-use disco_core::model::{ingress::INGRESS_LABEL, instance::Attached};
+use disco_model::{ingress::INGRESS_LABEL, instance::Attached};
 
 /// Three managers and a worker. The second manager has the address.
 fn with_address() -> Play {

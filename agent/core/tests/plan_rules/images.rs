@@ -1,16 +1,14 @@
 //! Tests when the leader removes pushed images that no service needs.
 
 use crate::{NOW, Play, READY, play};
-use disco_core::{
-    logic::plan::Decision,
-    model::{
-        command::Command,
-        container::{ContainerSpec, Image},
-        digest::Digest,
-        image::PushedImage,
-        limits::IMAGE_UNUSED_MS_MAX,
-        service::{Rollout, ServiceRecord, ServiceSpec},
-    },
+use disco_core::logic::plan::Decision;
+use disco_model::{
+    command::Command,
+    container::{ContainerSpec, Image},
+    digest::Digest,
+    image::PushedImage,
+    limits::IMAGE_UNUSED_MS_MAX,
+    service::{Rollout, ServiceRecord, ServiceSpec},
 };
 use std::collections::BTreeMap;
 

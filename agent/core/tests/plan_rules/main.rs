@@ -15,7 +15,7 @@ use disco_core::logic::{
     raft::{Change, Membership},
     state::State,
 };
-use disco_core::model::{
+use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN},
     ids::{ClusterId, MemberId, NodeId, Now, OperationId},
     instance::{EndReason, InstanceDesired, InstanceRecord, InstanceSeen, InstanceState, parameter},

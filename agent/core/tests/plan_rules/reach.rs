@@ -1,7 +1,7 @@
 //! Tests what the leader's plan does with nodes that the leader cannot connect to.
 
 use crate::*;
-use disco_core::model::{
+use disco_model::{
     dns::DnsProvider,
     io::Obstacle,
     public::{Public, PublicName},

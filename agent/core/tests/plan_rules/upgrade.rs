@@ -1,13 +1,11 @@
 //! Tests when commands of a newer build may enter the log. Also tests that a node gets no seat if its build cannot read the log.
 
 use crate::{LOST, NOW, Play, READY, play};
-use disco_core::{
-    logic::plan::{Decision, kinds_known, kinds_to_allow, users_note},
-    model::{
-        command::{Command, KINDS_BEFORE_CEILING, KINDS_KNOWN},
-        ids::NodeId,
-        node::TaskUsers,
-    },
+use disco_core::logic::plan::{Decision, kinds_known, kinds_to_allow, users_note};
+use disco_model::{
+    command::{Command, KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    ids::NodeId,
+    node::TaskUsers,
 };
 
 const HOUR: u64 = 3_600_000;

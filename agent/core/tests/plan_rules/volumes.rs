@@ -1,10 +1,8 @@
 //! Tests that the leader's plan never terminates a machine that has volumes. If there are too many machines, it picks ones without volumes.
 
 use super::*;
-use disco_core::{
-    logic::state::{Outcome, Volumes},
-    model::{command::Proposal, volume::VolumeRecord},
-};
+use disco_core::logic::state::{Outcome, Volumes};
+use disco_model::{command::Proposal, volume::VolumeRecord};
 
 /// A cluster with one manager for each item of `states`, each on its own machine. `data` lists the nodes that have a volume. A volume is
 /// named after its node: for example, the volume of node 2 is `v2`.

@@ -3,7 +3,7 @@
 
 use crate::cluster::{Cluster, spec};
 use disco_core::logic::state::Outcome;
-use disco_core::model::{
+use disco_model::{
     command::Command,
     health::Milestone,
     service::{Restart, RestartPolicy, Rollout, ServiceSpec},

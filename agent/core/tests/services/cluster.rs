@@ -7,7 +7,7 @@ use disco_core::logic::{
     raft::Membership,
     state::{Outcome, State},
 };
-use disco_core::model::{
+use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN, Proposal},
     ids::{ClusterId, MemberId, NodeId, Now},
     limits::ORDER_WAITS_MS,

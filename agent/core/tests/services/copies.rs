@@ -4,22 +4,21 @@ use crate::{
     cluster::Cluster,
     volumes::{bring_back, with, with_db},
 };
-use disco_core::{
-    logic::{
-        plan::{self, Attempt, Call},
-        state::Outcome,
-    },
-    model::{
-        backup::{Backup, Backups, Bucket, NIGHTLY},
-        command::Command,
-        copies::CopyRecord,
-        ids::NodeId,
-        io::Obstacle,
-        project::Project,
-        script::Declaration,
-        service::ServiceSpec,
-        volume::{VolumeChange, VolumeChange::*},
-    },
+use disco_core::logic::{
+    plan,
+    plan::{Attempt, Call},
+    state::Outcome,
+};
+use disco_model::{
+    backup::{Backup, Backups, Bucket, NIGHTLY},
+    command::Command,
+    copies::CopyRecord,
+    ids::NodeId,
+    io::Obstacle,
+    project::Project,
+    script::Declaration,
+    service::ServiceSpec,
+    volume::{VolumeChange, VolumeChange::*},
 };
 
 const HOUR_MS: u64 = 3_600_000;

@@ -1,21 +1,19 @@
 //! Tests volumes with a `disk`: the order of the steps, when a disk leaves its node, and what happens to machines and to given-up disks.
 
 use crate::{cluster::Cluster, volumes::with};
-use disco_core::{
-    logic::{
-        plan::{Call, CallKey, DISK_SLOW_MS},
-        state::Outcome,
-    },
-    model::{
-        backup::Backups,
-        command::Command,
-        disk::{Attachment, DEVICES_MAX, DiskCall, DiskChange, DiskRecord, DiskStep::*},
-        ids::{ClusterId, NodeId, OperationId},
-        instance::{InstanceDesired, InstanceRecord, InstanceState},
-        limits::VOLUME_KEPT_MS,
-        script::Declaration,
-        volume::VolumeChange,
-    },
+use disco_core::logic::{
+    plan::{Call, CallKey, DISK_SLOW_MS},
+    state::Outcome,
+};
+use disco_model::{
+    backup::Backups,
+    command::Command,
+    disk::{Attachment, DEVICES_MAX, DiskCall, DiskChange, DiskRecord, DiskStep::*},
+    ids::{ClusterId, NodeId, OperationId},
+    instance::{InstanceDesired, InstanceRecord, InstanceState},
+    limits::VOLUME_KEPT_MS,
+    script::Declaration,
+    volume::VolumeChange,
 };
 
 fn operation(node: u64) -> OperationId {

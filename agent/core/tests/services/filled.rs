@@ -5,7 +5,7 @@ use crate::{
     copies::complete,
     volumes::{with, with_db},
 };
-use disco_core::model::{command::Command, ids::NodeId, volume::VolumeChange::*};
+use disco_model::{command::Command, ids::NodeId, volume::VolumeChange::*};
 
 /// Whether the order of the service's wanted task names its volume as filled.
 fn is_guarded(cluster: &Cluster, service: &str) -> bool {

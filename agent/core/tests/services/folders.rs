@@ -6,17 +6,15 @@ use crate::{
     order::declare,
     volumes::with,
 };
-use disco_core::{
-    logic::{plan, state::Outcome},
-    model::{
-        command::Command,
-        container::{Agreement, LocalFiles, Mount, MountSource, Packed},
-        digest::Digest,
-        local_files::{FileList, Found},
-        project::Project,
-        script::Declaration,
-        task::TaskState,
-    },
+use disco_core::logic::{plan, state::Outcome};
+use disco_model::{
+    command::Command,
+    container::{Agreement, LocalFiles, Mount, MountSource, Packed},
+    digest::Digest,
+    local_files::{FileList, Found},
+    project::Project,
+    script::Declaration,
+    task::TaskState,
 };
 
 const FIRST: Project = Project::FIRST;

@@ -1,18 +1,16 @@
 //! What a container passes on to its successor: its own files at a restart, the files of new volumes at an update, and its host name.
 
 use crate::{cluster::Cluster, volumes::with};
-use disco_core::{
-    logic::{plan, state::Outcome},
-    model::{
-        command::Command,
-        container::ImageVolumes,
-        ids::NodeId,
-        image_volumes,
-        project::Project,
-        script::Declaration,
-        service::{Replicas, ServiceSpec},
-        task::{HandOver, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
-    },
+use disco_core::logic::{plan, state::Outcome};
+use disco_model::{
+    command::Command,
+    container::ImageVolumes,
+    ids::NodeId,
+    image_volumes,
+    project::Project,
+    script::Declaration,
+    service::{Replicas, ServiceSpec},
+    task::{HandOver, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
 };
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Tests when a task counts as healthy.
 
-use disco_core::model::{
+use disco_model::{
     ids::NodeId,
     node::NodeState,
     task::{TaskNumber, TaskRecord, TaskSeen, TaskState},

@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use disco_core::logic::state::Outcome;
-use disco_core::model::{
+use disco_model::{
     command::Command,
     container::{ContainerSpec, Image, LocalFiles, Mount, MountSource, Packed},
     digest::Digest,
@@ -122,7 +122,7 @@ fn a_changed_folder_does_not_change_a_service_that_an_earlier_release_has_declar
     };
     let keep = |cluster: &Cluster, content: Option<Digest>| {
         let mut declaration = declared(content);
-        cluster.state.complete(&disco_core::model::project::Project::FIRST, &mut declaration, false);
+        cluster.state.complete(&disco_model::project::Project::FIRST, &mut declaration, false);
         declaration
     };
     cluster.set("db", declared(Some(OLD)).services.remove("db").expect("it is there"));

@@ -1,7 +1,7 @@
 //! Tests the table of links that the state computes for each node. The table says which service-to-service connections the node forwards.
 
 use crate::cluster::{Cluster, spec};
-use disco_core::model::{
+use disco_model::{
     command::Command,
     ids::NodeId,
     link::{Caller, LinkTable, PublishedPort},

@@ -5,16 +5,14 @@ use crate::{
     copies::complete,
     volumes::{bring_back, with},
 };
-use disco_core::{
-    logic::state::Outcome,
-    model::{
-        backup::{Backup, Backups, NIGHTLY},
-        command::Command,
-        ids::NodeId,
-        project::Project,
-        script::Declaration,
-        volume::VolumeChange::*,
-    },
+use disco_core::logic::state::Outcome;
+use disco_model::{
+    backup::{Backup, Backups, NIGHTLY},
+    command::Command,
+    ids::NodeId,
+    project::Project,
+    script::Declaration,
+    volume::VolumeChange::*,
 };
 
 const AFTER_MS: u64 = 60_000;

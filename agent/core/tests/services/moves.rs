@@ -5,15 +5,16 @@ use crate::{
     cluster::Cluster,
     volumes::{with, with_db},
 };
-use disco_core::{
-    logic::{plan::Call, state::Outcome},
-    model::{
-        command::Command,
-        copies::MoveStep::{self, Early, Fill, Last},
-        ids::NodeId,
-        service::ServiceSpec,
-        volume::VolumeChange::*,
+use disco_core::logic::{plan::Call, state::Outcome};
+use disco_model::{
+    command::Command,
+    copies::{
+        MoveStep,
+        MoveStep::{Early, Fill, Last},
     },
+    ids::NodeId,
+    service::ServiceSpec,
+    volume::VolumeChange::*,
 };
 
 fn move_to(cluster: &mut Cluster, node: u64) -> Outcome {

@@ -5,7 +5,7 @@ use crate::{
     hand_over::{order, running, wanted},
     volumes::with,
 };
-use disco_core::model::{
+use disco_model::{
     command::Command,
     health::Milestone,
     ids::NodeId,

@@ -1,7 +1,7 @@
 //! Tests which node a task is placed on, and what reason users see if no node is suitable.
 
 use crate::cluster::{Cluster, spec};
-use disco_core::model::{
+use disco_model::{
     command::Command,
     ids::NodeId,
     service::{PortSpec, Replicas, Restart, RestartPolicy, Rollout, ServiceSpec, Update},

@@ -1,7 +1,7 @@
 //! Tests the rules for public domain names: which services may have a name, and which nodes serve it.
 
 use crate::cluster::{Cluster, spec};
-use disco_core::model::{
+use disco_model::{
     command::Command,
     ids::NodeId,
     ingress::Route,

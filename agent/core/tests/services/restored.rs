@@ -4,17 +4,15 @@ use crate::{
     cluster::{Cluster, spec},
     copies::{complete, declared},
 };
-use disco_core::{
-    logic::state::{ClusterBackup, Outcome},
-    model::{
-        backup::{Backups, Bucket},
-        command::Command,
-        ids::{ClusterId, NodeId},
-        node::NodeState,
-        secret::SecretValue,
-        task::TaskState,
-        volume::VolumeChange::*,
-    },
+use disco_core::logic::state::{ClusterBackup, Outcome};
+use disco_model::{
+    backup::{Backups, Bucket},
+    command::Command,
+    ids::{ClusterId, NodeId},
+    node::NodeState,
+    secret::SecretValue,
+    task::TaskState,
+    volume::VolumeChange::*,
 };
 
 const NEW: NodeId = NodeId(11);

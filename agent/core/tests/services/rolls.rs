@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, spec};
 use disco_core::logic::state::Outcome;
-use disco_core::model::{
+use disco_model::{
     command::Command,
     container::{ContainerSpec, Image},
     ids::NodeId,

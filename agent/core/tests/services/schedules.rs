@@ -1,15 +1,13 @@
 //! Tests that scheduled services run at the right times. The cases include a change of leader, a wrong clock and a lost node.
 
 use crate::cluster::{Cluster, spec};
-use disco_core::{
-    logic::state::Outcome,
-    model::{
-        command::Command,
-        ids::NodeId,
-        schedule::{RUNS_KEPT, Schedule},
-        service::{Restart, RestartPolicy, Rollout, ServiceSpec},
-        task::{TaskNumber, TaskState},
-    },
+use disco_core::logic::state::Outcome;
+use disco_model::{
+    command::Command,
+    ids::NodeId,
+    schedule::{RUNS_KEPT, Schedule},
+    service::{Restart, RestartPolicy, Rollout, ServiceSpec},
+    task::{TaskNumber, TaskState},
 };
 
 const MINUTE: u64 = 60_000;

@@ -2,7 +2,7 @@
 //! the declared service. This task must never be started a second time.
 
 use crate::cluster::{Cluster, spec};
-use disco_core::model::{
+use disco_model::{
     command::Command,
     container::{ContainerSpec, Image, Mount, MountSource},
     digest::Digest,

@@ -4,10 +4,8 @@ use crate::{
     cluster::Cluster,
     volumes::{with, with_db},
 };
-use disco_core::{
-    logic::{plan, state::Outcome},
-    model::{backup::Backups, command::Command, ids::NodeId, project::Project, script::Declaration, task::TaskNumber},
-};
+use disco_core::logic::{plan, state::Outcome};
+use disco_model::{backup::Backups, command::Command, ids::NodeId, project::Project, script::Declaration, task::TaskNumber};
 
 /// Declares the existing services again, with this size for the volume `data`. Returns the changes that `disco plan` would have shown.
 fn declare(cluster: &mut Cluster, size: Option<u64>) -> Vec<String> {

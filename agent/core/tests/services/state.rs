@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, spec};
 use disco_core::logic::state::{Outcome, State};
-use disco_core::model::{
+use disco_model::{
     command::{Command, Proposal},
     ids::NodeId,
     limits::{MODULE_SETS_KEPT, SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX, SERVICES_MAX},
@@ -145,7 +145,7 @@ fn a_node_reports_only_its_own_tasks_and_their_ends_become_events() {
     assert_eq!(code(&cluster.apply(Command::TaskForget(number))), "stale", "a running task must not be forgotten");
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen(TaskState::Starting, 1)] });
     cluster.run_orders();
-    let of = |e: &&disco_core::model::event::Event| e.name.starts_with("task.") || e.name.starts_with("service.");
+    let of = |e: &&disco_model::event::Event| e.name.starts_with("task.") || e.name.starts_with("service.");
     let events: Vec<String> = cluster.state.events.iter().filter(of).map(|e| format!("{} {}", e.name, e.subject)).collect();
     let expected = [
         "service.updated web",

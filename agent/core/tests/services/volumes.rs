@@ -1,24 +1,21 @@
 //! Tests services with volumes: where their tasks run, and when the tasks must wait. Also tests that data is removed only at a user's
 //! request.
 
-use crate::cluster::{Cluster, spec};
-use crate::copies::complete;
-use disco_core::{
-    logic::{
-        plan::{self, Call},
-        state::Outcome,
-    },
-    model::{
-        command::Command,
-        container::{ContainerSpec, Image, Mount, MountSource},
-        ids::NodeId,
-        node::NodeState,
-        project::Project,
-        script::Declaration,
-        service::{Replicas, Rollout, ServiceSpec},
-        task::{NextImage, TaskNumber, TaskSeen, TaskState},
-        volume::VolumeChange,
-    },
+use crate::{
+    cluster::{Cluster, spec},
+    copies::complete,
+};
+use disco_core::logic::{plan, plan::Call, state::Outcome};
+use disco_model::{
+    command::Command,
+    container::{ContainerSpec, Image, Mount, MountSource},
+    ids::NodeId,
+    node::NodeState,
+    project::Project,
+    script::Declaration,
+    service::{Replicas, Rollout, ServiceSpec},
+    task::{NextImage, TaskNumber, TaskSeen, TaskState},
+    volume::VolumeChange,
 };
 
 /// The spec of a container service with one copy and these volumes. Names that begin with `/` are folders of the node.

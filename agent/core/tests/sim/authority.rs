@@ -15,20 +15,18 @@ use crate::{
     secrets,
     world::{Event, World},
 };
-use disco_core::{
-    logic::{
-        plan::renewal_ms,
-        state::{Outcome, State},
-    },
-    model::{
-        certificate::{CertificateAuthority, CertificateCall, CertificateRecord, Certified},
-        command::Proposal,
-        io::Input,
-        limits::CERTIFICATES_PER_NAME_MAX,
-        public::{Public, PublicName},
-        script::Declaration,
-        secret::SecretValue,
-    },
+use disco_core::logic::{
+    plan::renewal_ms,
+    state::{Outcome, State},
+};
+use disco_model::{
+    certificate::{CertificateAuthority, CertificateCall, CertificateRecord, Certified},
+    command::Proposal,
+    io::Input,
+    limits::CERTIFICATES_PER_NAME_MAX,
+    public::{Public, PublicName},
+    script::Declaration,
+    secret::SecretValue,
 };
 use std::collections::BTreeMap;
 

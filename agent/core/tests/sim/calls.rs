@@ -13,15 +13,13 @@ use crate::{
     node::{Asked, Body, Process},
     world::{Event, World},
 };
-use disco_core::{
-    logic::{raft::Supported, token},
-    model::{
-        ids::{MemberId, NodeId, Ticket},
-        io::Input,
-        query::{Answer, LogFacts, ManagerAddress, Principal, Report, Request},
-        report::DOUBLED,
-        token::ShownToken,
-    },
+use disco_core::logic::{raft::Supported, token};
+use disco_model::{
+    ids::{MemberId, NodeId, Ticket},
+    io::Input,
+    query::{Answer, LogFacts, ManagerAddress, Principal, Report, Request},
+    report::DOUBLED,
+    token::ShownToken,
 };
 use std::rc::Rc;
 

@@ -13,16 +13,14 @@ use crate::{
     network::Endpoint,
     world::{Event, World},
 };
-use disco_core::{
-    logic::token,
-    model::{
-        admin::{Issuer, PublicKey},
-        authority::{Authorities, Certificate, CertificateStatus, NextKeys, Stage},
-        command::Command,
-        ids::NodeId,
-        io::{Input, Keyring},
-        query::Op,
-    },
+use disco_core::logic::token;
+use disco_model::{
+    admin::{Issuer, PublicKey},
+    authority::{Authorities, Certificate, CertificateStatus, NextKeys, Stage},
+    command::Command,
+    ids::NodeId,
+    io::{Input, Keyring},
+    query::Op,
 };
 
 /// The wait between two attempts to get a certificate.

@@ -7,7 +7,7 @@
 //! A *history* is one run of the simulator with one seed.
 
 use crate::{linear::Linear, logs::Logs, machines::Machines, projects::ReplayedState};
-use disco_core::model::ids::MemberId;
+use disco_model::ids::MemberId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of states that are kept for comparison. A member that lags further behind is compared later, when it has caught up.

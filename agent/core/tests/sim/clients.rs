@@ -13,7 +13,7 @@ use crate::{
     time::KIND_OF_TIME,
     world::{Event, World},
 };
-use disco_core::model::{
+use disco_model::{
     command::Command,
     ids::RequestId,
     query::{Answer, Op, Principal, Query, Request, View, Written},

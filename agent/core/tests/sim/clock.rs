@@ -7,7 +7,7 @@
 //! A *history* is one run of the simulator with one seed.
 
 use crate::{counts::Count, mutants::Mutant, world::World};
-use disco_core::model::ids::Now;
+use disco_model::ids::Now;
 
 /// The simulated world's time 0, in milliseconds since 1970.
 const WALL_ORIGIN_MS: i64 = 1_760_000_000_000;

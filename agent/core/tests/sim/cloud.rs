@@ -6,7 +6,7 @@
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::node::memory_at;
-use disco_core::model::{
+use disco_model::{
     ids::OperationId,
     instance::{InstanceSeen, InstanceState},
     query::LaunchRequest,

@@ -14,20 +14,18 @@ use crate::{
     tasks::TaskStep,
     world::{Event, World},
 };
-use disco_core::{
-    logic::state::State,
-    model::{
-        command::{Command, ProjectChange},
-        container::Image,
-        copies::{Access, CopyOrder, CopyOutcome, CopyRecord, Repository},
-        ids::NodeId,
-        io::Input,
-        node::{NodeRecord, NodeState},
-        query::Op,
-        service::Rollout,
-        task::{ImageNews, TaskEvent, TaskNumber, TaskOrder, TaskRecord, TaskState},
-        volume::VolumeChange,
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    command::{Command, ProjectChange},
+    container::Image,
+    copies::{Access, CopyOrder, CopyOutcome, CopyRecord, Repository},
+    ids::NodeId,
+    io::Input,
+    node::{NodeRecord, NodeState},
+    query::Op,
+    service::Rollout,
+    task::{ImageNews, TaskEvent, TaskNumber, TaskOrder, TaskRecord, TaskState},
+    volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -11,7 +11,7 @@ use crate::{
     node::Body,
     world::{Event, World},
 };
-use disco_core::model::{
+use disco_model::{
     command::Command,
     ids::RequestId,
     query::{Op, Principal, Request},

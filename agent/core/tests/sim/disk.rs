@@ -7,7 +7,7 @@
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::mutants::Mutant;
-use disco_core::model::io::{Batch, Keyring, LogRecord, Restored, Seat};
+use disco_model::io::{Batch, Keyring, LogRecord, Restored, Seat};
 use std::collections::VecDeque;
 
 /// What happens to the batch that is being written when the process dies.

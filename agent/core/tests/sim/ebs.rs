@@ -11,18 +11,16 @@ use crate::{
     rng::Rng,
     world::{Event, World},
 };
-use disco_core::{
-    logic::state::State,
-    model::{
-        backup::Backups,
-        container::MountSource,
-        disk::{Attachment, DiskAnswer, DiskCall, DiskChange, DiskOrder, DiskStep},
-        ids::NodeId,
-        instance::{InstanceSeen, InstanceState, parameter},
-        io::{Input, Provided},
-        script::Declaration,
-        task::TaskOrder,
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    backup::Backups,
+    container::MountSource,
+    disk::{Attachment, DiskAnswer, DiskCall, DiskChange, DiskOrder, DiskStep},
+    ids::NodeId,
+    instance::{InstanceSeen, InstanceState, parameter},
+    io::{Input, Provided},
+    script::Declaration,
+    task::TaskOrder,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,7 +7,7 @@ use crate::{
     history::settle,
     world::{Event, World},
 };
-use disco_core::model::{command::Command, instance::InstanceState, project::Project, query::Op, volume::VolumeChange};
+use disco_model::{command::Command, instance::InstanceState, project::Project, query::Op, volume::VolumeChange};
 use std::collections::BTreeMap;
 
 const SCRIPT: &str = "kept 1 final 0 1 0 0 - 300 redis,rows,files";

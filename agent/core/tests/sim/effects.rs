@@ -12,14 +12,12 @@ use crate::{
     node::{Body, Process},
     world::{Event, World},
 };
-use disco_core::{
-    logic::{raft::Consensus, replica::Replica},
-    model::{
-        instance::{InstanceDesired, InstanceRecord, InstanceSeen, InstanceState},
-        io::{Effect, Input, Provided, ProviderCall},
-        query::{LaunchRequest, Principal},
-        service::Rollout,
-    },
+use disco_core::logic::{raft::Consensus, replica::Replica};
+use disco_model::{
+    instance::{InstanceDesired, InstanceRecord, InstanceSeen, InstanceState},
+    io::{Effect, Input, Provided, ProviderCall},
+    query::{LaunchRequest, Principal},
+    service::Rollout,
 };
 use std::rc::Rc;
 

@@ -17,7 +17,7 @@ use crate::{
     world::{Event, World},
 };
 use disco_core::logic::replica::Replica;
-use disco_core::model::{
+use disco_model::{
     command::Command,
     query::Op,
     service::single_of,

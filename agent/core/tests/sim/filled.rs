@@ -1,12 +1,10 @@
 //! Checks that a volume with content could never start empty: if its folder were gone, the task's order would make the runner refuse.
 
-use disco_core::{
-    logic::state::State,
-    model::{
-        command::Command,
-        task::{TaskNumber, TaskOrder, TaskState},
-        volume::VolumeChange,
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    command::Command,
+    task::{TaskNumber, TaskOrder, TaskState},
+    volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,7 +10,7 @@ use crate::{
     options::Options,
     world::World,
 };
-use disco_core::model::{
+use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN},
     ids::{NodeId, RequestId},
     instance::InstanceDesired,

@@ -13,17 +13,15 @@ use crate::{
     tasks::TaskStep,
     world::{Event, World},
 };
-use disco_core::{
-    logic::state::State,
-    model::{
-        command::Command,
-        health::{Check, Health, HealthLimits, HealthPlan, Milestone},
-        io::Input,
-        node::NodeState,
-        script::Declaration,
-        service::{Replicas, Rollout, ServiceRecord, ServiceSpec},
-        task::{TaskEvent, TaskNumber, TaskRecord, TaskState},
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    command::Command,
+    health::{Check, Health, HealthLimits, HealthPlan, Milestone},
+    io::Input,
+    node::NodeState,
+    script::Declaration,
+    service::{Replicas, Rollout, ServiceRecord, ServiceSpec},
+    task::{TaskEvent, TaskNumber, TaskRecord, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

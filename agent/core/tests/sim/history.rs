@@ -11,12 +11,10 @@ use crate::{
     time::LED_MS,
     world::World,
 };
-use disco_core::{
-    logic::{raft::Consensus, replica::Replica},
-    model::{
-        instance::InstanceState,
-        node::{NodeState, Role},
-    },
+use disco_core::logic::{raft::Consensus, replica::Replica};
+use disco_model::{
+    instance::InstanceState,
+    node::{NodeState, Role},
 };
 
 /// How long the cluster may take to come to rest after all faults have ended.

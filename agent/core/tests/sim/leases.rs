@@ -12,19 +12,17 @@ use crate::{
     tasks::TaskStep,
     world::{Event, World},
 };
-use disco_core::{
-    logic::state::State,
-    model::{
-        backup::{Backup, Backups, NIGHTLY},
-        command::Command,
-        lease::{LAPSED, Lease},
-        limits::RESTORE_AFTER_MS_MIN,
-        project::Project,
-        query::Op,
-        script::Declaration,
-        task::{Exit, TaskNumber, TaskOrder},
-        volume::VolumeChange,
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    backup::{Backup, Backups, NIGHTLY},
+    command::Command,
+    lease::{LAPSED, Lease},
+    limits::RESTORE_AFTER_MS_MIN,
+    project::Project,
+    query::Op,
+    script::Declaration,
+    task::{Exit, TaskNumber, TaskOrder},
+    volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,12 +9,10 @@ use crate::{
     network::{Endpoint, Fate},
     world::{Event, World},
 };
-use disco_core::{
-    logic::state::State,
-    model::{
-        ids::{MemberId, NodeId},
-        io::Input,
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    ids::{MemberId, NodeId},
+    io::Input,
 };
 
 impl World {

@@ -8,7 +8,7 @@ use crate::{
     counts::{Count, Counts},
     disk::Disk,
 };
-use disco_core::model::{
+use disco_model::{
     codec,
     command::{Command, ProjectChange, Proposal},
     ids::{MemberId, NodeId},

@@ -15,15 +15,13 @@ use crate::{
     promotion::{manage, membership},
     world::{Event, World},
 };
-use disco_core::{
-    logic::raft::{Consensus, Membership},
-    model::{
-        command::Command,
-        ids::{MemberId, RequestId},
-        instance::InstanceState,
-        limits,
-        query::{Answer, Op, Request},
-    },
+use disco_core::logic::raft::{Consensus, Membership};
+use disco_model::{
+    command::Command,
+    ids::{MemberId, RequestId},
+    instance::InstanceState,
+    limits,
+    query::{Answer, Op, Request},
 };
 
 /// How long the survivors stay without a majority before the user acts: minimum and maximum. If a survivor is the leader, it steps down

@@ -5,16 +5,14 @@
 //! state of the machines.
 
 use crate::{cloud::Cloud, containers::Volumes, filled::Filled, guests, health::Truth, own_files::OwnFiles, world::World};
-use disco_core::{
-    logic::{raft::Membership, state::State},
-    model::{
-        command::{Command, Proposal},
-        ids::{MemberId, NodeId, OperationId},
-        instance::{InstanceDesired, InstanceRecord, InstanceState},
-        node::{NodeRecord, NodeState, Role},
-        notice::Posted,
-        token::Credential,
-    },
+use disco_core::logic::{raft::Membership, state::State};
+use disco_model::{
+    command::{Command, Proposal},
+    ids::{MemberId, NodeId, OperationId},
+    instance::{InstanceDesired, InstanceRecord, InstanceState},
+    node::{NodeRecord, NodeState, Role},
+    notice::Posted,
+    token::Credential,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

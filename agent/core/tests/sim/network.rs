@@ -8,7 +8,7 @@ use crate::{
     rng::Rng,
     world::World,
 };
-use disco_core::model::ids::NodeId;
+use disco_model::ids::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

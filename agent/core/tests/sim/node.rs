@@ -15,22 +15,20 @@ use crate::{
     schedules::JOB,
     tasks::Runtime,
 };
-use disco_core::{
-    logic::{
-        replica::{Build, Config, Genesis, Replica, Timings},
-        state::{Outcome, State},
-    },
-    model::{
-        admin::AdminAccess,
-        command::{Command, KINDS_KNOWN, Proposal},
-        ids::{MemberId, NodeId, Ticket},
-        io::{Access, Keyring},
-        node::NodeState,
-        project::Project,
-        query::{Admission, ManagerAddress, Principal, Request},
-        task::TaskNumber,
-        volume::VolumeChange,
-    },
+use disco_core::logic::{
+    replica::{Build, Config, Genesis, Replica, Timings},
+    state::{Outcome, State},
+};
+use disco_model::{
+    admin::AdminAccess,
+    command::{Command, KINDS_KNOWN, Proposal},
+    ids::{MemberId, NodeId, Ticket},
+    io::{Access, Keyring},
+    node::NodeState,
+    project::Project,
+    query::{Admission, ManagerAddress, Principal, Request},
+    task::TaskNumber,
+    volume::VolumeChange,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -350,7 +348,7 @@ impl Machine {
             },
             build: self.build(),
             on_trial: self.trial.map(|trial| trial.before),
-            task_users: disco_core::model::node::TaskUsers::Own,
+            task_users: disco_model::node::TaskUsers::Own,
             time_zone: String::new(),
         };
         let replica = Replica::new(config, self.disk.durable.clone(), seed, clock.read(world))

@@ -11,7 +11,7 @@ use crate::{
     history::LOOK_EVERY_MS,
     world::{Event, World},
 };
-use disco_core::model::{
+use disco_model::{
     command::Command,
     io::Input,
     notice::Notice,

@@ -9,12 +9,10 @@
 //! A *history* is one run of the simulator with one seed.
 
 use crate::{counts::Count, disk::Disk, world::World};
-use disco_core::{
-    logic::raft::Supported,
-    model::{
-        io::{Input, Keyring, Restored},
-        query::{ManagerAddress, Report, Request},
-    },
+use disco_core::logic::raft::Supported;
+use disco_model::{
+    io::{Input, Keyring, Restored},
+    query::{ManagerAddress, Report, Request},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

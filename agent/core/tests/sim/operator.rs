@@ -12,15 +12,13 @@ use crate::{
     mutants::Mutant,
     world::{Event, World},
 };
-use disco_core::{
-    logic::state::State,
-    model::{
-        ids::NodeId,
-        instance::InstanceState,
-        io::{Batch, Input, Seat, SnapshotRecord},
-        query::{Answer, Request},
-        recovery::{Survivor, find_survivor},
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    ids::NodeId,
+    instance::InstanceState,
+    io::{Batch, Input, Seat, SnapshotRecord},
+    query::{Answer, Request},
+    recovery::{Survivor, find_survivor},
 };
 
 /// The time limit for one node's answer, and the time limit for the whole recovery.

@@ -1,13 +1,11 @@
 //! Checks that `disco service restart` loses none of a container's own files: while its node takes tasks and the service does not change
 //! again, a restarted container is not forgotten before a successor has run with its files.
 
-use disco_core::{
-    logic::state::{Outcome, State},
-    model::{
-        command::{Command, Proposal},
-        service::Rollout,
-        task::{TaskNumber, TaskRecord},
-    },
+use disco_core::logic::state::{Outcome, State};
+use disco_model::{
+    command::{Command, Proposal},
+    service::Rollout,
+    task::{TaskNumber, TaskRecord},
 };
 use std::collections::BTreeMap;
 

@@ -6,15 +6,13 @@
 //! A *history* is one run of the simulator with one seed.
 
 use crate::{counts::Counts, history, options::Options, rng::Rng, trace::Lines, world::World};
-use disco_core::{
-    logic::raft::Consensus,
-    model::{
-        command::Command,
-        ids::RequestId,
-        node::Role,
-        query::{Answer, Op, Query, Request, View},
-        settings::SettingsChange,
-    },
+use disco_core::logic::raft::Consensus;
+use disco_model::{
+    command::Command,
+    ids::RequestId,
+    node::Role,
+    query::{Answer, Op, Query, Request, View},
+    settings::SettingsChange,
 };
 
 pub const PLAYS: &[(&str, &str)] = &[

@@ -7,13 +7,11 @@
 //! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
 use crate::{services::copies, world::World};
-use disco_core::{
-    logic::state::State,
-    model::{
-        command::{Command, ProjectChange, Proposal},
-        project::Project,
-        query::Op,
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    command::{Command, ProjectChange, Proposal},
+    project::Project,
+    query::Op,
 };
 use std::collections::BTreeMap;
 

@@ -12,10 +12,8 @@ use crate::{
     history::{LOOK_EVERY_MS, settle},
     world::{Event, World},
 };
-use disco_core::{
-    logic::raft::{Consensus, Membership},
-    model::{command::Command, ids::MemberId, query::Op, settings::SettingsChange},
-};
+use disco_core::logic::raft::{Consensus, Membership};
+use disco_model::{command::Command, ids::MemberId, query::Op, settings::SettingsChange};
 
 const VOTERS: usize = 3;
 /// How long a cluster of one node may take to become a cluster of three voters.

@@ -11,7 +11,7 @@ use crate::{
     promotion::membership,
     world::{Event, World},
 };
-use disco_core::model::{
+use disco_model::{
     ids::NodeId,
     io::{Input, Obstacle},
     query::{Answer, Op, Query, Request, View},

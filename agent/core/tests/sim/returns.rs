@@ -10,7 +10,7 @@ use crate::{
     promotion::{manage, membership},
     world::{Event, World},
 };
-use disco_core::model::{
+use disco_model::{
     command::Command,
     ids::RequestId,
     node::Role,

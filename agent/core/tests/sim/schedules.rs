@@ -10,7 +10,7 @@ use crate::{
     history::{LOOK_EVERY_MS, settle},
     world::{Event, World},
 };
-use disco_core::model::{
+use disco_model::{
     command::Command,
     project::Project,
     query::Op,

@@ -17,7 +17,7 @@ use crate::{
     tasks::BROKEN,
     world::{Event, World},
 };
-use disco_core::model::{
+use disco_model::{
     command::{Command, ProjectChange},
     container::{ContainerSpec, Image, LocalFiles, Mount, MountSource, Packed},
     digest::Digest,

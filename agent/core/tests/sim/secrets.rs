@@ -7,18 +7,16 @@
 //! checkers must find (`mutants.rs`).
 
 use crate::{counts::Count, mutants::Mutant, world::World};
-use disco_core::{
-    logic::{seal::Sealer, state::State},
-    model::{
-        codec,
-        command::{Command, ProjectChange},
-        io::Batch,
-        project::Project,
-        query::Op,
-        script::Declaration,
-        secret::{NodeSecrets, SecretName, SecretValue, TaskSecrets},
-        task::{Orders, TaskNumber, TaskOrder},
-    },
+use disco_core::logic::{seal::Sealer, state::State};
+use disco_model::{
+    codec,
+    command::{Command, ProjectChange},
+    io::Batch,
+    project::Project,
+    query::Op,
+    script::Declaration,
+    secret::{NodeSecrets, SecretName, SecretValue, TaskSecrets},
+    task::{Orders, TaskNumber, TaskOrder},
 };
 
 /// The prefix of each secret's value. Its first character occurs in no other data, so that the checks can search for it.

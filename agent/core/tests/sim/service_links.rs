@@ -8,15 +8,13 @@
 //! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
 use crate::{counts::Count, mutants::Mutant, world::World};
-use disco_core::{
-    logic::state::State,
-    model::{
-        ids::NodeId,
-        link::{Caller, LinkTable},
-        script::Declaration,
-        service::single_of,
-        task::{TaskNumber, TaskOrder},
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    ids::NodeId,
+    link::{Caller, LinkTable},
+    script::Declaration,
+    service::single_of,
+    task::{TaskNumber, TaskOrder},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,19 +7,17 @@
 //! changes any more.
 
 use crate::{counts::Count, rng::Rng, world::World};
-use disco_core::{
-    logic::{replica::Replica, state::State},
-    model::{
-        command::{Command, ProjectChange},
-        ids::NodeId,
-        io::Input,
-        node::{NodeRecord, NodeState},
-        project::Project,
-        query::Op,
-        service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
-        settings::{BelowMin, SettingsChange},
-        task::{TaskNumber, TaskRecord, TaskState},
-    },
+use disco_core::logic::{replica::Replica, state::State};
+use disco_model::{
+    command::{Command, ProjectChange},
+    ids::NodeId,
+    io::Input,
+    node::{NodeRecord, NodeState},
+    project::Project,
+    query::Op,
+    service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
+    settings::{BelowMin, SettingsChange},
+    task::{TaskNumber, TaskRecord, TaskState},
 };
 
 /// The maximum number of placed tasks in one history. If there are more, the leader is probably placing and stopping tasks in a loop.

@@ -13,16 +13,14 @@ use crate::{
     mutants::Mutant,
     world::{Event, World},
 };
-use disco_core::{
-    logic::replica::Replica,
-    model::{
-        io::Input,
-        link::LinkTable,
-        query::Peer,
-        secret::TaskSecrets,
-        service::single_of,
-        task::{Exit, Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
-    },
+use disco_core::logic::replica::Replica;
+use disco_model::{
+    io::Input,
+    link::LinkTable,
+    query::Peer,
+    secret::TaskSecrets,
+    service::single_of,
+    task::{Exit, Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -10,7 +10,7 @@ use crate::{
     node::Body,
     world::World,
 };
-use disco_core::model::{
+use disco_model::{
     command::{Command, Proposal},
     ids::{MemberId, NodeId, OperationId},
     instance::{EndReason, InstanceDesired, InstanceState},

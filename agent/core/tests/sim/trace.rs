@@ -5,7 +5,7 @@
 //!
 //! A *history* is one run of the simulator with one seed.
 
-use disco_core::model::io::Input;
+use disco_model::io::Input;
 use std::collections::VecDeque;
 
 const LINES_KEPT: usize = 60;

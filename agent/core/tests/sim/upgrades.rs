@@ -7,13 +7,11 @@ use crate::{
     returns::names,
     world::{Event, World},
 };
-use disco_core::{
-    logic::state::State,
-    model::{
-        command::{KINDS_BEFORE_CEILING, KINDS_KNOWN},
-        io::Input,
-        node::{NodeRecord, NodeState},
-    },
+use disco_core::logic::state::State;
+use disco_model::{
+    command::{KINDS_BEFORE_CEILING, KINDS_KNOWN},
+    io::Input,
+    node::{NodeRecord, NodeState},
 };
 
 /// The time between the end of one program and the start of the next.

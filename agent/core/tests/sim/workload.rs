@@ -14,7 +14,7 @@ use crate::{
     options::Options,
     world::{Event, World},
 };
-use disco_core::model::{
+use disco_model::{
     command::{Command, Joiner},
     ids::{NodeId, RequestId},
     io::Keyring,
@@ -62,7 +62,7 @@ pub struct Workload {
     /// For each project: the final modules that the user has applied.
     pub folders: crate::projects::Folders,
     /// The secrets in the most recent orders sent to any node. Only a mutant uses them.
-    pub secrets_sent: disco_core::model::secret::NodeSecrets,
+    pub secrets_sent: disco_model::secret::NodeSecrets,
 }
 
 #[derive(Default)]

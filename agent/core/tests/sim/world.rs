@@ -26,16 +26,14 @@ use crate::{
     trace::{Lines, Trace, brief},
     workload::Workload,
 };
-use disco_core::{
-    logic::replica::Genesis,
-    model::{
-        certificate::CertificateCall,
-        ids::{ClusterId, NodeId},
-        instance::InstanceState,
-        io::{Input, Keyring},
-        project::Project,
-        query::{Answer, ManagerAddress, Principal},
-    },
+use disco_core::logic::replica::Genesis;
+use disco_model::{
+    certificate::CertificateCall,
+    ids::{ClusterId, NodeId},
+    instance::InstanceState,
+    io::{Input, Keyring},
+    project::Project,
+    query::{Answer, ManagerAddress, Principal},
 };
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -110,7 +108,7 @@ pub enum Event {
         host: usize,
         life: u64,
         id: u64,
-        call: disco_core::model::io::ProviderCall,
+        call: disco_model::io::ProviderCall,
     },
     /// A request reaches the certificate authority. The numbers are the sending machine, its process (`Machine::life`), and the id of the
     /// call.

@@ -6,7 +6,7 @@ use disco_core::logic::{
     state::{Outcome, State},
     token,
 };
-use disco_core::model::{
+use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN, Proposal},
     ids::{ClusterId, NodeId, OperationId, RequestId},
     instance::{EndReason, InstanceDesired, InstanceState},

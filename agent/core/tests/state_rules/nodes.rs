@@ -2,7 +2,7 @@
 
 use crate::{Log, joiner};
 use disco_core::logic::state::Outcome;
-use disco_core::model::{
+use disco_model::{
     command::{Command, Joiner},
     ids::NodeId,
     node::{NodeState, Role},

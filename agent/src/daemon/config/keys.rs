@@ -2,7 +2,7 @@
 //! also take the allowed values from it.
 
 use super::super::telemetry::FILTER_ALLOWED;
-use crate::model::duration::TIME_HELP;
+use disco_model::duration::TIME_HELP;
 use std::fmt::Write;
 
 pub struct Key {

@@ -14,10 +14,8 @@ pub use keys::help;
 pub use values::seed_address;
 
 use super::telemetry::Filter;
-use crate::{
-    drivers::syscall,
-    model::{ids::ClusterId, limits, node::PORT, spelling::nearest},
-};
+use disco_model::{ids::ClusterId, limits, node::PORT, spelling::nearest};
+use disco_os::syscall;
 use error::Origin;
 use keys::{KEYS, Key};
 use std::{

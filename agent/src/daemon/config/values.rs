@@ -1,6 +1,6 @@
 //! Parses setting values: text from flags and variables, typed values from TOML.
 
-use crate::model::{duration::duration_ms, ids::ClusterId, limits, node};
+use disco_model::{duration::duration_ms, ids::ClusterId, limits, node};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 #[derive(Debug, Clone, PartialEq)]

@@ -5,22 +5,20 @@
 //! A new leader also runs the script's `configure`, and this must not update any service. So a new leader reuses the digests of the last
 //! declaration (`ScriptCall::images`).
 
-use crate::{
-    drivers::{
-        images::{Images, Login},
-        inbox::ReplicaHandle,
-    },
-    model::{
-        backup::Backups,
-        container::{Image, ImageVolumes},
-        digest::Digest,
-        image::{full_name, owner},
-        image_volumes,
-        local_files::FileList,
-        project::Project,
-        script::KnownImages,
-        service::ServiceSpec,
-    },
+use crate::drivers::{
+    images::{Images, Login},
+    inbox::ReplicaHandle,
+};
+use disco_model::{
+    backup::Backups,
+    container::{Image, ImageVolumes},
+    digest::Digest,
+    image::{full_name, owner},
+    image_volumes,
+    local_files::FileList,
+    project::Project,
+    script::KnownImages,
+    service::ServiceSpec,
 };
 use std::collections::BTreeMap;
 

@@ -12,24 +12,18 @@
 mod images;
 mod ops;
 
-use crate::{
-    drivers::{
-        helpers,
-        images::Images,
-        inbox::ReplicaHandle,
-        pki,
-        runner::container,
-        script::{Home, Limits, Modules, ScriptError, ScriptHost, ScriptOptions},
-    },
-    model::{
-        ids::NodeId,
-        io::Input,
-        local_files::FileList,
-        project::Project,
-        script::{Declaration, Hook, ScriptCall, ScriptReport},
-    },
-};
+use crate::drivers::{images::Images, inbox::ReplicaHandle};
 use async_channel::{Receiver, Sender};
+use disco_model::{
+    ids::NodeId,
+    io::Input,
+    local_files::FileList,
+    project::Project,
+    script::{Declaration, Hook, ScriptCall, ScriptReport},
+};
+use disco_os::helpers;
+use disco_runner::container;
+use disco_script::{Home, Limits, Modules, ScriptError, ScriptHost, ScriptOptions};
 use futures_lite::future::or;
 use images::Registries;
 use ops::ScriptFunctions;
@@ -175,7 +169,7 @@ async fn dispatch<T>(
 
 impl Runner {
     fn new(words: Receiver<LaneMessage>, replica: ReplicaHandle, node_facts: NodeFacts) -> Runner {
-        Runner { words, replica, node_facts, client: u64::from_be_bytes(pki::random_bytes()), sequence: 0, loaded: None }
+        Runner { words, replica, node_facts, client: u64::from_be_bytes(disco_pki::random_bytes()), sequence: 0, loaded: None }
     }
 
     /// Handles one message after the other until the lane is closed.

@@ -7,22 +7,19 @@ use super::{
 };
 use crate::{
     daemon::telemetry,
-    drivers::{
-        images::Images,
-        inbox::ReplicaHandle,
-        script::{HostOps, read_service},
-        wire::{json, to_proto},
-    },
-    model::{
-        command::{Command, ProjectChange},
-        ids::{NodeId, RequestId},
-        local_files::FileList,
-        node::NodeState,
-        project::Project,
-        query::{Answer, Op, Principal, Query, Request, StatusView, View},
-        script::{Hook, KnownImages, ScriptCall},
-    },
+    drivers::{images::Images, inbox::ReplicaHandle},
 };
+use disco_model::{
+    command::{Command, ProjectChange},
+    ids::{NodeId, RequestId},
+    local_files::FileList,
+    node::NodeState,
+    project::Project,
+    query::{Answer, Op, Principal, Query, Request, StatusView, View},
+    script::{Hook, KnownImages, ScriptCall},
+};
+use disco_script::{HostOps, read_service};
+use proto::wire::{json, to_proto};
 use serde_json::Value;
 use std::{
     cell::{Cell, RefCell},

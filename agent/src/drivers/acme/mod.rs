@@ -10,14 +10,12 @@ mod proof;
 mod reach;
 
 use self::{http::Http, proof::Proof};
-use crate::{
-    drivers::{dns::Evaluate, pki},
-    model::{
-        certificate::{CertificateAuthority, CertificateCall, Certified},
-        secret::SecretValue,
-    },
-};
+use crate::drivers::dns::Evaluate;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use disco_model::{
+    certificate::{CertificateAuthority, CertificateCall, Certified},
+    secret::SecretValue,
+};
 use futures_lite::future::block_on;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, Key, NewOrder, Order, OrderStatus, Problem,
@@ -66,7 +64,7 @@ fn make_account() -> Certified {
 /// The thumbprint (RFC 7638) of a P-256 key. `point` is the uncompressed public key: the byte 0x04, followed by both coordinates.
 fn thumbprint(point: &[u8]) -> String {
     let [x, y] = [&point[1..33], &point[33..65]].map(|coordinate| BASE64_URL_SAFE_NO_PAD.encode(coordinate));
-    BASE64_URL_SAFE_NO_PAD.encode(pki::sha256(format!(r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#).as_bytes()))
+    BASE64_URL_SAFE_NO_PAD.encode(disco_pki::sha256(format!(r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#).as_bytes()))
 }
 
 fn not_now(why: &str) -> Certified {

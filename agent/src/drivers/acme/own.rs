@@ -1,7 +1,7 @@
 //! Reads a certificate that a user has stored as a secret. The secret is PEM text with the certificate, the certificates of its issuers,
 //! and the private key. The key may come before or after the certificates.
 
-use crate::model::{certificate::Certified, secret::SecretValue};
+use disco_model::{certificate::Certified, secret::SecretValue};
 use pem::Pem;
 use rustls::{
     CertificateError, Error, InconsistentKeys,

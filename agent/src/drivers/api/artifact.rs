@@ -10,25 +10,21 @@ use super::{
     activity::Work,
     throttle::{REFUSAL_DELAY, Throttle, source_of},
 };
-use crate::{
-    drivers::{
-        artifacts::Digest,
-        pki::{self, Purpose},
-        wire::refusal::{code_of, into_status},
-    },
-    model::{
-        limits::ARTIFACT_FETCH_MS_MAX,
-        query::{Answer, Principal, Request as Ask},
-        token::ShownToken,
-    },
-};
 use async_channel::{Receiver, Sender};
 use bytes::Bytes;
+use disco_model::{
+    limits::ARTIFACT_FETCH_MS_MAX,
+    query::{Answer, Principal, Request as Ask},
+    token::ShownToken,
+};
+use disco_os::digest::Digest;
+use disco_pki::Purpose;
 use futures_lite::{FutureExt, Stream, StreamExt};
 use http::{Method, Request, Response, StatusCode};
 use proto::{
     CallerStatusHandle, Spawner,
     download::{download, refusal},
+    wire::refusal::{code_of, into_status},
 };
 use smol::lock::SemaphoreGuardArc;
 use std::{
@@ -114,16 +110,16 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
         return Err(too_many());
     }
     let _refusal = throttle.refusals.try_acquire().ok_or_else(too_many)?;
-    async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(pki::random_fraction())).await;
+    async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(disco_pki::random_fraction())).await;
     Err((StatusCode::FORBIDDEN, why))
 }
 
 /// Returns the token from which the pass was derived. Also accepts a plain token, because machines launched by an earlier release send the
 /// token instead of a pass.
-fn token_of(trust: &pki::Trust, text: &str) -> Option<ShownToken> {
-    match text.parse::<pki::FetchPass>() {
+fn token_of(trust: &disco_pki::Trust, text: &str) -> Option<ShownToken> {
+    match text.parse::<disco_pki::FetchPass>() {
         Ok(pass) => pass.0.check(&trust.authorities(), Purpose::Fetch),
-        Err(_) => text.parse::<pki::JoinToken>().ok().map(|token| token.sent()),
+        Err(_) => text.parse::<disco_pki::JoinToken>().ok().map(|token| token.sent()),
     }
 }
 

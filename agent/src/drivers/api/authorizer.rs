@@ -4,19 +4,14 @@
 //! belongs to the cluster, and in which role. A manager has the rights of an administrator, because it holds the CA keys and could issue an
 //! administrator's certificate to itself anyway.
 
-use crate::{
-    drivers::{
-        pki::{self, Admitted, CallerVerifier, Identity, Refusal, Subject},
-        wire::refusal::refuse,
-    },
-    model::{
-        admin::{AdminAccess, Issuer, PublicKey},
-        ids::NodeId,
-        io::Access,
-        query::Principal,
-    },
+use disco_model::{
+    admin::{AdminAccess, Issuer, PublicKey},
+    ids::NodeId,
+    io::Access,
+    query::Principal,
 };
-use proto::{Caller, CallerStatusHandle};
+use disco_pki::{Admitted, CallerVerifier, Identity, Refusal, Subject};
+use proto::{Caller, CallerStatusHandle, wire::refusal::refuse};
 use std::sync::Arc;
 use tonic::{Request, Status};
 
@@ -50,7 +45,7 @@ impl Authorizer {
             Principal::Node(node) => Some(node.0),
             // Administrators have no id number: derive one from the hash of the certificate.
             Principal::Admin | Principal::Deploy(_) => {
-                pki::sha256(caller.certificate.as_deref()?).first_chunk().map(|first| u64::from_be_bytes(*first))
+                disco_pki::sha256(caller.certificate.as_deref()?).first_chunk().map(|first| u64::from_be_bytes(*first))
             }
             Principal::Joiner | Principal::Script { .. } => None,
         }
@@ -180,13 +175,9 @@ fn unknown_caller(why: impl Into<String>) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        drivers::{
-            pki::{Authority, Trust, new_key, public_key},
-            wire::refusal::code_of,
-        },
-        model::ids::ClusterId,
-    };
+    use disco_model::ids::ClusterId;
+    use disco_pki::{Authority, Trust, new_key, public_key};
+    use proto::wire::refusal::code_of;
 
     #[test]
     fn each_method_accepts_only_its_callers() {

@@ -2,24 +2,22 @@
 //! that users want to restore.
 
 use super::{Api, programs, tasks::logs::Replies};
-use crate::{
-    drivers::{
-        copies::bucket::BucketFiles,
-        helpers,
-        wire::refusal::{into_status, refuse},
-    },
-    model::{
-        backup::PlainBackup,
-        copies::BucketAccess,
-        io::Input,
-        limits::{BACKUP_BYTES_MAX, BACKUP_PIECE_BYTES},
-        query::{Answer, Principal, Request},
-        secret::{BACKUP_KEY, SecretValue},
-    },
-};
+use crate::drivers::copies::bucket::BucketFiles;
 use disco_copies::age;
+use disco_model::{
+    backup::PlainBackup,
+    copies::BucketAccess,
+    io::Input,
+    limits::{BACKUP_BYTES_MAX, BACKUP_PIECE_BYTES},
+    query::{Answer, Principal, Request},
+    secret::{BACKUP_KEY, SecretValue},
+};
+use disco_os::helpers;
 use futures_lite::stream;
-use proto::v1;
+use proto::{
+    v1,
+    wire::refusal::{into_status, refuse},
+};
 use std::{io, sync::Arc};
 use tonic::{Status, Streaming};
 

@@ -8,32 +8,24 @@ use super::{
     Api,
     tasks::{exec, logs::Replies},
 };
-use crate::{
-    drivers::{
-        copies::{
-            bucket::BucketFiles,
-            keeper::{self, Store},
-            message::{ChildOrder, FromChild},
-        },
-        helpers,
-        runner::{
-            layers,
-            wire::{VolumeAnswer, VolumeWork},
-        },
-        wire::refusal::{into_status, refuse},
-    },
-    model::{
-        codec,
-        copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord},
-        ids::NodeId,
-        io::Input,
-        limits::COPY_MS_MAX,
-        query::{Answer, Principal, Request},
-    },
-};
+use crate::drivers::copies::{bucket::BucketFiles, keeper, keeper::Store};
 use async_channel::{Receiver, Sender};
+use disco_model::{
+    codec,
+    copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord},
+    ids::NodeId,
+    io::Input,
+    limits::COPY_MS_MAX,
+    query::{Answer, Principal, Request},
+    runner::{VolumeAnswer, VolumeWork},
+};
+use disco_os::{folder, helpers};
+use disco_runner::copies::message::{ChildOrder, FromChild};
 use futures_lite::{FutureExt, StreamExt, stream};
-use proto::v1::{self, volume_input::Input as In, volume_output::Output as Out};
+use proto::{
+    v1::{self, volume_input::Input as In, volume_output::Output as Out},
+    wire::refusal::{into_status, refuse},
+};
 use std::{
     sync::Arc,
     time::{Duration, Instant},
@@ -113,7 +105,7 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
 /// A disk error occurred.
 pub(super) async fn delete(api: &Api, repository: u64) -> std::io::Result<()> {
     let folder = keeper::folder_of(&api.copies, repository);
-    helpers::unblock(move || layers::delete(&folder)).await
+    helpers::unblock(move || folder::delete(&folder)).await
 }
 
 /// Deletes a repository from its bucket, and reports the result to the replica as `VolumeDeleted`.

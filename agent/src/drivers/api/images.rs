@@ -4,18 +4,19 @@
 //! another node and forwards it to the worker.
 
 use super::{Api, artifact::Sending, tasks::logs::Replies};
-use crate::{
-    drivers::{
-        artifacts,
-        images::{Blob, Neighbours},
-        wire::{from_proto, refusal::refuse},
-    },
-    model::{digest::Digest, limits::ARTIFACT_FETCH_MS_MAX},
+use crate::drivers::{
+    artifacts,
+    images::{Blob, Neighbours},
 };
 use async_channel::Receiver;
 use bytes::Bytes;
+use disco_model::{digest::Digest, limits::ARTIFACT_FETCH_MS_MAX};
 use futures_lite::{StreamExt, stream};
-use proto::{v1, with_timeout};
+use proto::{
+    v1,
+    wire::{from_proto, refusal::refuse},
+    with_timeout,
+};
 use std::{
     io,
     sync::{

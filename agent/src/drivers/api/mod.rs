@@ -29,26 +29,17 @@ use self::{
     services::{disco, join, peer},
     throttle::Throttle,
 };
-use crate::{
-    drivers::{
-        artifacts::Artifacts,
-        images::Images,
-        inbox::ReplicaHandle,
-        ingress::Ingress,
-        links::Links,
-        peers::Peers,
-        pki::{CallerVerifier, PkiError, Trust},
-        programs::ProgramStore,
-        runtime::exec::RunnerHandle,
-        task_logs::Logs,
-        wire::refusal::refuse,
-    },
-    model::{
-        ids::NodeId,
-        limits::{ARTIFACT_FETCHES_MAX, IMAGE_FILES_SENT_MAX, TUNNELS_MAX},
-    },
+use crate::drivers::{
+    artifacts::Artifacts, images::Images, inbox::ReplicaHandle, peers::Peers, programs::ProgramStore, runtime::exec::RunnerHandle,
 };
-use proto::{Routes, ServerLimits};
+use disco_model::{
+    ids::NodeId,
+    limits::{ARTIFACT_FETCHES_MAX, IMAGE_FILES_SENT_MAX, TUNNELS_MAX},
+};
+use disco_net::{ingress::Ingress, links::Links};
+use disco_pki::{CallerVerifier, PkiError, Trust};
+use disco_runner::task_logs::Logs;
+use proto::{Routes, ServerLimits, wire::refusal::refuse};
 use smol::lock::Mutex;
 use std::{path::PathBuf, sync::Arc};
 

@@ -1,19 +1,17 @@
 //! Implements the lookup for `disco service update`: finds the newest image for the image name that a service uses.
 
 use super::Api;
-use crate::{
-    drivers::{
-        images::Login,
-        wire::refusal::{invalid, refuse},
-    },
-    model::{
-        container::Image,
-        image::{full_name, owner},
-        project::Project,
-        query::Principal,
-    },
+use crate::drivers::images::Login;
+use disco_model::{
+    container::Image,
+    image::{full_name, owner},
+    project::Project,
+    query::Principal,
 };
-use proto::v1;
+use proto::{
+    v1,
+    wire::refusal::{invalid, refuse},
+};
 use tonic::Status;
 
 /// # Errors

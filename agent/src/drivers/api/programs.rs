@@ -5,26 +5,22 @@
 //! The manager sends the program to each node that does not have it.
 
 use super::{Api, activity::Work};
-use crate::{
-    VERSION,
-    drivers::{
-        artifacts::Digest,
-        helpers,
-        programs::ProgramStore,
-        wire::{
-            from_proto,
-            refusal::{code_of, into_status, invalid, refuse, wrong_reply},
-        },
-    },
-    model::{
-        ids::NodeId,
-        io::Input,
-        limits::PROGRAM_BYTES_MAX,
-        query::{Answer, MemberView, Principal, Query, Request as Ask, StatusView, View},
+use crate::{VERSION, drivers::programs::ProgramStore};
+use disco_model::{
+    ids::NodeId,
+    io::Input,
+    limits::PROGRAM_BYTES_MAX,
+    query::{Answer, MemberView, Principal, Query, Request as Ask, StatusView, View},
+};
+use disco_os::{digest::Digest, helpers};
+use futures_lite::future::or;
+use proto::{
+    v1::{self, Done},
+    wire::{
+        from_proto,
+        refusal::{code_of, into_status, invalid, refuse, wrong_reply},
     },
 };
-use futures_lite::future::or;
-use proto::v1::{self, Done};
 use std::{io, time::Duration};
 use tonic::{Status, Streaming};
 

@@ -5,25 +5,22 @@
 //! successfully.
 
 use super::{Api, authorizer::denied, tasks::logs::Replies};
-use crate::{
-    drivers::{
-        images::{ImageName, NewImage},
-        pki,
-        wire::refusal::{refuse, wrong_reply},
-    },
-    model::{
-        digest::Digest,
-        ids::NodeId,
-        image::{full_name, owner},
-        node::NodeState,
-        query::Principal,
-    },
-};
+use crate::drivers::images::{ImageName, NewImage};
 use async_channel::Sender;
 use async_io::Timer;
+use disco_model::{
+    digest::Digest,
+    ids::NodeId,
+    image::{full_name, owner},
+    node::NodeState,
+    query::Principal,
+};
 use futures_lite::{AsyncWriteExt, FutureExt, StreamExt, future::pending, stream};
-use proto::v1::{self, forward_reply::Reply, forward_request::Request as Wire, push_progress::Progress, write_request::Op};
-use proto::with_timeout;
+use proto::{
+    v1::{self, forward_reply::Reply, forward_request::Request as Wire, push_progress::Progress, write_request::Op},
+    wire::refusal::{refuse, wrong_reply},
+    with_timeout,
+};
 use smol::Async;
 use std::{
     io,
@@ -103,7 +100,7 @@ impl Push {
         let (managers, missing) = self.copy_to_managers(&image).await?;
         let (digest, bytes) = (image.digest.to_string(), image.bytes);
         let set = v1::ImageSet { name: self.name.clone(), digest: digest.clone(), bytes };
-        let write = v1::WriteRequest { client: u64::from_be_bytes(pki::random_bytes()), sequence: 1, op: Some(Op::ImageSet(set)) };
+        let write = v1::WriteRequest { client: u64::from_be_bytes(disco_pki::random_bytes()), sequence: 1, op: Some(Op::ImageSet(set)) };
         // Write with an administrator's rights, because `push` has already checked the caller's rights.
         match self.api.settle(Principal::Admin, Wire::Write(write)).await? {
             Reply::Write(reply) => Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index: reply.index }),

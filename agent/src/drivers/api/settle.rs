@@ -5,19 +5,17 @@
 //! leader until the request times out.
 
 use super::Api;
-use crate::{
-    drivers::{
-        file_access,
-        wire::{admins, from_proto, projects, refusal, to_proto},
-    },
-    model::{
-        ids::NodeId,
-        limits::{REQUEST_TIMEOUT_MS, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_INIT_MS_MAX},
-        query::{Answer, PlannedChange, Principal, Request, UserChange},
-    },
+use crate::drivers::file_access;
+use disco_model::{
+    ids::NodeId,
+    limits::{REQUEST_TIMEOUT_MS, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_INIT_MS_MAX},
+    query::{Answer, PlannedChange, Principal, Request, UserChange},
 };
 use futures_lite::FutureExt;
-use proto::v1::{self, forward_reply::Reply, forward_request::Request as Wire};
+use proto::{
+    v1::{self, forward_reply::Reply, forward_request::Request as Wire},
+    wire::{admins, from_proto, projects, refusal, to_proto},
+};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 

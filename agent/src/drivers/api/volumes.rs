@@ -11,28 +11,25 @@ use super::{
     Api,
     copies::{self, Pieces},
 };
-use crate::{
-    drivers::{
-        pki,
-        runner::wire::{VolumeAnswer, VolumeData, VolumeWork},
-        wire::{
-            from_proto,
-            refusal::{refuse, wrong_reply},
-        },
-    },
-    model::{
-        codec,
-        disk::{DiskAnswer, DiskChange, DiskOrder, DiskStep},
-        ids::NodeId,
-        io::{Input, Provided},
-        node::NodeState,
-        query::Principal,
-    },
+use disco_model::{
+    codec,
+    disk::{DiskAnswer, DiskChange, DiskOrder, DiskStep},
+    ids::NodeId,
+    io::{Input, Provided},
+    node::NodeState,
+    query::Principal,
+    runner::{VolumeAnswer, VolumeData, VolumeWork},
 };
 use futures_lite::{StreamExt, future, stream};
-use proto::v1::{
-    self, forward_reply::Reply, forward_request::Request as Wire, volume_input::Input as In, volume_output::Output as Out,
-    write_request::Op,
+use proto::{
+    v1::{
+        self, forward_reply::Reply, forward_request::Request as Wire, volume_input::Input as In, volume_output::Output as Out,
+        write_request::Op,
+    },
+    wire::{
+        from_proto,
+        refusal::{refuse, wrong_reply},
+    },
 };
 use std::{sync::Arc, time::Duration};
 use tonic::{Status, Streaming};
@@ -248,7 +245,7 @@ fn refused(answer: VolumeAnswer) -> Status {
 }
 
 async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces: Pieces) -> Result<v1::VolumeData, Status> {
-    let import = u64::from_be_bytes(pki::random_bytes());
+    let import = u64::from_be_bytes(disco_pki::random_bytes());
     let status = api.leaders_status(principal.clone()).await?;
     let (node, address) = if ask.node.is_empty() { roomiest(&status)? } else { place_of(&status, &ask.node)? };
     let replace = ask.work == REPLACE;
@@ -291,7 +288,7 @@ async fn until_usable(api: &Arc<Api>, principal: &Principal, mut status: v1::Sta
 }
 
 async fn write(api: &Arc<Api>, principal: Principal, op: Op) -> Result<(), Status> {
-    let write = v1::WriteRequest { client: u64::from_be_bytes(pki::random_bytes()), sequence: 1, op: Some(op) };
+    let write = v1::WriteRequest { client: u64::from_be_bytes(disco_pki::random_bytes()), sequence: 1, op: Some(op) };
     match api.settle(principal, Wire::Write(write)).await? {
         Reply::Write(_) => Ok(()),
         _ => Err(wrong_reply()),

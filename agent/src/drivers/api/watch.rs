@@ -2,10 +2,12 @@
 //! it differs from the previous result.
 
 use super::Api;
-use crate::drivers::wire::refusal::wrong_reply;
 use async_channel::Receiver;
 use futures_lite::{FutureExt, Stream, stream};
-use proto::v1::{self, forward_reply::Reply, forward_request::Request as Wire};
+use proto::{
+    v1::{self, forward_reply::Reply, forward_request::Request as Wire},
+    wire::refusal::wrong_reply,
+};
 use std::{sync::Arc, time::Duration};
 use tonic::{Request, Status};
 

@@ -5,8 +5,8 @@
 //! stored it, so that a failed upload can be repeated.
 
 use super::keeper::Store;
-use crate::model::{backup, copies::BucketAccess};
 use disco_copies::{GET_BYTES_MAX, Place, is_name};
+use disco_model::{backup, copies::BucketAccess};
 use ring::digest::{Context, SHA256};
 use sigv4_ec2::{Credentials, S3};
 use std::{
@@ -139,7 +139,7 @@ impl Place for BucketFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{backup::Bucket, secret::SecretValue};
+    use disco_model::{backup::Bucket, secret::SecretValue};
 
     #[test]
     fn a_node_can_neither_change_a_file_nor_leave_its_repository() {

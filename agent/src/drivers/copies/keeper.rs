@@ -1,10 +1,11 @@
 //! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir. The files are encrypted, and this node does
 //! not need the key to store them.
 
-use super::message::{FileAnswer, FileAsk, FromChild, NAMES_MAX, PIECE_BYTES};
-use crate::{drivers::room, model::codec};
 use async_channel::{Receiver, Sender};
 use disco_copies::{Folder, GET_BYTES_MAX, Place, is_name};
+use disco_model::codec;
+use disco_os::room;
+use disco_runner::copies::message::{FileAnswer, FileAsk, FromChild, NAMES_MAX, PIECE_BYTES};
 use std::{
     fs::{DirBuilder, File},
     io::{self, ErrorKind, Read},

@@ -1,11 +1,4 @@
-//! Backups ("copies") of volumes. This module contains the process that reads and writes a volume's data, and the code that stores the
-//! files of backup repositories.
-//!
-//! The process `discod __copy` is a child of the runner, because only the runner may read the data of all services. The process accesses
-//! repository files by sending requests to the daemon over a socket. The daemon forwards these requests to the leader, and the leader
-//! forwards them to the node that stores the repository.
+//! Stores the files of the repositories that hold backups ("copies") of volumes.
 
 pub mod bucket;
-pub mod child;
 pub mod keeper;
-pub mod message;

@@ -3,7 +3,7 @@
 
 mod route53;
 
-use crate::model::dns::{DnsAccess, DnsCall, DnsProvider};
+use disco_model::dns::{DnsAccess, DnsCall, DnsProvider};
 use serde_json::json;
 use std::net::IpAddr;
 

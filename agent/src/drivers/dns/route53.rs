@@ -4,7 +4,7 @@
 //! The marker shows which addresses the cluster has set itself. The cluster never changes address records that do not match the marker.
 //! This also holds if someone has replaced the cluster's own records with others.
 
-use crate::model::{
+use disco_model::{
     codec,
     dns::{DnsAccess, ROUTE53},
 };

@@ -5,14 +5,16 @@
 
 use super::{
     blobs::Store,
-    inflate::inflate,
     manifest::{Blob, Choice, Manifest, parse},
     name::ImageName,
-    tar::{Entry, Kind, Tar},
 };
-use crate::model::{
+use disco_model::{
     digest::Digest,
     limits::{IMAGE_ARCHIVE_FILES_MAX, IMAGE_MANIFEST_BYTES_MAX},
+};
+use disco_runner::archives::{
+    inflate::inflate,
+    tar::{Entry, Kind, Tar},
 };
 use serde::Deserialize;
 use serde_json::json;

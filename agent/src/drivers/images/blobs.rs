@@ -11,13 +11,16 @@ use super::{
     manifest::Blob,
     record::{Document, ImageRecord},
 };
-use crate::{
-    drivers::{plain_file, process::replace_unsynced, room},
-    model::{
-        codec,
-        digest::Digest,
-        limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX},
-    },
+use disco_model::{
+    codec,
+    digest::Digest,
+    limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX},
+};
+use disco_os::{
+    digest::{Hashing, digest_of, finished},
+    plain_file,
+    process::replace_unsynced,
+    room,
 };
 use ring::digest::{Context, SHA256};
 use std::{
@@ -285,40 +288,4 @@ impl Part {
         fs::rename(&self.path, &self.end)?;
         Ok(true)
     }
-}
-
-/// Computes the SHA-256 of everything that is read through it.
-pub struct Hashing<R> {
-    from: R,
-    hash: Context,
-}
-
-impl<R: Read> Hashing<R> {
-    pub fn new(from: R) -> Hashing<R> {
-        Hashing { from, hash: Context::new(&SHA256) }
-    }
-
-    /// The digest of what was read so far.
-    pub fn finish(self) -> Digest {
-        finished(self.hash)
-    }
-}
-
-impl<R: Read> Read for Hashing<R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = self.from.read(into)?;
-        self.hash.update(&into[..read]);
-        Ok(read)
-    }
-}
-
-/// The SHA-256 of some bytes.
-pub fn digest_of(bytes: &[u8]) -> Digest {
-    let mut hash = Context::new(&SHA256);
-    hash.update(bytes);
-    finished(hash)
-}
-
-fn finished(hash: Context) -> Digest {
-    Digest::new(hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
 }

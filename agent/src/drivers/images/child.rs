@@ -1,9 +1,8 @@
 //! Starts the child process `discod __fetch` from the daemon, and receives its messages.
 
 use super::order::{Order, Report};
-use crate::drivers::{
-    helpers,
-    runner::wire,
+use disco_os::{
+    frame, helpers,
     syscall::{ChildSetup, prepare_child},
 };
 use smol::Async;
@@ -40,7 +39,7 @@ impl FetchChild {
         command.arg0("discod").arg("__fetch").current_dir("/").stdin(input).stdout(Stdio::null());
         prepare_child(&mut command, ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true });
         let child = helpers::unblock(move || command.spawn().map(|child| Running(Some(child)))).await?;
-        wire::send(&mut socket, order).await?;
+        frame::send(&mut socket, order).await?;
         Ok(FetchChild { socket, _child: child })
     }
 
@@ -49,7 +48,7 @@ impl FetchChild {
     /// # Errors
     /// The child has ended early.
     pub async fn next(&mut self) -> io::Result<Report> {
-        wire::receive(&mut self.socket).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        frame::receive(&mut self.socket).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 }
 

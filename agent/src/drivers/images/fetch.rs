@@ -6,26 +6,21 @@
 
 use super::{
     archive,
-    blobs::{Part, Store, digest_of},
+    blobs::{Part, Store},
     http::Failure,
     manifest::Blob,
     name::ImageName,
-    order::{self, Login, Order, Report, Work},
+    order::{Login, Order, Report, Work},
     patience::Patience,
     record::{Document, ImageRecord, volumes_of},
     registry::Registry,
 };
-use crate::{
-    drivers::{
-        runner::wire::{LayerAnswer, Request},
-        syscall,
-    },
-    model::{
-        digest::Digest,
-        limits::{IMAGE_MANIFEST_BYTES_MAX, LAYERS_FETCHED_MAX},
-    },
+use disco_model::{
+    digest::Digest,
+    limits::{IMAGE_MANIFEST_BYTES_MAX, LAYERS_FETCHED_MAX},
+    runner::{LayerAnswer, Request},
 };
-use proto::SocketPath;
+use disco_os::{digest::digest_of, frame::blocking, socket_path::SocketPath, syscall};
 use std::{
     fs::File,
     io::{self, Read},
@@ -49,7 +44,7 @@ const REPORT_EVERY: Duration = Duration::from_millis(500);
 pub fn main() -> ExitCode {
     syscall::tune_memory();
     let Some(mut socket) = syscall::take_descriptor_3().map(UnixStream::from) else { return ExitCode::FAILURE };
-    let Ok(Some(order)) = order::receive::<Order>(&mut socket) else { return ExitCode::FAILURE };
+    let Ok(Some(order)) = blocking::receive::<Order>(&mut socket) else { return ExitCode::FAILURE };
     if end_with_the_daemon(&socket).is_err() {
         return ExitCode::FAILURE;
     }
@@ -82,7 +77,7 @@ struct Daemon {
 impl Daemon {
     fn report(&self, report: &Report) {
         let mut socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner);
-        if order::send(&mut socket.0, report).is_err() {
+        if blocking::send(&mut socket.0, report).is_err() {
             exit(1);
         }
         socket.1 = Instant::now();
@@ -284,11 +279,11 @@ impl Job {
     fn hand_over(&self, runner: &Path, request: &Request, blob: &Digest) -> io::Result<Option<LayerAnswer>> {
         let mut layer = File::open(self.store.path(blob))?;
         let mut stream = UnixStream::connect(SocketPath::of(runner)?.as_path())?;
-        order::send(&mut stream, request)?;
+        blocking::send(&mut stream, request)?;
         let sent = io::copy(&mut layer, &mut stream);
         // If the runner refuses the layer, it sends the reason and closes the connection, which makes `copy` fail. So prefer the runner's
         // answer to the error from `copy`.
-        match order::receive(&mut stream) {
+        match blocking::receive(&mut stream) {
             Ok(None) | Err(_) if sent.is_err() => Err(sent.expect_err("this was just checked")),
             answer => answer,
         }

@@ -5,7 +5,7 @@
 //! is identified by its digest.
 
 use super::health::Healthcheck;
-use crate::model::{
+use disco_model::{
     codec,
     container::ImageConfig,
     digest::Digest,

@@ -8,10 +8,8 @@ mod archive;
 mod blobs;
 mod child;
 pub mod fetch;
-pub mod fill;
 mod health;
 mod http;
-mod inflate;
 mod manifest;
 mod name;
 mod neighbours;
@@ -21,9 +19,6 @@ mod pushed;
 mod record;
 mod registry;
 mod sending;
-mod tar;
-mod tree;
-pub mod unpack;
 
 pub use manifest::Blob;
 pub use name::ImageName;
@@ -38,21 +33,16 @@ use self::{
     pushed::Pushed,
     record::ImageRecord,
 };
-use crate::{
-    drivers::{
-        helpers,
-        runner::wire::{self, Request},
-    },
-    model::{
-        container::{Image, ImageConfig},
-        digest::Digest,
-        image::owner,
-        limits::{IMAGES_FETCHED_MAX, NODE_LAYERS_MAX},
-    },
-};
 use async_io::Timer;
+use disco_model::{
+    container::{Image, ImageConfig},
+    digest::Digest,
+    image::owner,
+    limits::{IMAGES_FETCHED_MAX, NODE_LAYERS_MAX},
+    runner::Request,
+};
+use disco_os::{frame, helpers, socket_path::SocketPath};
 use futures_lite::FutureExt;
-use proto::SocketPath;
 use smol::{
     Async,
     lock::{Mutex as AsyncMutex, Semaphore},
@@ -319,6 +309,6 @@ impl Images {
 
 async fn ask(runner: &Path, request: Request) -> io::Result<Vec<Digest>> {
     let stream = Async::<UnixStream>::connect(SocketPath::of(runner)?.as_path()).await?;
-    wire::send(&mut &stream, &request).await?;
-    wire::receive(&mut &stream).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    frame::send(&mut &stream, &request).await?;
+    frame::receive(&mut &stream).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }

@@ -4,15 +4,13 @@
 //! digests. Its child process `discod __fetch` then parses the documents to find out which layers the image has.
 
 use super::{Images, blobs::Part, manifest::Blob, order::Work};
-use crate::{
-    drivers::{
-        helpers,
-        inbox::ReplicaHandle,
-        peers::{ImageDocuments, ImageSource, Peers},
-    },
-    model::{container::Image, digest::Digest, ids::NodeId, image::owner, limits::IMAGE_MANIFEST_BYTES_MAX, query::ImageSources},
+use crate::drivers::{
+    inbox::ReplicaHandle,
+    peers::{ImageDocuments, ImageSource, Peers},
 };
 use async_io::Timer;
+use disco_model::{container::Image, digest::Digest, ids::NodeId, image::owner, limits::IMAGE_MANIFEST_BYTES_MAX, query::ImageSources};
+use disco_os::helpers;
 use futures_lite::StreamExt;
 use proto::with_timeout;
 use std::{

@@ -1,16 +1,9 @@
-//! The messages between the daemon and its child process `discod __fetch`. Also has blocking functions that send and receive messages, for
-//! processes without async code.
+//! The messages between the daemon and its child process `discod __fetch`.
 
 use super::manifest::Blob;
-use crate::{
-    drivers::runner::wire::MESSAGE_BYTES_MAX,
-    model::{codec, digest::Digest, secret::SecretValue},
-};
+use disco_model::{digest::Digest, secret::SecretValue};
 use minicbor::{Decode, Encode};
-use std::{
-    fmt,
-    io::{self, ErrorKind, Read, Write},
-};
+use std::fmt;
 
 /// The credentials for a registry.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
@@ -130,33 +123,4 @@ pub enum Report {
     Failed(#[n(0)] String),
     #[n(4)]
     Volumes(#[n(0)] Vec<String>),
-}
-
-/// Sends one message, as `runner::wire::send` does.
-///
-/// # Errors
-/// The connection broke.
-pub fn send<T: Encode<()>>(stream: &mut impl Write, message: &T) -> io::Result<()> {
-    let bytes = codec::encode(message);
-    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes();
-    stream.write_all(&[&length[..], &bytes].concat())
-}
-
-/// Receives one message, as `runner::wire::receive` does. `None`: the connection has ended.
-///
-/// # Errors
-/// The connection broke, or the message is too long or malformed.
-pub fn receive<T: for<'b> Decode<'b, ()>>(stream: &mut impl Read) -> io::Result<Option<T>> {
-    let mut length = [0; 4];
-    match stream.read_exact(&mut length) {
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
-        read => read?,
-    }
-    let length = u32::from_le_bytes(length) as usize;
-    if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long")));
-    }
-    let mut bytes = vec![0; length];
-    stream.read_exact(&mut bytes)?;
-    codec::decode(&bytes).map(Some).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
 }

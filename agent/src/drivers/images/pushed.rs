@@ -2,8 +2,8 @@
 //! node fails.
 
 use super::{Images, Transfer, manifest::Blob};
-use crate::model::{container::Image, digest::Digest};
 use async_io::Timer;
+use disco_model::{container::Image, digest::Digest};
 use std::{
     collections::BTreeSet,
     os::fd::OwnedFd,

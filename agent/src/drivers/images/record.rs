@@ -1,7 +1,7 @@
 //! The parsed form of an image's JSON documents. A node stores it to avoid parsing the JSON again.
 
 use super::manifest::{Blob, Manifest, Platform, choose, parse, parse_config};
-use crate::model::{container::ImageConfig, digest::Digest};
+use disco_model::{container::ImageConfig, digest::Digest};
 use minicbor::{Decode, Encode};
 
 /// An index may name another index instead of a manifest. This is the maximum length of such a chain, including the manifest at its end.

@@ -8,8 +8,8 @@ use super::{
     name::{ImageName, is_loopback},
     order::Login,
 };
-use crate::model::{digest::Digest, limits::IMAGE_MANIFEST_BYTES_MAX};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use disco_model::{digest::Digest, limits::IMAGE_MANIFEST_BYTES_MAX};
 use serde::Deserialize;
 use std::{
     io::{self, ErrorKind, Read},

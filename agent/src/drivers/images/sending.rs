@@ -1,10 +1,8 @@
 //! Serves this node's images to other nodes.
 
 use super::{Images, manifest::Blob};
-use crate::{
-    drivers::{helpers, plain_file},
-    model::digest::Digest,
-};
+use disco_model::digest::Digest;
+use disco_os::{helpers, plain_file};
 use std::{
     fs::File,
     io::{Seek, SeekFrom},

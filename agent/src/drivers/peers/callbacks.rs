@@ -6,12 +6,10 @@
 //! So the node keeps the state `unreachable` and is never made a manager.
 
 use super::Peers;
-use crate::{
-    drivers::{pki::Expected, wire::from_proto},
-    model::ids::NodeId,
-};
 use async_channel::{Receiver, Sender};
-use proto::{CallbackId, Callbacks, Channel, ChannelLimits, v1, with_timeout};
+use disco_model::ids::NodeId;
+use disco_pki::Expected;
+use proto::{CallbackId, Callbacks, Channel, ChannelLimits, v1, wire::from_proto, with_timeout};
 use smol::Task;
 use std::{
     collections::BTreeMap,

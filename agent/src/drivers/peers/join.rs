@@ -1,14 +1,12 @@
 //! Asks a seed node (a node whose address this node was given) to let this node join the cluster: builds the request and interprets the
 //! answer.
 
-use crate::{
-    drivers::{
-        pki::{JoinToken, PkiError, Purpose, TokenProof},
-        wire::refusal::{code_of, unformed_id},
-    },
-    model::{command::KINDS_KNOWN, ids::NodeId, query::ManagerAddress},
+use disco_model::{command::KINDS_KNOWN, ids::NodeId, query::ManagerAddress};
+use disco_pki::{JoinToken, PkiError, Purpose, TokenProof};
+use proto::{
+    Channel, ChannelLimits, Message as _, Session, Spawner, v1,
+    wire::refusal::{code_of, unformed_id},
 };
-use proto::{Channel, ChannelLimits, Message as _, Session, Spawner, v1};
 use rustls::ClientConfig;
 use std::{collections::BTreeMap, sync::Arc};
 use tonic::{Code, Status};
@@ -123,7 +121,7 @@ fn is_final(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::drivers::wire::refusal::refuse;
+    use proto::wire::refusal::refuse;
 
     #[test]
     fn only_a_permanent_refusal_is_final() {

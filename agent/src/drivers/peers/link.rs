@@ -4,15 +4,13 @@
 //! the connection), the link reports this to the replica at once and drops the queued messages. The next message opens the stream again,
 //! after a pause that doubles from 50 ms to 500 ms. Dropping is safe, because Raft repeats important messages.
 
-use crate::{
-    drivers::inbox::ReplicaHandle,
-    model::{
-        ids::{MemberId, NodeId},
-        io::{Clocks, Input},
-        limits::RAFT_MESSAGE_BYTES_MAX,
-    },
-};
+use crate::drivers::inbox::ReplicaHandle;
 use async_channel::{Receiver, Sender};
+use disco_model::{
+    ids::{MemberId, NodeId},
+    io::{Clocks, Input},
+    limits::RAFT_MESSAGE_BYTES_MAX,
+};
 use futures_lite::{Stream, StreamExt, stream};
 use proto::{Channel, Spawner, v1::RaftBatch};
 use std::{

@@ -16,16 +16,15 @@ mod visit;
 pub use images::{ImageDocuments, ImageSource};
 
 use self::{link::Link, visit::Visit};
-use crate::{
-    drivers::{artifacts::Outgoing, inbox::ReplicaHandle, pki::Expected},
-    model::{
-        codec,
-        ids::{MemberId, NodeId},
-        io::{Access, Clocks, Input, Keyring},
-        limits::SCRIPT_HOOK_MS_MAX,
-        query::{ManagerAddress, Report},
-    },
+use crate::drivers::{artifacts::Outgoing, inbox::ReplicaHandle};
+use disco_model::{
+    codec,
+    ids::{MemberId, NodeId},
+    io::{Access, Clocks, Input, Keyring},
+    limits::SCRIPT_HOOK_MS_MAX,
+    query::{ManagerAddress, Report},
 };
+use disco_pki::Expected;
 use futures_lite::{Stream, StreamExt, stream};
 use proto::{Channel, ChannelLimits, Spawner, v1, v1::peer_client::PeerClient};
 use rustls::ClientConfig;

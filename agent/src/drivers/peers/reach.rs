@@ -5,14 +5,12 @@
 //! large ones.
 
 use super::Peers;
-use crate::{
-    drivers::{pki::Expected, wire::refusal::code_of},
-    model::{
-        ids::NodeId,
-        io::{Input, Obstacle},
-    },
+use disco_model::{
+    ids::NodeId,
+    io::{Input, Obstacle},
 };
-use proto::{Channel, WE_REJECTED_PEER_CERTIFICATE, v1::EchoData};
+use disco_pki::Expected;
+use proto::{Channel, WE_REJECTED_PEER_CERTIFICATE, v1::EchoData, wire::refusal::code_of};
 use std::time::Duration;
 use tonic::{Code, Status};
 

@@ -1,21 +1,19 @@
 //! Sends this node's regular report, and learns from the answer which node is the leader and which nodes are managers.
 
 use super::{Peers, visit::Visit};
-use crate::{
-    drivers::{
-        pki::NOT_A_MANAGER,
-        wire::{from_proto, refusal::code_of, to_proto},
-    },
-    model::{
-        authority::Authorities,
-        ids::NodeId,
-        io::Input,
-        query::{LogFacts, ManagerAddress, Report},
-        report::DOUBLED,
-        task::Orders,
-    },
+use disco_model::{
+    authority::Authorities,
+    ids::NodeId,
+    io::Input,
+    query::{LogFacts, ManagerAddress, Report},
+    report::DOUBLED,
+    task::Orders,
 };
-use proto::{PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE, v1};
+use disco_pki::NOT_A_MANAGER;
+use proto::{
+    PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE, v1,
+    wire::{from_proto, refusal::code_of, to_proto},
+};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 

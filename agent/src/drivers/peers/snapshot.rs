@@ -1,8 +1,11 @@
 //! Sends a snapshot in chunks, so that neither side needs memory for a second full copy.
 
-use crate::model::{ids::MemberId, limits::SNAPSHOT_BYTES_MAX};
+use disco_model::{ids::MemberId, limits::SNAPSHOT_BYTES_MAX};
 use futures_lite::{FutureExt, stream};
-use proto::{Channel, v1::SnapshotChunk, v1::peer_client::PeerClient};
+use proto::{
+    Channel,
+    v1::{SnapshotChunk, peer_client::PeerClient},
+};
 use std::{sync::Arc, time::Duration};
 use tonic::Status;
 

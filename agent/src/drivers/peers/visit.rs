@@ -1,7 +1,8 @@
 //! Decides which certificate a server must present before this node sends it a report. The requirement depends on how this node learned the
 //! server's address.
 
-use crate::{drivers::pki::Expected, model::query::ManagerAddress};
+use disco_model::query::ManagerAddress;
+use disco_pki::Expected;
 
 /// A node to ask, or an address where a node may be.
 #[derive(Clone, Debug, PartialEq, Eq)]

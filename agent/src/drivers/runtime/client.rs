@@ -9,22 +9,14 @@ use super::{
     fetches::{Fetches, OLD_RUNNER},
     has_records,
 };
-use crate::{
-    drivers::{
-        helpers, pki,
-        runner::{
-            container::volumes,
-            end_recorded, layers,
-            wire::{self, NodeInfo, Reply, Request},
-        },
-        task_logs::Logs,
-    },
-    model::{
-        io::Input,
-        task::{Exit, TaskCall, TaskEvent, TaskNumber},
-    },
-};
 use async_channel::{Receiver, Sender};
+use disco_model::{
+    io::Input,
+    runner::{NodeInfo, Reply, Request, VOLUMES},
+    task::{Exit, TaskCall, TaskEvent, TaskNumber},
+};
+use disco_os::{folder, frame, helpers};
+use disco_runner::{end_recorded, task_logs::Logs};
 use futures_lite::FutureExt;
 use proto::Spawner;
 use smol::Async;
@@ -92,7 +84,7 @@ impl Client {
     ) -> Client {
         // Begin at a random id, not at 0. The runner remembers the call ids of earlier daemons, and would mistake a new call with the same
         // id for a repeated call.
-        let last_id = u64::from_be_bytes(pki::random_bytes());
+        let last_id = u64::from_be_bytes(disco_pki::random_bytes());
         let (known, open) = (BTreeMap::new(), BTreeMap::new());
         let client = Client {
             place,
@@ -209,7 +201,7 @@ impl Client {
         // Dropping this task at the end of this function cancels it.
         let _reader = self.spawner.0.spawn(read(stream.clone(), heard));
         let mut writer = &*stream;
-        wire::send(&mut writer, &Request::Hello(self.node.clone())).await?;
+        frame::send(&mut writer, &Request::Hello(self.node.clone())).await?;
         if !self.learn(&replies).await {
             return Ok(Over::Broken);
         }
@@ -256,7 +248,7 @@ impl Client {
             _ => {}
         }
         let image = self.fetches.config_for(&call).await;
-        wire::send(writer, &Request::Call { id, call, image }).await
+        frame::send(writer, &Request::Call { id, call, image }).await
     }
 
     /// Receives the state of all tasks. `false`: the connection ended before all tasks were reported.
@@ -361,10 +353,10 @@ impl Client {
 fn delete_except_volumes(tasks: &Path) -> io::Result<()> {
     for entry in fs::read_dir(tasks)? {
         let entry = entry?;
-        if entry.file_name() == volumes::FOLDER {
+        if entry.file_name() == VOLUMES {
             log::info!("keeping {}: it has data of containers that an earlier release ran", entry.path().display());
         } else if entry.file_type()?.is_dir() {
-            layers::delete(&entry.path())?;
+            folder::delete(&entry.path())?;
         } else {
             fs::remove_file(entry.path())?;
         }
@@ -385,7 +377,7 @@ enum Next {
 async fn read(stream: Arc<Async<UnixStream>>, heard: Sender<Reply>) {
     let mut reader = &*stream;
     loop {
-        match wire::receive(&mut reader).await {
+        match frame::receive(&mut reader).await {
             Ok(Some(reply)) => {
                 if heard.send(reply).await.is_err() {
                     return;

@@ -1,14 +1,12 @@
 //! Connects to the runner, and starts it if it is not running.
 
 use super::Place;
-use crate::{
-    drivers::{
-        helpers,
-        syscall::{ChildSetup, prepare_child},
-    },
-    model::ids::NodeId,
+use disco_model::ids::NodeId;
+use disco_os::{
+    helpers,
+    socket_path::SocketPath,
+    syscall::{ChildSetup, prepare_child},
 };
-use proto::SocketPath;
 use smol::Async;
 use std::{
     io,

@@ -2,15 +2,13 @@
 //! get the memory and processor time of tasks (`disco top`), work on a volume, and replace the runner's program (`disco upgrade`).
 
 use super::{Place, connect::connect, renew};
-use crate::{
-    drivers::{
-        programs::ProgramStore,
-        runner::wire::{self, ExecInput, ExecOrder, ExecOutput, NodeInfo, Request, Usage, VolumeAnswer, VolumeWork},
-    },
-    model::limits::EXECS_MAX,
+use crate::drivers::programs::ProgramStore;
+use disco_model::{
+    limits::EXECS_MAX,
+    runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, Request, Usage, VolumeAnswer, VolumeWork},
 };
+use disco_os::{frame, socket_path::SocketPath};
 use futures_lite::AsyncWriteExt;
-use proto::SocketPath;
 use smol::{
     Async,
     lock::{Semaphore, SemaphoreGuardArc},
@@ -65,8 +63,8 @@ impl RunnerHandle {
             Some(user) => Request::ExecAs { order, user },
             None => Request::Exec(order),
         };
-        wire::send(&mut &stream, &request).await?;
-        match wire::receive(&mut &stream).await? {
+        frame::send(&mut &stream, &request).await?;
+        match frame::receive(&mut &stream).await? {
             Some(ExecOutput::Started) => Ok(Some(ExecConnection { stream: Arc::new(stream), _place: place })),
             Some(ExecOutput::Refused(why)) => Err(io::Error::new(ErrorKind::InvalidInput, why)),
             None if has_user => Err(io::Error::other("it may be too old for `--user`; `disco upgrade` replaces it")),
@@ -84,8 +82,8 @@ impl RunnerHandle {
         let Ok(stream) = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await else {
             return Ok(Usage { tasks: Vec::new() });
         };
-        wire::send(&mut &stream, &Request::Usage).await?;
-        wire::receive(&mut &stream).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        frame::send(&mut &stream, &Request::Usage).await?;
+        frame::receive(&mut &stream).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 }
 
@@ -100,7 +98,7 @@ impl RunnerHandle {
         let _runner = connect(&self.place, self.node.node).await?;
         let stream = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await?;
         let device = self.node.volumes_device.clone();
-        wire::send(&mut &stream, &Request::Volume { cluster: self.node.cluster, name, number, work, size, device }).await?;
+        frame::send(&mut &stream, &Request::Volume { cluster: self.node.cluster, name, number, work, size, device }).await?;
         Ok(VolumeConnection(stream))
     }
 }
@@ -117,7 +115,7 @@ impl VolumeConnection {
         (&self.0).write_all(&data).await
     }
 
-    /// Like `wire::send`, but for a message that is already encoded.
+    /// Like `disco_os::frame::send`, but for a message that is already encoded.
     ///
     /// # Errors
     /// The runner or its child is gone.
@@ -132,7 +130,7 @@ impl VolumeConnection {
     /// # Errors
     /// The runner or its child is gone.
     pub async fn read_message(&self) -> io::Result<Option<Vec<u8>>> {
-        wire::receive_bytes(&mut &self.0).await
+        frame::receive_bytes(&mut &self.0).await
     }
 
     /// Ends the connection in both directions.
@@ -147,7 +145,7 @@ impl VolumeConnection {
         // Ignore a failure. The shutdown fails if the runner has closed the connection, but the runner may have sent its answer before
         // closing.
         let _ = self.0.get_ref().shutdown(Shutdown::Write);
-        wire::receive(&mut &self.0).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        frame::receive(&mut &self.0).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 }
 
@@ -185,7 +183,7 @@ impl ExecConnection {
     /// # Errors
     /// The runner is gone.
     pub async fn read(&self) -> io::Result<Option<ExecOutput>> {
-        wire::receive(&mut &*self.stream).await
+        frame::receive(&mut &*self.stream).await
     }
 }
 
@@ -199,7 +197,7 @@ impl ExecWriter {
     /// # Errors
     /// The runner is gone.
     pub async fn write(&self, input: &ExecInput) -> io::Result<()> {
-        wire::send(&mut &*self.0, input).await
+        frame::send(&mut &*self.0, input).await
     }
 
     /// Ends the program.

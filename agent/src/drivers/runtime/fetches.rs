@@ -1,21 +1,18 @@
 //! Fetches the images of tasks, and hands their layers to the runner. Removes images that no task needs any more.
 
 use super::{Place, Report, connect::connect};
-use crate::{
-    drivers::{
-        helpers,
-        images::{Images, Login},
-        runner::{container, layers, wire::NodeInfo},
-    },
-    model::{
-        container::{Image, ImageConfig},
-        digest::Digest,
-        io::Input,
-        secret::SecretValue,
-        task::{ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber},
-    },
-};
+use crate::drivers::images::{Images, Login};
 use async_io::Timer;
+use disco_model::{
+    container::{Image, ImageConfig},
+    digest::Digest,
+    io::Input,
+    runner::NodeInfo,
+    secret::SecretValue,
+    task::{ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber},
+};
+use disco_os::helpers;
+use disco_runner::{container, layers};
 use proto::Spawner;
 use std::{
     collections::{BTreeMap, BTreeSet},

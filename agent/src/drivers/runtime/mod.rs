@@ -8,15 +8,10 @@ mod old_logs;
 pub mod renew;
 
 use self::{client::Client, exec::RunnerHandle, fetches::Fetches};
-use crate::{
-    drivers::{
-        images::Images,
-        runner::wire::{self, NodeInfo},
-        task_logs::Logs,
-    },
-    model::{io::Input, task::TaskCall},
-};
+use crate::drivers::images::Images;
 use async_channel::Sender;
+use disco_model::{io::Input, runner::NodeInfo, task::TaskCall};
+use disco_runner::task_logs::Logs;
 use proto::Spawner;
 use std::{
     fs,
@@ -51,7 +46,7 @@ pub struct Place {
 
 impl Place {
     fn socket(&self) -> PathBuf {
-        self.service.clone().unwrap_or_else(|| self.tasks.join(wire::SOCKET))
+        self.service.clone().unwrap_or_else(|| self.tasks.join(disco_model::runner::SOCKET))
     }
 }
 

@@ -3,7 +3,7 @@
 //! A task started by such a release writes to its log directly. The task has the file open, so it keeps writing to the file after the
 //! move.
 
-use crate::drivers::{runner::record, task_logs::folder_name};
+use disco_runner::{record, task_logs::folder_name};
 use std::{fs, io, path::Path};
 
 /// Moves the log of each task that has a record, and the logs in `tasks/forgotten`.

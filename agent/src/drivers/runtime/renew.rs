@@ -1,12 +1,8 @@
 //! Asks the runner to replace its own program while the tasks keep running. See `runner::renewal`.
 
-use crate::drivers::{
-    artifacts::Digest,
-    helpers,
-    runner::wire::{self, Renewal, Request},
-};
+use disco_model::runner::{Renewal, Request};
+use disco_os::{digest::Digest, frame, helpers, socket_path::SocketPath};
 use futures_lite::FutureExt;
-use proto::SocketPath;
 use smol::Async;
 use std::{
     env,
@@ -44,8 +40,8 @@ pub async fn renew(socket: &Path, own: impl FnOnce() -> io::Result<Digest> + Sen
         return Ok(Renewed::Before);
     }
     let program = env::current_exe()?.to_string_lossy().into_owned();
-    wire::send(&mut &stream, &Request::Renew { program }).await?;
-    match in_time(ANSWERS_WITHIN, wire::receive(&mut &stream)).await? {
+    frame::send(&mut &stream, &Request::Renew { program }).await?;
+    match in_time(ANSWERS_WITHIN, frame::receive(&mut &stream)).await? {
         Some(Renewal::Done) => Ok(Renewed::Now),
         Some(Renewal::Refused(why)) => Err(io::Error::other(why)),
         None => Err(io::Error::new(ErrorKind::UnexpectedEof, "the runner has ended, or it is too old to be replaced while tasks run")),
@@ -58,8 +54,8 @@ pub async fn renew(socket: &Path, own: impl FnOnce() -> io::Result<Digest> + Sen
 /// The runner does not answer, or does not know this request.
 pub async fn program_of(socket: &Path) -> io::Result<Option<String>> {
     let Some(stream) = connect(socket).await? else { return Ok(None) };
-    wire::send(&mut &stream, &Request::Program).await?;
-    in_time(TELLS_WITHIN, wire::receive(&mut &stream)).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into()).map(Some)
+    frame::send(&mut &stream, &Request::Program).await?;
+    in_time(TELLS_WITHIN, frame::receive(&mut &stream)).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into()).map(Some)
 }
 
 async fn connect(socket: &Path) -> io::Result<Option<Async<UnixStream>>> {

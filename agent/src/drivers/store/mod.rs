@@ -17,14 +17,12 @@ mod thread;
 pub use error::StoreError;
 pub use thread::{StoreHandle, spawn};
 
-use crate::{
-    drivers::process,
-    model::{
-        ids::MemberId,
-        io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
-        limits,
-    },
+use disco_model::{
+    ids::MemberId,
+    io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
+    limits,
 };
+use disco_os::process;
 use overlay::Overlay;
 use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError, WriteTransaction,

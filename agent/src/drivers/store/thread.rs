@@ -1,7 +1,7 @@
 //! The store has its own thread, so that a slow disk does not delay heartbeats.
 
 use super::Store;
-use crate::model::io::Batch;
+use disco_model::io::Batch;
 use std::{
     io,
     sync::mpsc::{SyncSender, sync_channel},

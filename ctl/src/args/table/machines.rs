@@ -1,14 +1,14 @@
 //! The commands for nodes, instances and join tokens, for administrators and their certificates, and for upgrades.
 
 use super::{Command, STALE, Spec, YES, may_have, needs, switch, valued};
-use crate::args::{
-    spec::{Flag, ParsedArguments},
-    units,
+use crate::{
+    args::{
+        spec::{Flag, ParsedArguments},
+        units,
+    },
+    terminal::message::Failure,
 };
-use crate::terminal::message::Failure;
-use agent::model::instance::InstanceDesired;
-use agent::model::limits;
-use agent::model::node::Role;
+use disco_model::{instance::InstanceDesired, limits, node::Role};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeCommand {

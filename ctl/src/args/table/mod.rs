@@ -24,7 +24,7 @@ pub use volumes::VolumeCommand;
 
 use super::spec::{self, Flag, Operand};
 use crate::terminal::message::Failure;
-use agent::model::spelling::nearest;
+use disco_model::spelling::nearest;
 use std::net::SocketAddr;
 
 /// A row of the table: one command.

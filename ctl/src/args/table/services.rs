@@ -1,13 +1,14 @@
 //! The commands for services, tasks and logs, and `eval` and `repl`.
 
-use super::folder::NO_WAIT;
-use super::{ALL, Command, FOLLOW, STALE, Spec, YES, may_have, needs, switch, takes_rest, valued};
-use crate::args::{
-    spec::{Flag, ParsedArguments},
-    units::{self, Since},
+use super::{ALL, Command, FOLLOW, STALE, Spec, YES, folder::NO_WAIT, may_have, needs, switch, takes_rest, valued};
+use crate::{
+    args::{
+        spec::{Flag, ParsedArguments},
+        units::{self, Since},
+    },
+    terminal::message::Failure,
 };
-use crate::terminal::message::Failure;
-use agent::model::limits;
+use disco_model::limits;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceCommand {
@@ -246,8 +247,7 @@ fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::tests::each_line_means;
-    use crate::terminal::local_time::LocalTime;
+    use crate::{args::tests::each_line_means, terminal::local_time::LocalTime};
 
     fn web() -> Logs {
         Logs { service: "web".into(), task: None, follow: false, since: None, tail: None, times: false, requests: false }

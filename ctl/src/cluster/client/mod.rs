@@ -11,18 +11,25 @@ mod older;
 pub mod projects;
 mod requests;
 
-use crate::folder::context::{Context, Identity};
-use crate::terminal::message::Failure;
-use agent::drivers::pki::{Expected, Managers, NOT_A_MANAGER, Trust, UNKNOWN_ADMIN, UNKNOWN_MANAGER};
-use agent::drivers::wire::refusal::code_of;
-use agent::model::{ids::NodeId, instance::parameter, limits};
-use proto::v1::{self, disco_client::DiscoClient};
-use proto::{Channel, ChannelLimits, PEER_REJECTED_OUR_CERTIFICATE, Spawner, WE_REJECTED_PEER_CERTIFICATE, with_timeout};
-use std::collections::BTreeSet;
-use std::future::Future;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use crate::{
+    folder::context::{Context, Identity},
+    terminal::message::Failure,
+};
+use disco_model::{ids::NodeId, instance::parameter, limits};
+use disco_pki::{Expected, Managers, NOT_A_MANAGER, Trust, UNKNOWN_ADMIN, UNKNOWN_MANAGER};
+use proto::{
+    Channel, ChannelLimits, PEER_REJECTED_OUR_CERTIFICATE, Spawner, WE_REJECTED_PEER_CERTIFICATE,
+    v1::{self, disco_client::DiscoClient},
+    wire::refusal::code_of,
+    with_timeout,
+};
+use std::{
+    collections::BTreeSet,
+    future::Future,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 use tonic::{Code, Response, Status};
 
 /// Time limit for one attempt at one address. Without this limit, a node that hangs would use up the time for all other addresses.
@@ -420,7 +427,7 @@ pub fn mismatched() -> CallError {
 
 /// A random 64-bit number. Two calls practically never return the same number.
 pub fn random() -> u64 {
-    u64::from_le_bytes(agent::drivers::pki::random_bytes())
+    u64::from_le_bytes(disco_pki::random_bytes())
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! workers. After this proof, the client discards the key and sends its requests over the same connection.
 
 use super::{Client, Key};
-use agent::drivers::pki::{self, Expected, Managers, Subject, Trust};
+use disco_pki::{Expected, Managers, Subject, Trust};
 use proto::{Channel, ChannelLimits, v1, v1::disco_client::DiscoClient, with_timeout};
 use std::{sync::Arc, time::Duration};
 
@@ -21,8 +21,8 @@ impl Client {
 async fn proven(client: &Client, address: &str, trust: &Arc<Trust>, managers: &Managers) -> Option<DiscoClient<Channel>> {
     let tls = trust.client_tls(Expected::Unproven(managers.clone(), Arc::default()));
     let channel = Channel::tcp(client.spawner.clone(), address.to_owned(), tls, ChannelLimits::default());
-    let key = pki::new_key();
-    let csr = pki::new_csr(&key).ok()?;
+    let key = disco_pki::new_key();
+    let csr = disco_pki::new_csr(&key).ok()?;
     let reply = channel.admin_client().issue_admin(v1::IssueAdminRequest { csr, ..Default::default() }).await.ok()?.into_inner();
     let (known, _) = trust.certificates()?;
     let signed = Trust::new();

@@ -3,13 +3,13 @@
 //! Each method returns an error if the request is refused, or if no node answers in time.
 
 use super::{ATTEMPT_MAX, CallError, Client, mismatched, worth_another_try};
-use agent::drivers::wire::refusal::code_of;
-use agent::model::limits::BACKUP_PIECE_BYTES;
-use agent::model::project::Project;
+use disco_model::{limits::BACKUP_PIECE_BYTES, project::Project};
 use futures_lite::{StreamExt as _, stream};
-use proto::v1::{self, read_reply, read_request, write_request};
-use std::sync::Arc;
-use std::time::Duration;
+use proto::{
+    v1::{self, read_reply, read_request, write_request},
+    wire::refusal::code_of,
+};
+use std::{sync::Arc, time::Duration};
 use tonic::{Code, Status, Streaming};
 
 /// Limit for one attempt at a request that runs a script: a little more than the node's own limit.

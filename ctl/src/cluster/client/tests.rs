@@ -2,16 +2,19 @@
 
 use super::*;
 use crate::terminal::out::now_ms;
-use agent::drivers::pki::{Authority, check_csr, new_key, pem, public_key};
-use agent::model::ids::ClusterId;
-use agent::model::io::Keyring;
+use disco_model::{ids::ClusterId, io::Keyring};
+use disco_pki::{Authority, check_csr, new_key, pem, public_key};
 use futures_lite::{StreamExt as _, stream};
-use proto::v1::{self, disco_server::Disco, write_request};
-use proto::{Listener, Routes, ServerLimits};
-use std::collections::VecDeque;
-use std::path::Path;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use proto::{
+    Listener, Routes, ServerLimits,
+    v1::{self, disco_server::Disco, write_request},
+};
+use std::{
+    collections::VecDeque,
+    path::Path,
+    pin::Pin,
+    sync::{Arc, Mutex},
+};
 use tonic::Request;
 
 /// A fake node. It answers writes with the prepared answers, in order, and records the client id and the sequence number of each write.

@@ -1,6 +1,6 @@
 //! Completes what the user types in `disco repl`: JavaScript names, members of `cluster`, and names of services and nodes.
 
-use agent::model::project::Project;
+use disco_model::project::Project;
 use proto::v1;
 
 /// The members of `cluster` that are available on the leader, which evaluates the expressions (see `disco.d.ts`).

@@ -7,16 +7,20 @@ mod complete;
 mod history;
 mod variables;
 
-use super::eval::{CANNOT, evaluate, to_json};
-use super::session::ClusterSession;
+use super::{
+    eval::{CANNOT, evaluate, to_json},
+    session::ClusterSession,
+};
 use crate::terminal::message::{Exit, Failure};
-use agent::model::project::Project;
 use complete::Words;
+use disco_model::project::Project;
 use history::HistoryFile;
-use rustyline::completion::Completer;
-use rustyline::error::ReadlineError;
-use rustyline::history::{History as _, MemHistory};
-use rustyline::{CompletionType, Config, Editor, Helper};
+use rustyline::{
+    CompletionType, Config, Editor, Helper,
+    completion::Completer,
+    error::ReadlineError,
+    history::{History as _, MemHistory},
+};
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 use variables::Variables;
 

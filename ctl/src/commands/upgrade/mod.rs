@@ -11,20 +11,26 @@ mod node;
 mod runner;
 
 use super::session::ClusterSession;
-use crate::args::table::Upgrade;
-use crate::cluster::client::CallError;
-use crate::folder::programs::{Places, Program};
-use crate::provider::site_of;
-use crate::terminal::message::{Exit, Failure};
-use crate::terminal::progress::Progress;
-use crate::terminal::prompt::ask;
-use agent::model::node::UNREACHABLE;
+use crate::{
+    args::table::Upgrade,
+    cluster::client::CallError,
+    folder::programs::{Places, Program},
+    provider::site_of,
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+        prompt::ask,
+    },
+};
+use disco_model::node::UNREACHABLE;
 use node::{Target, end_trial, look, replace};
 use proto::v1::{self, write_request::Op};
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    path::PathBuf,
+    rc::Rc,
+    time::{Duration, Instant},
+};
 use tonic::Code;
 
 const WHAT: &str = "cannot upgrade the cluster";

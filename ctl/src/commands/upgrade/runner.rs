@@ -4,14 +4,14 @@
 //! it did when it installed the nodes.
 
 use super::{ClusterSession, look};
-use crate::folder::programs::Program;
-use crate::provider::site_of;
-use crate::terminal::message::Failure;
-use crate::terminal::progress::Progress;
-use agent::drivers::artifacts::Digest;
+use crate::{
+    folder::programs::Program,
+    provider::site_of,
+    terminal::{message::Failure, progress::Progress},
+};
+use disco_os::digest::Digest;
 use proto::v1;
-use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::{collections::BTreeMap, rc::Rc};
 
 /// The program that a node and its runner must have.
 pub struct Wanted {

@@ -13,12 +13,14 @@ mod ports;
 mod process;
 mod surroundings;
 
-use super::load::{ReadText, plain_path};
-use super::notes::Notes;
-use super::secrets::Secrets;
-use super::variables::Variables;
-use super::yaml::{Entry, Map, Node, Place, Value};
-use agent::model::spelling::nearest;
+use super::{
+    load::{ReadText, plain_path},
+    notes::Notes,
+    secrets::Secrets,
+    variables::Variables,
+    yaml::{Entry, Map, Node, Place, Value},
+};
+use disco_model::spelling::nearest;
 use serde_json::{Map as Options, Value as Json};
 use std::path::{Path, PathBuf};
 

@@ -2,7 +2,7 @@
 
 use super::{Service, full_name, plain_name};
 use crate::compose::yaml::{Node, Place, Value};
-use agent::model::surroundings::Tmpfs;
+use disco_model::surroundings::Tmpfs;
 use serde_json::{Map as Options, Value as Json, json};
 
 pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";

@@ -2,7 +2,7 @@
 
 use super::Service;
 use crate::compose::yaml::{Node, Value};
-use agent::model::surroundings::{LIMITS, OPEN_FILES_MAX, check_sysctl};
+use disco_model::surroundings::{LIMITS, OPEN_FILES_MAX, check_sysctl};
 use serde_json::{Value as Json, json};
 
 /// Call this after `network_mode` has been read.

@@ -3,9 +3,8 @@
 //! `disco` sends only the variables that a script imports by name, because other variables may be secret.
 
 use super::imports;
-use crate::terminal::message::Failure;
-use crate::terminal::text::plain;
-use agent::drivers::script::CALLERS_ENV;
+use crate::terminal::{message::Failure, text::plain};
+use disco_script::CALLERS_ENV;
 use std::collections::BTreeMap;
 
 /// Adds the variables that the module `importer` imports.

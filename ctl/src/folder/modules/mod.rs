@@ -8,25 +8,26 @@ mod imports;
 mod project;
 pub mod tokens;
 
-use crate::compose::{self, Stack, is_compose};
-use crate::folder::context::Context;
-use crate::folder::files::read_whole;
-use crate::folder::guard::outside;
-use crate::terminal::message::Failure;
-use crate::terminal::out::Out;
-use crate::terminal::text::plain;
-use agent::drivers::pki;
-use agent::drivers::script::{CALLERS_ENV, is_built_in, read_file, resolve};
-use agent::model::container::Agreement;
-use agent::model::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
-use agent::model::local_files::{FileList, LIST};
-use agent::model::project::Project;
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::env;
-use std::ffi::OsString;
-use std::io;
-use std::path::{Path, PathBuf};
+use crate::{
+    compose::{self, Stack, is_compose},
+    folder::{context::Context, files::read_whole, guard::outside},
+    terminal::{message::Failure, out::Out, text::plain},
+};
+use disco_model::{
+    container::Agreement,
+    limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX},
+    local_files::{FileList, LIST},
+    project::Project,
+};
+use disco_script::{CALLERS_ENV, is_built_in, read_file, resolve};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    env,
+    ffi::OsString,
+    io,
+    path::{Path, PathBuf},
+};
 
 /// The entry module of a cluster's script.
 pub const ENTRY: &str = "cluster.js";
@@ -153,7 +154,7 @@ impl Modules {
                 bytes.extend_from_slice(part.as_bytes());
             }
         }
-        hex::encode(pki::sha256(&bytes))
+        hex::encode(disco_pki::sha256(&bytes))
     }
 
     /// Names the modules in a message, like `cluster.js and 2 more`.

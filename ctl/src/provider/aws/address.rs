@@ -1,9 +1,8 @@
 //! The steps of client.js for the cluster's public address.
 
 use super::{Notes, failed, host, provider};
-use crate::project::Project;
-use crate::terminal::message::Failure;
-use agent::model::instance::parameter as shared;
+use crate::{project::Project, terminal::message::Failure};
+use disco_model::instance::parameter as shared;
 
 /// `cluster.attach_ip()`: a public address that stays the same. The address points to the first machine until the leader reassigns it.
 pub fn attach_ip(project: &mut Project) -> Result<String, Failure> {

@@ -2,11 +2,16 @@
 //! request, the permissions for disks, and any changes that were made outside of Disco.
 
 use super::{failed, notes::Notes, of_folder};
-use crate::folder::context::Context;
-use crate::project::{disks::Mode, ports};
-use crate::terminal::message::Failure;
-use agent::drivers::provider::{AwsProvider, Drift, Provider as _, ProviderError, aws::parameter, aws::site};
-use agent::model::open_port::OpenPort;
+use crate::{
+    folder::context::Context,
+    project::{disks::Mode, ports},
+    terminal::message::Failure,
+};
+use disco_model::open_port::OpenPort;
+use disco_provider::{
+    AwsProvider, Drift, Provider as _, ProviderError,
+    aws::{parameter, site},
+};
 use proto::v1;
 use std::collections::BTreeSet;
 

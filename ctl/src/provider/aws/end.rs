@@ -6,10 +6,8 @@
 //! passes after an interrupted `disco destroy`: AWS still shows a machine or the security group.
 
 use super::{LOOK_AGAIN, Notes, failed, provider};
-use crate::folder::context::Context;
-use crate::project::Project;
-use crate::terminal::message::Failure;
-use agent::drivers::provider::{AwsProvider, aws::parameter};
+use crate::{folder::context::Context, project::Project, terminal::message::Failure};
+use disco_provider::{AwsProvider, aws::parameter};
 use std::time::{Duration, Instant};
 
 /// The time limit for removing everything. It allows for the minute or two during which terminating machines still use their security

@@ -1,17 +1,22 @@
 //! Installs a node on the first machine over SSH. Port 22 is closed again afterwards.
 
 use super::{Notes, failed, host, provider};
-use crate::install::error::SshError;
-use crate::install::machine::Machine;
-use crate::install::target::{Keys, Target};
-use crate::install::trust::Trust;
-use crate::project::Project;
-use crate::project::admission;
-use crate::terminal::message::Failure;
-use agent::drivers::provider::AwsProvider;
-use agent::drivers::provider::aws::{parameter, section};
-use agent::drivers::provider::unit::{Beginning, NodeConfig};
-use agent::model::instance::{InstanceSeen, parameter as shared};
+use crate::{
+    install::{
+        error::SshError,
+        machine::Machine,
+        target::{Keys, Target},
+        trust::Trust,
+    },
+    project::{Project, admission},
+    terminal::message::Failure,
+};
+use disco_model::instance::{InstanceSeen, parameter as shared};
+use disco_provider::{
+    AwsProvider,
+    aws::{parameter, section},
+    unit::{Beginning, NodeConfig},
+};
 use proto::v1::{self, write_request};
 use std::time::Duration;
 

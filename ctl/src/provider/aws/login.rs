@@ -7,16 +7,20 @@
 //! login's signature is valid for one SSH session only (RFC 4252, 7).
 
 use super::{failed, host};
-use crate::folder::context::{Context, replace_file};
-use crate::install::error::SshError;
-use crate::install::host_key::HostKey;
-use crate::install::machine::Machine;
-use crate::install::target::{Keys, Target};
-use crate::install::trust::Trust;
-use crate::project::reached_at;
-use crate::terminal::message::Failure;
-use agent::drivers::provider::AwsProvider;
-use agent::model::instance::InstanceSeen;
+use crate::{
+    folder::context::{Context, replace_file},
+    install::{
+        error::SshError,
+        host_key::HostKey,
+        machine::Machine,
+        target::{Keys, Target},
+        trust::Trust,
+    },
+    project::reached_at,
+    terminal::message::Failure,
+};
+use disco_model::instance::InstanceSeen;
+use disco_provider::AwsProvider;
 use std::time::Duration;
 
 /// How long the SSH server may take to answer. The port was opened a moment ago, and the machine may still be booting.

@@ -23,24 +23,34 @@ pub use preconditions::type_with_program;
 
 use notes::Notes;
 
-use crate::cluster::client::{Roster, TimeLimits, distinct};
-use crate::cluster::ready;
-use crate::folder::context::{ClusterFile, Context};
-use crate::folder::programs::Program;
-use crate::project::options::Options;
-use crate::project::{Project, Site, disks::Mode, reached_at};
-use crate::provider::revive::{self, Again};
-use crate::terminal::message::Failure;
-use agent::drivers::artifacts::Digest;
-use agent::drivers::provider::{
-    AwsProvider, FirstLaunch, Launched, Provider as Machines, ProviderError, aws::is_too_early, aws::parameter, aws::site::MachineChoice,
+use crate::{
+    cluster::{
+        client::{Roster, TimeLimits, distinct},
+        ready,
+    },
+    folder::{
+        context::{ClusterFile, Context},
+        programs::Program,
+    },
+    project::{Project, Site, disks::Mode, options::Options, reached_at},
+    provider::revive::{self, Again},
+    terminal::message::Failure,
 };
-use agent::model::ids::ClusterId;
-use agent::model::instance::{InstanceSeen, InstanceState, parameter as shared};
+use disco_model::{
+    ids::ClusterId,
+    instance::{InstanceSeen, InstanceState, parameter as shared},
+};
+use disco_os::digest::Digest;
+use disco_provider::{
+    AwsProvider, FirstLaunch, Launched, Provider as Machines, ProviderError,
+    aws::{is_too_early, parameter, site::MachineChoice},
+};
 use proto::v1::{self, write_request};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 /// How long to wait until an instance is running and has an address.
 const RUNNING_MAX: Duration = Duration::from_secs(300);
@@ -428,11 +438,7 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
             // The first instance has since been terminated, and the cluster runs on the other instances.
             Err(ProviderError::Terminated { .. }) => {
                 let seen = first_left(project)?;
-                return Ok(Launched {
-                    operation: agent::drivers::provider::first_operation(aws.cluster()),
-                    id: seen.id,
-                    address: seen.address,
-                });
+                return Ok(Launched { operation: disco_provider::first_operation(aws.cluster()), id: seen.id, address: seen.address });
             }
             Err(error) => error,
         };

@@ -1,13 +1,11 @@
 //! `.disco/aws.json`: the parameters with which a cluster on AWS was created. Each parameter is stored before the step that needs it runs,
 //! so that a repeated step asks AWS for the same resources.
 
-use crate::folder::context::Context;
-use crate::terminal::message::Failure;
-use agent::drivers::provider::{AwsConfig, aws::parameter};
-use agent::model::instance::parameter as shared;
+use crate::{folder::context::Context, terminal::message::Failure};
+use disco_model::instance::parameter as shared;
+use disco_provider::{AwsConfig, aws::parameter};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// This file tells `disco` how to find the cluster's resources on AWS. Without it, `disco` finds none of them.
 pub const FILE: &str = "aws.json";

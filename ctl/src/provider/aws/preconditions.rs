@@ -3,15 +3,22 @@
 //! The installation is the last step, and by then a machine and an address cost money. So the earlier steps make these checks, and
 //! `disco plan` warns of what they would find.
 
-use crate::folder::context::{Context, read_small};
-use crate::install::login::{self, Unusable};
-use crate::install::target::Keys;
-use crate::terminal::message::Failure;
-use crate::terminal::text::plain;
-use agent::drivers::provider::aws::parameter;
-use agent::drivers::provider::aws::site::{INSTANCE_TYPE, MachineChoice};
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use crate::{
+    folder::context::{Context, read_small},
+    install::{
+        login::{self, Unusable},
+        target::Keys,
+    },
+    terminal::{message::Failure, text::plain},
+};
+use disco_provider::aws::{
+    parameter,
+    site::{INSTANCE_TYPE, MachineChoice},
+};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 /// The smallest useful instance type of each architecture.
 const TYPES: [(&str, &str); 2] = [("aarch64", INSTANCE_TYPE), ("x86_64", "t3.micro")];

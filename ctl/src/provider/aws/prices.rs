@@ -3,7 +3,7 @@
 //! The prices are in US dollars, for on-demand Linux instances in us-east-1, as published in June 2025 (aws.amazon.com/ec2/pricing,
 //! "On-Demand", and aws.amazon.com/ebs/pricing, aws.amazon.com/vpc/pricing). Most other regions cost more.
 
-use agent::drivers::provider::aws::site::{DISK_GIB, INSTANCE_TYPE, MachineChoice};
+use disco_provider::aws::site::{DISK_GIB, INSTANCE_TYPE, MachineChoice};
 
 const AS_OF: &str = "us-east-1, June 2025";
 const HOURS_A_MONTH: f64 = 730.0;

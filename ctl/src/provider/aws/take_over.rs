@@ -5,14 +5,13 @@
 //! that exists.
 
 use super::{Notes, callers, failed, first, login, provider, start};
-use crate::folder::context::ClusterFile;
-use crate::project::take_over::Stranger;
-use crate::project::{Project, admission, reached_at};
-use crate::terminal::message::Failure;
-use crate::terminal::text::plain;
-use agent::drivers::provider::{AwsProvider, aws::parameter};
-use agent::model::ids::ClusterId;
-use agent::model::instance::InstanceState;
+use crate::{
+    folder::context::ClusterFile,
+    project::{Project, admission, reached_at, take_over::Stranger},
+    terminal::{message::Failure, text::plain},
+};
+use disco_model::{ids::ClusterId, instance::InstanceState};
+use disco_provider::{AwsProvider, aws::parameter};
 use std::time::Duration;
 
 /// The time limit of one request for a certificate.

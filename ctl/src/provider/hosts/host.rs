@@ -1,12 +1,18 @@
 //! The steps on one listed host: connect over SSH, look at what is installed, install a node, uninstall it.
 
-use crate::install::machine::{Found, Installed, Machine};
-use crate::install::target::Target;
-use crate::project::{Project, admission};
-use crate::provider::inventory::{Entry, Inventory};
-use crate::provider::ownership;
-use crate::terminal::message::Failure;
-use agent::model::ids::ClusterId;
+use crate::{
+    install::{
+        machine::{Found, Installed, Machine},
+        target::Target,
+    },
+    project::{Project, admission},
+    provider::{
+        inventory::{Entry, Inventory},
+        ownership,
+    },
+    terminal::message::Failure,
+};
+use disco_model::ids::ClusterId;
 use proto::v1;
 use std::time::Duration;
 

@@ -9,19 +9,26 @@ mod host;
 mod moved;
 mod scale;
 
-use crate::cluster::client::TimeLimits;
-use crate::folder::context::{ClusterFile, Context};
-use crate::folder::programs::Program;
-use crate::install::ssh_config::HostConfig;
-use crate::project::options::Options;
-use crate::project::{Project, Site};
-use crate::provider::inventory::{Entry, HostsOptions, Inventory, check_login};
-use crate::provider::ownership;
-use crate::terminal::message::Failure;
-use agent::drivers::artifacts::Digest;
-use agent::drivers::provider::unit::{Beginning, NodeConfig, Table};
-use agent::drivers::provider::{HostsProvider, Provider};
-use agent::model::ids::ClusterId;
+use crate::{
+    cluster::client::TimeLimits,
+    folder::{
+        context::{ClusterFile, Context},
+        programs::Program,
+    },
+    install::ssh_config::HostConfig,
+    project::{Project, Site, options::Options},
+    provider::{
+        inventory::{Entry, HostsOptions, Inventory, check_login},
+        ownership,
+    },
+    terminal::message::Failure,
+};
+use disco_model::ids::ClusterId;
+use disco_os::digest::Digest;
+use disco_provider::{
+    HostsProvider, Provider,
+    unit::{Beginning, NodeConfig, Table},
+};
 use host::{admit, cluster_of, connect, connect_to, install, look, uninstall, visit};
 use proto::v1;
 use serde_json::{Value, json};

@@ -1,11 +1,15 @@
 //! Handles a host whose address has changed. If client.js lists the new address, the host's node gets that address and keeps its identity.
 
 use super::host::Visit;
-use crate::project::Project;
-use crate::provider::inventory::{Entry, Inventory};
-use crate::provider::ownership;
-use crate::terminal::message::Failure;
-use agent::drivers::provider::unit;
+use crate::{
+    project::Project,
+    provider::{
+        inventory::{Entry, Inventory},
+        ownership,
+    },
+    terminal::message::Failure,
+};
+use disco_provider::unit;
 use proto::v1;
 
 /// The address at which the cluster knows the host's node, if it differs from the address in client.js.

@@ -1,19 +1,25 @@
 //! Changes the number of nodes on listed hosts: nodes are installed on new hosts and join with a token, and surplus nodes are removed.
 
-use super::host::{Visit, cluster_of, look, print_result, touch, uninstall, visit};
-use super::{moved, ssh_install};
-use crate::cluster::client::{CallError, Roster, mismatched};
-use crate::cluster::ready;
-use crate::cluster::status_watch::StatusWatch;
-use crate::install::machine::{Found, Installed, Machine};
-use crate::project::Project;
-use crate::project::admission::FIRST_NODE_MAX;
-use crate::project::options::Options;
-use crate::provider::inventory::{Entry, Inventory};
-use crate::provider::ownership;
-use crate::terminal::message::Failure;
-use agent::drivers::provider::unit::{Beginning, NodeConfig, Table};
-use agent::model::node::{TaskUsers, UNREACHABLE};
+use super::{
+    host::{Visit, cluster_of, look, print_result, touch, uninstall, visit},
+    moved, ssh_install,
+};
+use crate::{
+    cluster::{
+        client::{CallError, Roster, mismatched},
+        ready,
+        status_watch::StatusWatch,
+    },
+    install::machine::{Found, Installed, Machine},
+    project::{Project, admission::FIRST_NODE_MAX, options::Options},
+    provider::{
+        inventory::{Entry, Inventory},
+        ownership,
+    },
+    terminal::message::Failure,
+};
+use disco_model::node::{TaskUsers, UNREACHABLE};
+use disco_provider::unit::{Beginning, NodeConfig, Table};
 use proto::v1::{self, write_reply, write_request};
 use std::time::Instant;
 
@@ -237,7 +243,7 @@ async fn is_member(project: &mut Project, entry: &Entry, found: &Found) -> Resul
 
 async fn seeds(project: &mut Project) -> Result<Vec<String>, Failure> {
     let mut seeds = Roster::of(&status(project).await?).addresses;
-    seeds.truncate(agent::model::limits::SEEDS_MAX);
+    seeds.truncate(disco_model::limits::SEEDS_MAX);
     Ok(seeds)
 }
 

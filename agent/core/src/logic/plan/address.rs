@@ -5,7 +5,7 @@
 //! that machine is not in the list.
 
 use super::{Call, CallKey, Decision, PlanInput};
-use crate::model::{
+use disco_model::{
     instance::{InstanceDesired, InstanceState, ProviderView, parameter},
     node::{NodeRecord, NodeState},
     notice::Problem,

@@ -1,6 +1,6 @@
 //! Remembers which machine has the cluster's public address, according to the provider's answers to this leader.
 
-use crate::model::instance::Attached;
+use disco_model::instance::Attached;
 
 /// The leader asks the provider again after this long, because an administrator may have moved the address by hand.
 const ASK_AGAIN_MS: u64 = 300_000;

@@ -1,19 +1,17 @@
 //! Asks for a copy of each volume every night, or as often as cluster.js says, and reports the volumes that lack a recent copy.
 
 use super::{Decision, PlanInput, losses};
-use crate::{
-    logic::state::{HOUR_MS, bounded, rough},
-    model::{
-        codec::fingerprint,
-        command::Command,
-        copies::{Keeper, Repository},
-        limits::EVENT_TEXT_BYTES_MAX,
-        node::NodeRecord,
-        notice::Problem,
-        schedule::Zone,
-        secret::SecretName,
-        volume::{VolumeChange, VolumeRecord},
-    },
+use crate::logic::state::{HOUR_MS, bounded, rough};
+use disco_model::{
+    codec::fingerprint,
+    command::Command,
+    copies::{Keeper, Repository},
+    limits::EVENT_TEXT_BYTES_MAX,
+    node::NodeRecord,
+    notice::Problem,
+    schedule::Zone,
+    secret::SecretName,
+    volume::{VolumeChange, VolumeRecord},
 };
 
 const MINUTE_MS: i64 = 60_000;

@@ -5,7 +5,7 @@
 //! ordered twice.
 
 use super::{Call, Decision, PlanInput, State, dns, observed::CallKey};
-use crate::model::{
+use disco_model::{
     certificate::{CertificateChange, CertificateProblem, CertificateRecord, IssuedCertificate},
     codec,
     command::Command,

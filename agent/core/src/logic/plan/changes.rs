@@ -1,20 +1,18 @@
 //! Lists what `disco apply` would change, so that the user can check the changes first (`disco plan`).
 
 use super::kept_data::KeptData;
-use crate::{
-    logic::state::{State, rough},
-    model::{
-        backup::Backups,
-        limits::COPY_RATE,
-        local_volumes::Merge,
-        notice,
-        project::Project,
-        query::PlannedChange,
-        script::Declaration,
-        service::{Replicas, ServiceRecord, ServiceSpec, single_of},
-        settings::{BelowMin, Settings},
-        units::{duration, size},
-    },
+use crate::logic::state::{State, rough};
+use disco_model::{
+    backup::Backups,
+    limits::COPY_RATE,
+    local_volumes::Merge,
+    notice,
+    project::Project,
+    query::PlannedChange,
+    script::Declaration,
+    service::{Replicas, ServiceRecord, ServiceSpec, single_of},
+    settings::{BelowMin, Settings},
+    units::{duration, size},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

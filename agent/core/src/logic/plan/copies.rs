@@ -3,7 +3,8 @@
 //! A node does one such job at a time, because reading a volume slows down the services of its node.
 
 use super::{Call, Decision, PlanInput, moves, observed::CallKey};
-use crate::{logic::state::State, model::ids::NodeId};
+use crate::logic::state::State;
+use disco_model::ids::NodeId;
 use std::collections::BTreeSet;
 
 /// A job for one volume. It occupies two nodes: the node of the volume, and the node that stores the repository with the volume's copies.

@@ -4,18 +4,16 @@
 //! never leaves because a node is silent: the node must confirm, or the provider must report that the machine is stopped or terminated.
 
 use super::{Call, CallKey, Decision, PlanInput, placement::FreeCapacity, volumes::is_in_use};
-use crate::{
-    logic::state::{DiskVolume, State, rough},
-    model::{
-        command::Command,
-        disk::{DEVICES_MAX, DiskCall, DiskChange, DiskOrder, DiskStep, problem_subject},
-        ids::NodeId,
-        instance::{InstanceRecord, InstanceState, parameter},
-        node::NodeState,
-        notice::Problem,
-        service::{ServiceRecord, single_of},
-        volume::VolumeChange,
-    },
+use crate::logic::state::{DiskVolume, State, rough};
+use disco_model::{
+    command::Command,
+    disk::{DEVICES_MAX, DiskCall, DiskChange, DiskOrder, DiskStep, problem_subject},
+    ids::NodeId,
+    instance::{InstanceRecord, InstanceState, parameter},
+    node::NodeState,
+    notice::Problem,
+    service::{ServiceRecord, single_of},
+    volume::VolumeChange,
 };
 use std::collections::BTreeSet;
 

@@ -4,12 +4,12 @@
 //! which the cluster has set records. With this list, even a later leader can remove the records when a name is no longer public.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
-use crate::model::{
+use core::net::IpAddr;
+use disco_model::{
     command::Command,
     node::{NodeRecord, NodeState},
     notice::Problem,
 };
-use core::net::IpAddr;
 use std::collections::BTreeSet;
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {

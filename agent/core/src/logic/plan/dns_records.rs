@@ -1,12 +1,12 @@
 //! The DNS records of public names, as this leader has set them since its term began.
 
 use super::{State, tries::Tries};
-use crate::model::{
+use core::net::IpAddr;
+use disco_model::{
     dns::{DnsProvider, ROUTE53},
     project::Project,
     secret::SecretName,
 };
-use core::net::IpAddr;
 use std::collections::BTreeMap;
 
 /// Maximum wait between two tries to set the records of a name.

@@ -1,7 +1,7 @@
 //! Removes pushed images that no service has needed for a day. Otherwise they would fill the disks of the managers.
 
 use super::{Decision, PlanInput};
-use crate::model::{command::Command, limits::IMAGE_UNUSED_MS_MAX};
+use disco_model::{command::Command, limits::IMAGE_UNUSED_MS_MAX};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let is_old = |name: &&str| input.observed.image_unused_since(name).is_some_and(|since| since + IMAGE_UNUSED_MS_MAX <= input.now.mono);

@@ -5,7 +5,7 @@
 //! creating a second machine.
 
 use super::{Call, CallKey, Decision, Found, PlanInput, disks};
-use crate::model::{
+use disco_model::{
     command::Command,
     ids::OperationId,
     instance::{InstanceDesired, InstanceRecord, InstanceState},

@@ -4,7 +4,7 @@
 //! that the cluster has launched, because `machines.rs` replaces them if they do not report.
 
 use super::{Decision, PlanInput};
-use crate::model::{
+use disco_model::{
     command::Command,
     node::{NodeRecord, NodeState},
 };

@@ -1,15 +1,13 @@
 //! What `disco plan` says about the data that a service has without a declared volume: where it is kept, and what is lost.
 
-use crate::{
-    logic::state::State,
-    model::{
-        container::{ContainerSpec, Filling, Mount, MountSource, contains},
-        ids::NodeId,
-        image_volumes,
-        local_volumes::Merge,
-        project::Project,
-        script::Declaration,
-    },
+use crate::logic::state::State;
+use disco_model::{
+    container::{ContainerSpec, Filling, Mount, MountSource, contains},
+    ids::NodeId,
+    image_volumes,
+    local_volumes::Merge,
+    project::Project,
+    script::Declaration,
 };
 use std::collections::BTreeMap;
 

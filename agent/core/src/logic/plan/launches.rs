@@ -4,7 +4,8 @@
 //! out another. If the leader recorded the launch as failed after the refusal, the machine from the other call would have no record, and
 //! the cluster could exceed `max_nodes`. So while another call may still be on its way, the leader repeats the launch after a refusal.
 
-use crate::{logic::state::State, model::ids::OperationId};
+use crate::logic::state::State;
+use disco_model::ids::OperationId;
 use std::collections::BTreeMap;
 
 /// The provider's driver repeats a request for at most this long.
@@ -64,7 +65,7 @@ impl Launches {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::ClusterId;
+    use disco_model::ids::ClusterId;
 
     #[test]
     fn a_refusal_ends_a_launch_only_if_no_other_call_may_still_arrive() {

@@ -5,7 +5,7 @@
 //! marked as lost at once.
 
 use super::{Decision, PlanInput};
-use crate::model::{
+use disco_model::{
     command::Command,
     ids::NodeId,
     instance::{InstanceDesired, InstanceState},

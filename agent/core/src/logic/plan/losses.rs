@@ -2,14 +2,12 @@
 //! and on which node. See `state/losses.rs`.
 
 use super::{Decision, PlanInput, placement::FreeCapacity};
-use crate::{
-    logic::state::rough,
-    model::{
-        command::Command,
-        ids::NodeId,
-        node::NodeRecord,
-        volume::{VolumeChange, VolumeRecord},
-    },
+use crate::logic::state::rough;
+use disco_model::{
+    command::Command,
+    ids::NodeId,
+    node::NodeRecord,
+    volume::{VolumeChange, VolumeRecord},
 };
 
 /// The status has at most this many notes about `on_loss`.

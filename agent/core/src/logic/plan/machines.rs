@@ -12,7 +12,7 @@ use super::{
     Decision, PlanInput, disks,
     instances::{LAUNCH_SETTLES_AFTER_MS, billed_strays, may_repeat},
 };
-use crate::model::{
+use disco_model::{
     command::Command,
     ids::NodeId,
     instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState, parameter},

@@ -15,13 +15,11 @@
 //! If all voters are present and the set has been the same for a while, a clearly better node replaces a voter.
 
 use super::{Call, CallKey, Decision, PlanInput, machines, score, upgrade};
-use crate::{
-    logic::raft::Change,
-    model::{
-        command::Command,
-        ids::{MemberId, NodeId},
-        node::{NodeRecord, NodeState, Role},
-    },
+use crate::logic::raft::Change;
+use disco_model::{
+    command::Command,
+    ids::{MemberId, NodeId},
+    node::{NodeRecord, NodeState, Role},
 };
 
 /// How long a lost voter keeps its seat if another node is available to take the seat.

@@ -4,7 +4,7 @@
 //! keeps working. The leader counts the nodes; every node gets the result with its orders.
 
 use super::{Decision, PlanInput};
-use crate::model::{command::Command, settings::BelowMin};
+use disco_model::{command::Command, settings::BelowMin};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let live = live_nodes(input);

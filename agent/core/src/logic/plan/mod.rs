@@ -57,7 +57,8 @@ use super::{
     raft::{Change, Membership},
     state::{HOUR_MS, State},
 };
-use crate::model::{
+use core::net::IpAddr;
+use disco_model::{
     certificate::CertificateAuthority,
     command::Command,
     disk::{DiskCall, DiskOrder},
@@ -65,7 +66,6 @@ use crate::model::{
     node::{NodeRecord, NodeState},
     notice::Problem,
 };
-use core::net::IpAddr;
 
 /// The leader's input for planning.
 pub struct PlanInput<'a> {

@@ -2,16 +2,14 @@
 //! `state/moves.rs`.
 
 use super::{Decision, PlanInput, placement::FreeCapacity};
-use crate::{
-    logic::state::State,
-    model::{
-        command::Command,
-        copies::{Move, MoveStep},
-        ids::NodeId,
-        service::ServiceSpec,
-        task::TaskRecord,
-        volume::VolumeChange,
-    },
+use crate::logic::state::State;
+use disco_model::{
+    command::Command,
+    copies::{Move, MoveStep},
+    ids::NodeId,
+    service::ServiceSpec,
+    task::TaskRecord,
+    volume::VolumeChange,
 };
 
 /// How long a move waits for a lost node. The wait is short, because the services that use the volumes may be stopped meanwhile.

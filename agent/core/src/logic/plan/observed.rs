@@ -4,18 +4,16 @@
 //! A new leader starts without this data on purpose, and makes its own observations.
 
 use super::reached::{Attempt, Reach};
-use crate::{
-    logic::{
-        plan::{attachment::Attachment, disk_calls::DiskCalls, dns_records::DnsRecords, launches::Launches, tries::Tries},
-        state::State,
-    },
-    model::{
-        ids::{MemberId, NodeId, OperationId},
-        instance::{InstanceSeen, InstanceState},
-        limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
-        node::TaskUsers,
-        service::Rollout,
-    },
+use crate::logic::{
+    plan::{attachment::Attachment, disk_calls::DiskCalls, dns_records::DnsRecords, launches::Launches, tries::Tries},
+    state::State,
+};
+use disco_model::{
+    ids::{MemberId, NodeId, OperationId},
+    instance::{InstanceSeen, InstanceState},
+    limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
+    node::TaskUsers,
+    service::Rollout,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,16 +3,14 @@
 //! Running tasks are never moved for a better balance. If no node is suitable, the error message contains the reason. The filters run one
 //! after the other, and the filter that excludes the last remaining node determines the reason.
 
-use crate::{
-    logic::state::{State, has_labels, too_many_volumes},
-    model::{
-        ids::NodeId,
-        limits::{ORDERS_BYTES_MAX, TASKS_PER_NODE_MAX, VOLUMES_MAX},
-        node::NodeRecord,
-        service::{Reserve, ServiceSpec},
-        task::{TaskRecord, TaskState},
-        units::{cores, size},
-    },
+use crate::logic::state::{State, has_labels, too_many_volumes};
+use disco_model::{
+    ids::NodeId,
+    limits::{ORDERS_BYTES_MAX, TASKS_PER_NODE_MAX, VOLUMES_MAX},
+    node::NodeRecord,
+    service::{Reserve, ServiceSpec},
+    task::{TaskRecord, TaskState},
+    units::{cores, size},
 };
 use std::{
     cmp::Reverse,

@@ -9,7 +9,7 @@
 //! it reaches that address.
 
 use super::{Call, CallKey, Decision, PlanInput, reached::ALIVE_WITHIN_MS};
-use crate::model::{ids::NodeId, io::Obstacle, node::NodeRecord, notice::Problem};
+use disco_model::{ids::NodeId, io::Obstacle, node::NodeRecord, notice::Problem};
 use std::collections::BTreeMap;
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {

@@ -3,10 +3,8 @@
 //! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node sent a message shortly before.
 //! A node is considered unreachable only after the second failure that counts, unless it has just joined.
 
-use crate::{
-    logic::state::State,
-    model::{ids::NodeId, io::Obstacle, node::NodeRecord},
-};
+use crate::logic::state::State;
+use disco_model::{ids::NodeId, io::Obstacle, node::NodeRecord};
 use std::collections::BTreeMap;
 
 /// How long the leader waits before it tests a node again after a successful connection attempt.

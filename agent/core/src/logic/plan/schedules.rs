@@ -4,7 +4,7 @@
 //! failed.
 
 use super::{PlanInput, placement::FreeCapacity};
-use crate::model::{
+use disco_model::{
     command::Command,
     node::NodeState,
     notice::Problem,

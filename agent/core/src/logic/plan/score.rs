@@ -17,7 +17,7 @@
 //! score of the set, so swapping cannot go on for ever.
 
 use super::PlanInput;
-use crate::model::node::NodeRecord;
+use disco_model::node::NodeRecord;
 
 /// The minimum gain that justifies a swap: as many points as a node gets for twice the memory.
 pub const CLEARLY_BETTER: i64 = 16;

@@ -5,7 +5,7 @@ use super::{
     services::Unplaced,
     standing::{bound, is_over, trouble},
 };
-use crate::model::{
+use disco_model::{
     node::NodeState,
     notice::Problem,
     service::{Rollout, single_of},

@@ -16,15 +16,13 @@ use super::{
     schedules, single,
     standing::{bound, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
 };
-use crate::{
-    logic::state::{State, has_labels},
-    model::{
-        command::Command,
-        ids::NodeId,
-        node::{NodeRecord, NodeState},
-        service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
-        task::TaskRecord,
-    },
+use crate::logic::state::{State, has_labels};
+use disco_model::{
+    command::Command,
+    ids::NodeId,
+    node::{NodeRecord, NodeState},
+    service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
+    task::TaskRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Plans the services that `disco run` creates. Such a service has one task, and is removed as soon as the task's program has ended.
 
 use super::PlanInput;
-use crate::model::{
+use disco_model::{
     node::{NodeRecord, NodeState},
     service::{Rollout, ServiceRecord},
     task::TaskRecord,

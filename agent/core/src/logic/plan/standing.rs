@@ -1,11 +1,9 @@
 //! How a task stands: whether it is over, has failed, or is tied to its node.
 
-use crate::{
-    logic::state::State,
-    model::{
-        service::{Replicas, RestartPolicy},
-        task::{TaskRecord, TaskState},
-    },
+use crate::logic::state::State;
+use disco_model::{
+    service::{Replicas, RestartPolicy},
+    task::{TaskRecord, TaskState},
 };
 
 /// An update stops if a new task has ended this many times without ever being up. With the default `backoff`, that takes 8 s. This gives

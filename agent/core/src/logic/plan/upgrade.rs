@@ -5,16 +5,14 @@
 //! An administrator can raise it earlier. Until the limit rises, each node can return to its previous program.
 
 use super::{Decision, PlanInput};
-use crate::{
-    logic::{
-        raft::Membership,
-        state::{State, rough},
-    },
-    model::{
-        command::Command,
-        node::{NodeRecord, NodeState},
-        notice::Problem,
-    },
+use crate::logic::{
+    raft::Membership,
+    state::{State, rough},
+};
+use disco_model::{
+    command::Command,
+    node::{NodeRecord, NodeState},
+    notice::Problem,
 };
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {

@@ -4,7 +4,7 @@
 //! privileges, each service gets its own Unix user. The service can then no longer use files that belong to the node's own user.
 
 use super::PlanInput;
-use crate::model::{
+use disco_model::{
     node::{NodeRecord, NodeState, TaskUsers},
     project::Project,
     query::UserChange,

@@ -1,7 +1,7 @@
 //! Deletes the data of given-up volumes. A given-up volume was removed or replaced, and its data is kept until a retention time has passed.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
-use crate::model::{command::Command, ids::NodeId, volume::VolumeChange};
+use disco_model::{command::Command, ids::NodeId, volume::VolumeChange};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for volume in input.state.given_up_volumes() {

@@ -3,9 +3,11 @@
 //! The on-disk store is read only at startup, so the log must also be in memory. Compaction limits its size (`limits::LOG_BYTES_MAX`). A
 //! peer that needs older entries gets the snapshot instead.
 
-use crate::model::limits::LOG_ENTRIES_KEPT;
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
-use raft::{GetEntriesContext, RaftState, Storage, StorageError};
+use disco_model::limits::LOG_ENTRIES_KEPT;
+use raft::{
+    GetEntriesContext, RaftState, Storage, StorageError,
+    eraftpb::{ConfState, Entry, HardState, Snapshot},
+};
 use std::{cell::Cell, collections::VecDeque, sync::Arc};
 
 /// The maximum total size of the entries that are kept although the snapshot already covers them.

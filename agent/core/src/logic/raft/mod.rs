@@ -15,15 +15,17 @@ mod status;
 pub use membership::{Change, Membership};
 pub use promises::Supported;
 
-use crate::model::{
+use codec::{decode, encode};
+use disco_model::{
     ids::MemberId,
     io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
 };
-use codec::{decode, encode};
 use log::MemoryLog;
 use prost_for_raft::Message as _;
-use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata};
-use raft::{Config, RawNode, SnapshotStatus, StateRole};
+use raft::{
+    Config, RawNode, SnapshotStatus, StateRole,
+    eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata},
+};
 use std::sync::Arc;
 
 #[derive(Debug, thiserror::Error)]

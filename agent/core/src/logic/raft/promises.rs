@@ -4,7 +4,7 @@
 //! elections, and lets the leader send forgotten entries again.
 
 use super::Consensus;
-use crate::model::{
+use disco_model::{
     ids::MemberId,
     query::{LogFacts, LogPosition},
 };
@@ -163,10 +163,8 @@ impl Consensus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        logic::raft::{TickTimings, originate},
-        model::io::Restored,
-    };
+    use crate::logic::raft::{TickTimings, originate};
+    use disco_model::io::Restored;
 
     #[test]
     fn a_candidate_for_a_term_in_which_this_member_may_have_voted_learns_that_term() {

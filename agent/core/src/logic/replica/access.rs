@@ -2,7 +2,7 @@
 //! to a report.
 
 use super::Replica;
-use crate::model::{
+use disco_model::{
     ids::NodeId,
     io::{Access, Effect},
 };

@@ -4,25 +4,23 @@
 //! The replicated state does not record the uploads. So a new leader uploads the backup again, which does no harm.
 
 use super::Replica;
-use crate::{
-    logic::{
-        plan::period_begin,
-        seal::Sealer,
-        state::{ClusterBackup, bounded},
-    },
-    model::{
-        backup::{Bucket, DAY_MS, PlainBackup},
-        codec,
-        copies::BucketAccess,
-        ids::Ticket,
-        io::{Effect, Level},
-        limits::EVENT_TEXT_BYTES_MAX,
-        notice::Problem,
-        project::Project,
-        query::{Answer, Written},
-        schedule::Zone,
-        secret::{BACKUP_KEY, SecretName, SecretValue},
-    },
+use crate::logic::{
+    plan::period_begin,
+    seal::Sealer,
+    state::{ClusterBackup, bounded},
+};
+use disco_model::{
+    backup::{Bucket, DAY_MS, PlainBackup},
+    codec,
+    copies::BucketAccess,
+    ids::Ticket,
+    io::{Effect, Level},
+    limits::EVENT_TEXT_BYTES_MAX,
+    notice::Problem,
+    project::Project,
+    query::{Answer, Written},
+    schedule::Zone,
+    secret::{BACKUP_KEY, SecretName, SecretValue},
 };
 
 /// The shortest time between two uploads.

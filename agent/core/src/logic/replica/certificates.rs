@@ -2,24 +2,21 @@
 //! decrypts the keys that the step needs, and turns the step's result into a log command.
 
 use super::Replica;
-use crate::{
-    logic::{
-        plan::{self, CallKey, CertificateStep, Decision},
-        seal::Sealer,
-        state::bounded,
-    },
-    model::{
-        certificate::{
-            AcmeAccount, CertificateAuthority, CertificateCall, CertificateChange, CertificateState, CertificateView, Certified,
-        },
-        command::Command,
-        ingress::{IngressTable, ServedCertificate},
-        io::Effect,
-        limits::{CERTIFICATE_CHAIN_BYTES_MAX, CERTIFICATE_LIFE_MS_MIN, EVENT_TEXT_BYTES_MAX},
-        public::is_wildcard,
-        secret::SecretValue,
-        units::utc,
-    },
+use crate::logic::{
+    plan,
+    plan::{CallKey, CertificateStep, Decision},
+    seal::Sealer,
+    state::bounded,
+};
+use disco_model::{
+    certificate::{AcmeAccount, CertificateAuthority, CertificateCall, CertificateChange, CertificateState, CertificateView, Certified},
+    command::Command,
+    ingress::{IngressTable, ServedCertificate},
+    io::Effect,
+    limits::{CERTIFICATE_CHAIN_BYTES_MAX, CERTIFICATE_LIFE_MS_MIN, EVENT_TEXT_BYTES_MAX},
+    public::is_wildcard,
+    secret::SecretValue,
+    units::utc,
 };
 use std::collections::BTreeSet;
 

@@ -1,22 +1,21 @@
 //! Configuration of a replica: its node's identity, what its build understands, and its timings.
 
-use crate::{
-    logic::state::{Outcome, State},
-    model::{
-        certificate::CertificateAuthority,
-        codec::{self, DecodeError},
-        command::{KINDS_KNOWN, Proposal},
-        ids::{ClusterId, NodeId},
-        io::Keyring,
-        limits::{
-            ALONE_AFTER_MS, ANSWERS_KEPT_MS, JOIN_EXPIRES_AFTER_MS, LOST_AFTER_MS, NOTICE_AFTER_MS, OLDER_PROGRAMS_MS, ORDER_WAITS_MS,
-            SET_BACK_AFTER_MS, SWAP_AFTER_MS,
-        },
-        node::TaskUsers,
-        query::ManagerAddress,
-        task::Orders,
-        token::TokenRecord,
+use crate::logic::state::{Outcome, State};
+use disco_model::{
+    certificate::CertificateAuthority,
+    codec,
+    codec::DecodeError,
+    command::{KINDS_KNOWN, Proposal},
+    ids::{ClusterId, NodeId},
+    io::Keyring,
+    limits::{
+        ALONE_AFTER_MS, ANSWERS_KEPT_MS, JOIN_EXPIRES_AFTER_MS, LOST_AFTER_MS, NOTICE_AFTER_MS, OLDER_PROGRAMS_MS, ORDER_WAITS_MS,
+        SET_BACK_AFTER_MS, SWAP_AFTER_MS,
     },
+    node::TaskUsers,
+    query::ManagerAddress,
+    task::Orders,
+    token::TokenRecord,
 };
 use std::collections::BTreeMap;
 

@@ -8,18 +8,16 @@ use super::{
     Replica,
     reports::{Description, is_outdated},
 };
-use crate::{
-    logic::raft::Membership,
-    model::{
-        authority::Authorities,
-        command::Command,
-        ids::{MemberId, NodeId, Now},
-        io::Effect,
-        limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
-        node::TaskUsers,
-        query::{ManagerAddress, Peer, Report},
-        task::Orders,
-    },
+use crate::logic::raft::Membership;
+use disco_model::{
+    authority::Authorities,
+    command::Command,
+    ids::{MemberId, NodeId, Now},
+    io::Effect,
+    limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
+    node::TaskUsers,
+    query::{ManagerAddress, Peer, Report},
+    task::Orders,
 };
 use std::collections::BTreeMap;
 

@@ -1,21 +1,19 @@
 //! Runs on the leader: orders nodes to copy, restore and move volumes, and records the results.
 
 use super::Replica;
-use crate::{
-    logic::{plan::CallKey, seal::derived_key, state::bounded},
-    model::{
-        backup::{Backup, NIGHTLY},
-        command::Command,
-        copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord, Keeper, MoveStep},
-        ids::{NodeId, Ticket},
-        io::Effect,
-        limits::{COPY_RATE, EVENT_TEXT_BYTES_MAX},
-        project::Project,
-        query::Answer,
-        secret::{SecretName, SecretValue},
-        task::TaskState,
-        volume::VolumeChange,
-    },
+use crate::logic::{plan::CallKey, seal::derived_key, state::bounded};
+use disco_model::{
+    backup::{Backup, NIGHTLY},
+    command::Command,
+    copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord, Keeper, MoveStep},
+    ids::{NodeId, Ticket},
+    io::Effect,
+    limits::{COPY_RATE, EVENT_TEXT_BYTES_MAX},
+    project::Project,
+    query::Answer,
+    secret::{SecretName, SecretValue},
+    task::TaskState,
+    volume::VolumeChange,
 };
 
 /// How often a copy is verified by reading it back, which transfers all of its data.

@@ -3,7 +3,7 @@
 //! A manager must store a vote or an entry before it answers. So a slow disk delays elections and writes.
 
 use super::Replica;
-use crate::model::{ids::NodeId, io::DiskFacts, notice::Problem, units::size};
+use disco_model::{ids::NodeId, io::DiskFacts, notice::Problem, units::size};
 use std::collections::BTreeMap;
 
 /// The duration of the slowest write is remembered for at least this long, and for at most twice as long.

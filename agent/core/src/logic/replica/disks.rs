@@ -1,19 +1,17 @@
 //! The leader sends orders about disks to nodes, and records what the nodes and the provider answer.
 
 use super::Replica;
-use crate::{
-    logic::{
-        plan::{CallKey, DISK_SLOW_MS},
-        state::bounded,
-    },
-    model::{
-        command::Command,
-        disk::{DiskAnswer, DiskChange, DiskOrder},
-        ids::NodeId,
-        io::{Effect, Level, Provided},
-        limits::EVENT_TEXT_BYTES_MAX,
-        volume::VolumeChange,
-    },
+use crate::logic::{
+    plan::{CallKey, DISK_SLOW_MS},
+    state::bounded,
+};
+use disco_model::{
+    command::Command,
+    disk::{DiskAnswer, DiskChange, DiskOrder},
+    ids::NodeId,
+    io::{Effect, Level, Provided},
+    limits::EVENT_TEXT_BYTES_MAX,
+    volume::VolumeChange,
 };
 
 impl Replica {

@@ -1,16 +1,14 @@
 //! The leader's calls that set the DNS records of public names. `plan/dns.rs` decides which calls to make.
 
 use super::Replica;
-use crate::{
-    logic::plan::CallKey,
-    model::{
-        dns::{DnsAccess, DnsCall, ROUTE53},
-        io::Effect,
-        project::Project,
-        secret::SecretName,
-    },
-};
+use crate::logic::plan::CallKey;
 use core::net::IpAddr;
+use disco_model::{
+    dns::{DnsAccess, DnsCall, ROUTE53},
+    io::Effect,
+    project::Project,
+    secret::SecretName,
+};
 
 impl Replica {
     /// Returns the DNS provider and its credentials, or `None` if the cluster sets no DNS records.

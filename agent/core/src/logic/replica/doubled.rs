@@ -6,7 +6,7 @@
 //! which machine has the right data.
 
 use super::Replica;
-use crate::model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
+use disco_model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
 use std::collections::BTreeMap;
 
 /// Two processes count as running concurrently if the periods in which they send messages overlap by more than this. Delayed messages can

@@ -6,13 +6,11 @@
 //! relays between the two connections.
 
 use super::Replica;
-use crate::{
-    logic::plan::{Attempt, CallKey},
-    model::{
-        ids::NodeId,
-        io::Obstacle,
-        link::{LinkTable, Relay},
-    },
+use crate::logic::plan::{Attempt, CallKey};
+use disco_model::{
+    ids::NodeId,
+    io::Obstacle,
+    link::{LinkTable, Relay},
 };
 use std::collections::BTreeSet;
 

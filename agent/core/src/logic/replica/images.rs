@@ -1,7 +1,7 @@
 //! Determines which container images this node must have, and which nodes it can get an image from.
 
 use super::Replica;
-use crate::model::{
+use disco_model::{
     digest::Digest,
     ids::{NodeId, Ticket},
     io::Effect,

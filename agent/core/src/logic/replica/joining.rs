@@ -1,16 +1,14 @@
 //! Handles requests from machines that have no certificate: joining with a token, and checking whether a token is valid.
 
 use super::Replica;
-use crate::{
-    logic::token,
-    model::{
-        command::{Command, Joiner},
-        ids::{NodeId, Ticket},
-        instance::InstanceDesired,
-        io::Keyring,
-        query::{Admission, Answer, Written},
-        token::{Credential, ShownToken},
-    },
+use crate::logic::token;
+use disco_model::{
+    command::{Command, Joiner},
+    ids::{NodeId, Ticket},
+    instance::InstanceDesired,
+    io::Keyring,
+    query::{Admission, Answer, Written},
+    token::{Credential, ShownToken},
 };
 
 impl Replica {

@@ -1,10 +1,8 @@
 //! Builds the leader's request to the provider to launch a machine.
 
 use super::Replica;
-use crate::{
-    logic::token,
-    model::{ids::OperationId, node::NodeState, query::LaunchRequest},
-};
+use crate::logic::token;
+use disco_model::{ids::OperationId, node::NodeState, query::LaunchRequest};
 
 impl Replica {
     pub(super) fn launch_request(&self, operation: OperationId) -> Option<LaunchRequest> {

@@ -4,19 +4,18 @@
 //! not plan yet.
 
 use super::{Replica, backup::Uploads, old_data::OldData, propose::Refusal, reports::Allowances};
-use crate::{
-    logic::{
-        notices::Notices,
-        plan::{self, Call, CallKey, Decision, Known, Observed, PlanInput},
-    },
-    model::{
-        command::Command,
-        ids::{MemberId, NodeId},
-        instance::{InstanceDesired, InstanceState},
-        io::{Effect, Level, Provided, ProviderCall},
-        node::{NodeRecord, NodeState, TaskUsers},
-        volume::VolumeChange,
-    },
+use crate::logic::{
+    notices::Notices,
+    plan,
+    plan::{Call, CallKey, Decision, Known, Observed, PlanInput},
+};
+use disco_model::{
+    command::Command,
+    ids::{MemberId, NodeId},
+    instance::{InstanceDesired, InstanceState},
+    io::{Effect, Level, Provided, ProviderCall},
+    node::{NodeRecord, NodeState, TaskUsers},
+    volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 

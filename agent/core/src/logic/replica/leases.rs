@@ -9,7 +9,7 @@
 //! ready again also cancels that restore.
 
 use super::{Replica, reads::Purpose};
-use crate::model::{
+use disco_model::{
     ids::{MemberId, NodeId, Now, Ticket},
     lease::Lease,
     node::NodeState,

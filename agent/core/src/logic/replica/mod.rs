@@ -63,7 +63,9 @@ use super::{
     raft::{Consensus, Content, Output, RaftError, TickTimings, originate},
     state::State,
 };
-use crate::model::{
+pub use config::{Build, Config, Genesis, Timings};
+use contact::Contact;
+use disco_model::{
     authority::CertificateStatus,
     codec::DecodeError,
     command::Joiner,
@@ -72,8 +74,6 @@ use crate::model::{
     io::{Access, Effect, Input, Level, Restored},
     limits::{LOG_BYTES_MAX, SNAPSHOT_BYTES_MAX, TICK_MS},
 };
-pub use config::{Build, Config, Genesis, Timings};
-use contact::Contact;
 use disk::Disks;
 use doubled::Processes;
 use leading::Leading;

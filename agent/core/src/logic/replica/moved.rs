@@ -6,13 +6,11 @@
 //! knows. Raft messages go to these addresses until the state has newer ones.
 
 use super::Replica;
-use crate::{
-    logic::raft::Consensus,
-    model::{
-        ids::NodeId,
-        node::{NodeRecord, is_address},
-        query::{LogFacts, Peer},
-    },
+use crate::logic::raft::Consensus;
+use disco_model::{
+    ids::NodeId,
+    node::{NodeRecord, is_address},
+    query::{LogFacts, Peer},
 };
 use std::collections::BTreeMap;
 

@@ -4,13 +4,12 @@
 //! The leader posts all problems except one: a manager that has no leader posts that itself.
 
 use super::Replica;
-use crate::{
-    logic::{notices::Notices, plan},
-    model::{
-        command::Command,
-        io::{Effect, Level},
-        notice::{self, Posted, Problem},
-    },
+use crate::logic::{notices::Notices, plan};
+use disco_model::{
+    command::Command,
+    io::{Effect, Level},
+    notice,
+    notice::{Posted, Problem},
 };
 
 /// What this process has posted about its missing leader. It is not stored, because no log entry can be written without a leader.

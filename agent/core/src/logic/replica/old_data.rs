@@ -2,14 +2,12 @@
 //! its findings in the status.
 
 use super::Replica;
-use crate::{
-    logic::plan::{Call, CallKey},
-    model::{
-        ids::{MemberId, NodeId},
-        io::Level,
-        notice::Problem,
-        query::Report,
-    },
+use crate::logic::plan::{Call, CallKey};
+use disco_model::{
+    ids::{MemberId, NodeId},
+    io::Level,
+    notice::Problem,
+    query::Report,
 };
 use std::collections::BTreeMap;
 

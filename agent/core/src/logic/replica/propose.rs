@@ -1,15 +1,13 @@
 //! Turns a command into a log entry, or refuses it.
 
 use super::Replica;
-use crate::{
-    logic::raft::NotProposed,
-    model::{
-        codec,
-        command::{Command, Proposal},
-        ids::RequestId,
-        limits::{COMMAND_BYTES_MAX, STATE_BYTES_MAX},
-        node::NodeRecord,
-    },
+use crate::logic::raft::NotProposed;
+use disco_model::{
+    codec,
+    command::{Command, Proposal},
+    ids::RequestId,
+    limits::{COMMAND_BYTES_MAX, STATE_BYTES_MAX},
+    node::NodeRecord,
 };
 
 /// Why a command did not become a log entry.

@@ -1,7 +1,7 @@
 //! Linearizable reads: a quorum confirms the leader once per batch of reads, which are then answered from the applied state.
 
 use super::Replica;
-use crate::model::{
+use disco_model::{
     ids::{MemberId, NodeId, Now, Ticket},
     limits::{READS_PENDING_MAX, REQUEST_TIMEOUT_MS},
     query::{Answer, Query},

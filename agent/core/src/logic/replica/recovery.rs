@@ -7,17 +7,15 @@
 //! higher than any index that a node remembers from the old log.
 
 use super::{Replica, contact::Contact, reads::Reads, seat::SeatChange};
-use crate::{
-    logic::{
-        raft::{Membership, originate},
-        state::State,
-    },
-    model::{
-        ids::{MemberId, NodeId, Ticket},
-        io::{Effect, Level},
-        node::NodeRecord,
-        query::{Answer, RecoverView},
-    },
+use crate::logic::{
+    raft::{Membership, originate},
+    state::State,
+};
+use disco_model::{
+    ids::{MemberId, NodeId, Ticket},
+    io::{Effect, Level},
+    node::NodeRecord,
+    query::{Answer, RecoverView},
 };
 use std::sync::Arc;
 

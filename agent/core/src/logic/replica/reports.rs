@@ -5,7 +5,7 @@
 //! tasks. A change that the leader skips is not lost, because the node's next report contains it again.
 
 use super::Replica;
-use crate::model::{
+use disco_model::{
     command::Command,
     ids::{MemberId, NodeId, Ticket},
     io::Clocks,

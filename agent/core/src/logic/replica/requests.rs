@@ -4,24 +4,22 @@ use super::{
     Replica,
     propose::{NOT_YET, Refusal, no_room},
 };
-use crate::{
-    logic::{
-        plan,
-        raft::NotProposed,
-        state::{BUSY, Outcome, SetBack},
-        token,
-    },
-    model::{
-        command::{Command, Proposal},
-        ids::{MemberId, RequestId, Ticket},
-        io::Effect,
-        limits::{COMMAND_BYTES_MAX, REQUEST_TIMEOUT_MS, REQUESTS_PENDING_MAX},
-        node::Role,
-        project::Project,
-        query::{Answer, Op, Principal, Query, Request, Written},
-        secret::SecretName,
-        topic::Topic,
-    },
+use crate::logic::{
+    plan,
+    raft::NotProposed,
+    state::{BUSY, Outcome, SetBack},
+    token,
+};
+use disco_model::{
+    command::{Command, Proposal},
+    ids::{MemberId, RequestId, Ticket},
+    io::Effect,
+    limits::{COMMAND_BYTES_MAX, REQUEST_TIMEOUT_MS, REQUESTS_PENDING_MAX},
+    node::Role,
+    project::Project,
+    query::{Answer, Op, Principal, Query, Request, Written},
+    secret::SecretName,
+    topic::Topic,
 };
 
 /// A write in the log whose client waits for the answer.

@@ -8,14 +8,12 @@
 //! marked as lost. `docs/decisions/0012` explains the limits of this protection.
 
 use super::Replica;
-use crate::{
-    logic::raft::Supported,
-    model::{
-        ids::NodeId,
-        io::Level,
-        node::{NodeRecord, NodeState, Role},
-        query::{LogFacts, LogPosition, ManagerAddress},
-    },
+use crate::logic::raft::Supported;
+use disco_model::{
+    ids::NodeId,
+    io::Level,
+    node::{NodeRecord, NodeState, Role},
+    query::{LogFacts, LogPosition, ManagerAddress},
 };
 use std::collections::BTreeSet;
 

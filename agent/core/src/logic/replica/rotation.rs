@@ -6,20 +6,18 @@
 //! the cluster uses only the old CA, so the client may repeat its request.
 
 use super::Replica;
-use crate::{
-    logic::{
-        plan::{Call, CallKey},
-        token,
-    },
-    model::{
-        authority::{Authorities, CertificateStatus, NextKeys},
-        command::Command,
-        ids::{MemberId, NodeId, RequestId, Ticket},
-        io::{Effect, Keyring},
-        limits::REQUEST_TIMEOUT_MS,
-        node::NodeState,
-        query::{Answer, Written},
-    },
+use crate::logic::{
+    plan::{Call, CallKey},
+    token,
+};
+use disco_model::{
+    authority::{Authorities, CertificateStatus, NextKeys},
+    command::Command,
+    ids::{MemberId, NodeId, RequestId, Ticket},
+    io::{Effect, Keyring},
+    limits::REQUEST_TIMEOUT_MS,
+    node::NodeState,
+    query::{Answer, Written},
 };
 use std::collections::BTreeMap;
 

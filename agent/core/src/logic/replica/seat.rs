@@ -1,16 +1,14 @@
 //! Manages this node's seat (its membership in the Raft group): takes and leaves the seat, and handles incoming Raft messages.
 
 use super::{Level, Replica, Waiting, contact::Contact, reads::Reads, returning::Returning};
-use crate::{
-    logic::{
-        raft::{Consensus, Outgoing},
-        state::State,
-    },
-    model::{
-        ids::{MemberId, NodeId, Ticket},
-        io::{Batch, Effect, Keyring, Restored, Seat},
-        query::{Answer, Written},
-    },
+use crate::logic::{
+    raft::{Consensus, Outgoing},
+    state::State,
+};
+use disco_model::{
+    ids::{MemberId, NodeId, Ticket},
+    io::{Batch, Effect, Keyring, Restored, Seat},
+    query::{Answer, Written},
 };
 use std::collections::BTreeMap;
 

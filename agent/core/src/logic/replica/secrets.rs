@@ -1,19 +1,18 @@
 //! Encrypts secrets on the leader, and decrypts those that a node's tasks need. Only managers have the key (`Keyring::secrets_key`).
 
 use super::Replica;
-use crate::{
-    logic::{seal::Sealer, state::SecretRecord},
-    model::{
-        codec,
-        command::{Command, ProjectChange},
-        ids::{NodeId, Ticket},
-        io::Keyring,
-        limits::SECRET_BYTES_MAX,
-        project::Project,
-        query::Answer,
-        secret::{self, REGISTRY, SecretName, SecretValue},
-        task::{Orders, TaskNumber},
-    },
+use crate::logic::{seal::Sealer, state::SecretRecord};
+use disco_model::{
+    codec,
+    command::{Command, ProjectChange},
+    ids::{NodeId, Ticket},
+    io::Keyring,
+    limits::SECRET_BYTES_MAX,
+    project::Project,
+    query::Answer,
+    secret,
+    secret::{REGISTRY, SecretName, SecretValue},
+    task::{Orders, TaskNumber},
 };
 
 impl Replica {

@@ -2,7 +2,8 @@
 //! unless the configuration says otherwise.
 
 use super::Replica;
-use crate::{logic::raft::Consensus, model::ids::MemberId};
+use crate::logic::raft::Consensus;
+use disco_model::ids::MemberId;
 
 impl Replica {
     pub(super) fn handle_shutdown(&mut self) {

@@ -9,17 +9,15 @@
 //! these stored orders after a while. Until then, running tasks keep running, but tasks that end are not started again.
 
 use super::Replica;
-use crate::{
-    logic::supervisor::TaskSupervisor,
-    model::{
-        codec,
-        command::Command,
-        ingress::IngressTable,
-        io::{Effect, Level},
-        lease::LAPSED,
-        link::{LinkTable, PublishedPort},
-        task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
-    },
+use crate::logic::supervisor::TaskSupervisor;
+use disco_model::{
+    codec,
+    command::Command,
+    ingress::IngressTable,
+    io::{Effect, Level},
+    lease::LAPSED,
+    link::{LinkTable, PublishedPort},
+    task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
 };
 
 /// Minimum time between two reports that are triggered by a change in a task's state.
@@ -269,7 +267,7 @@ impl Replica {
         let unrecorded = self.knows_own_tasks() && !self.state.news_of(self.config.node, &seen).is_empty();
         match (unreported, unrecorded || needs_orders) {
             (true, _) => Some(self.tasks.reported_at + NEWS_INTERVAL_MS),
-            (false, true) => Some(self.tasks.reported_at + crate::model::limits::REPORT_INTERVAL_MS),
+            (false, true) => Some(self.tasks.reported_at + disco_model::limits::REPORT_INTERVAL_MS),
             (false, false) => None,
         }
     }

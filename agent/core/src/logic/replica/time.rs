@@ -6,16 +6,14 @@
 //! the time back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
 
 use super::Replica;
-use crate::{
-    logic::state::rough,
-    model::{
-        command::Command,
-        ids::{MemberId, NodeId},
-        io::{Clocks, Level},
-        limits::{CLOCK_TOLERANCE_MS, CLOCKS_SET_SINCE_MS},
-        notice::Problem,
-        query::WrongClock,
-    },
+use crate::logic::state::rough;
+use disco_model::{
+    command::Command,
+    ids::{MemberId, NodeId},
+    io::{Clocks, Level},
+    limits::{CLOCK_TOLERANCE_MS, CLOCKS_SET_SINCE_MS},
+    notice::Problem,
+    query::WrongClock,
 };
 use std::collections::BTreeMap;
 

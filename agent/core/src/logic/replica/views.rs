@@ -1,18 +1,16 @@
 //! The answers to queries about the state.
 
 use super::Replica;
-use crate::{
-    logic::plan::{self, Unplaced},
-    model::{
-        ids::MemberId,
-        image::{ImageView, PushedImage, owner},
-        instance::parameter,
-        notice::Problem,
-        project::Project,
-        query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View},
-        service::ServiceRecord,
-        volume::{VolumeRecord, VolumeView},
-    },
+use crate::logic::{plan, plan::Unplaced};
+use disco_model::{
+    ids::MemberId,
+    image::{ImageView, PushedImage, owner},
+    instance::parameter,
+    notice::Problem,
+    project::Project,
+    query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View},
+    service::ServiceRecord,
+    volume::{VolumeRecord, VolumeView},
 };
 
 /// Number of events in a status, and maximum number of entries in a page.

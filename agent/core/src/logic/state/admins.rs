@@ -1,32 +1,16 @@
 //! The list of administrators: their names and certificates, and the certificates that are refused.
 
 use super::{State, apply::Outcome, events::bounded};
-use crate::{
-    logic::token,
-    model::{
-        admin::{AdminAccess, AdminRecord, Admins, Issuer, PublicKey},
-        authority::Stage,
-        ids::NodeId,
-        limits::{ADMIN_CERTIFICATE_TTL_MS, ADMINS_MAX, ADMINS_REVOKED_KEPT, NAME_BYTES_MAX},
-    },
+use crate::logic::token;
+use disco_model::{
+    admin::{AdminAccess, AdminRecord, Admins, Issuer, PublicKey},
+    authority::Stage,
+    ids::NodeId,
+    limits::{ADMIN_CERTIFICATE_TTL_MS, ADMINS_MAX, ADMINS_REVOKED_KEPT, NAME_BYTES_MAX},
 };
 
 /// Room for the number that makes a name unique.
 const SUFFIX_BYTES_MAX: usize = 4;
-
-impl Admins {
-    fn find(&self, key: &PublicKey) -> Option<&AdminRecord> {
-        self.listed.iter().find(|admin| admin.key == *key)
-    }
-
-    /// The wanted name, with a number added if another administrator has that name.
-    fn free_name(&self, wanted: String) -> String {
-        let is_free = |name: &String| self.listed.iter().all(|admin| admin.name != *name);
-        let wanted = bounded(&wanted, NAME_BYTES_MAX - SUFFIX_BYTES_MAX);
-        let numbered = (2..).map(|number: u32| format!("{wanted}-{number}"));
-        std::iter::once(wanted.clone()).chain(numbered).find(is_free).expect("there are more numbers than administrators")
-    }
-}
 
 impl State {
     /// Creates the list in a cluster that issued certificates before it had a list. Those unlisted certificates stay valid until they
@@ -72,7 +56,7 @@ impl State {
         if admins.listed.len() >= ADMINS_MAX {
             return Outcome::refused("limit", format!("there are {ADMINS_MAX} administrators already; `disco ca revoke` takes one out"));
         }
-        let name = admins.free_name(if name.is_empty() { format!("admin-{:.8}", id.to_string()) } else { name.into() });
+        let name = free_name(admins, if name.is_empty() { format!("admin-{:.8}", id.to_string()) } else { name.into() });
         let (issued_ms, renewed_ms) = (stamp_ms, stamp_ms);
         admins.listed.push(AdminRecord { name: name.clone(), key, issued_by: issued_by.clone(), issued_ms, renewed_ms, expires_ms, ca });
         self.event("admin.issued", &name, &format!("has a certificate now: let in by {issued_by}"));
@@ -145,4 +129,12 @@ impl State {
 
 fn no_list() -> Outcome {
     Outcome::refused("too_old", "the cluster lists its administrators once its upgrade is finished: `disco upgrade --finish`".into())
+}
+
+/// The wanted name, with a number added if another administrator has that name.
+fn free_name(admins: &Admins, wanted: String) -> String {
+    let is_free = |name: &String| admins.listed.iter().all(|admin| admin.name != *name);
+    let wanted = bounded(&wanted, NAME_BYTES_MAX - SUFFIX_BYTES_MAX);
+    let numbered = (2..).map(|number: u32| format!("{wanted}-{number}"));
+    std::iter::once(wanted.clone()).chain(numbered).find(is_free).expect("there are more numbers than administrators")
 }

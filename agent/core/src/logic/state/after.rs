@@ -1,7 +1,7 @@
 //! The option `after`: which services wait for others before they start for the first time or are updated.
 
 use super::State;
-use crate::model::{
+use disco_model::{
     health::Milestone,
     project::Project,
     service::{RestartPolicy, Rollout, ServiceRecord, ServiceSpec},

@@ -4,7 +4,7 @@
 //! The answer to each request is remembered, so that a retry gets the same answer.
 
 use super::{State, events::bounded};
-use crate::model::{
+use disco_model::{
     command::{Command, Proposal},
     ids::{MemberId, NodeId},
     limits::{NODES_MAX, NOTIFY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX},

@@ -2,13 +2,11 @@
 //! stage.
 
 use super::{State, apply::Outcome};
-use crate::{
-    logic::token,
-    model::{
-        authority::{Authorities, Certificate, CertificateStatus, Rotation, Stage},
-        ids::NodeId,
-        instance::{InstanceDesired, InstanceRecord},
-    },
+use crate::logic::token;
+use disco_model::{
+    authority::{Authorities, Certificate, CertificateStatus, Rotation, Stage},
+    ids::NodeId,
+    instance::{InstanceDesired, InstanceRecord},
 };
 
 /// A generous limit: the CA certificates that Disco creates are only about 350 bytes long.

@@ -5,7 +5,7 @@
 //! it refers to is also in the later copy of the files, unless the file was deleted in between.
 
 use super::{State, apply::Outcome};
-use crate::model::{
+use disco_model::{
     backup::{Backup, Backups, NIGHTLY},
     command::Command,
     ids::NodeId,

@@ -3,7 +3,7 @@
 //! authority. Exceeding them would leave a name without a certificate for a week.
 
 use super::{SetBack, State, apply::Outcome, events::bounded};
-use crate::model::{
+use disco_model::{
     certificate::{AcmeAccount, CertificateChange, CertificateOrder, CertificateProblem, CertificateRecord, Finalized, IssuedCertificate},
     codec,
     limits::{
@@ -207,37 +207,6 @@ impl State {
             self.event("certificate.failing", &name, &why);
         }
         Outcome::Done
-    }
-}
-
-impl CertificateRecord {
-    /// Returns the order if it was placed with this authority. An order with a different authority is ignored, because the user has changed
-    /// the option `certificates` since that order began.
-    pub fn order_at(&self, authority: &str) -> Option<&CertificateOrder> {
-        self.order.as_ref().filter(|order| order.authority == authority)
-    }
-
-    /// Whether to keep the record although its name is no longer public. It is kept while the certificate is valid, or while a limit on new
-    /// orders applies. This way, a service that is removed and later declared again needs no new certificate.
-    pub fn is_worth_keeping(&self, now_ms: u64) -> bool {
-        self.issued.as_ref().is_some_and(|issued| issued.until_ms > now_ms)
-            || self.problem.as_ref().is_some_and(|problem| problem.not_before_ms > now_ms)
-            || self.finalized.iter().any(|one| one.at_ms + CERTIFICATES_COUNTED_MS > now_ms)
-    }
-
-    /// Whether a new order may begin at this time.
-    pub fn may_order(&self, authority: &str, now_ms: u64) -> bool {
-        self.problem.as_ref().is_none_or(|problem| problem.not_before_ms <= now_ms) && self.may_issue(authority, now_ms)
-    }
-
-    /// Whether the authority may be asked for a certificate at this time.
-    pub fn may_issue(&self, authority: &str, now_ms: u64) -> bool {
-        // Some authorities issue certificates that are valid for only a few hours, and allow more orders in return. The rate limit
-        // therefore never looks further back than the lifetime of the certificate.
-        let life_ms = self.issued.as_ref().map_or(u64::MAX, |issued| issued.until_ms.saturating_sub(issued.from_ms));
-        let counted_ms = life_ms.min(CERTIFICATES_COUNTED_MS);
-        let counts = |one: &&Finalized| one.authority == authority && one.at_ms + counted_ms > now_ms;
-        self.finalized.iter().filter(counts).count() < CERTIFICATES_PER_NAME_MAX
     }
 }
 

@@ -5,7 +5,7 @@
 //! must wait.
 
 use super::apply::Outcome;
-use crate::model::{
+use disco_model::{
     ids::{NodeId, RequestId},
     limits::{ANSWERS_PER_CLIENT_MAX, CLIENTS_MAX, CLIENTS_MAX_BEFORE},
 };

@@ -5,7 +5,7 @@
 //! the old volume back, the repository returns to it. A repository is deleted together with the data of its volume.
 
 use super::{State, apply::Outcome, events::bounded};
-use crate::model::{
+use disco_model::{
     backup::Backups,
     copies::{CopyRecord, CopySource, EarlierCopy, Keeper, Repository},
     ids::NodeId,

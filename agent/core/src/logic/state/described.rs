@@ -5,7 +5,7 @@ use super::{
     apply::Outcome,
     join::{self, numbered},
 };
-use crate::model::{
+use disco_model::{
     ids::NodeId,
     limits::LABELS_MAX,
     node::{KIND_OF_DESCRIPTIONS, NodeRecord, NodeState, Role},

@@ -4,7 +4,7 @@
 //! disk's tasks. A disk does not keep its node in the cluster, because it outlives the machine.
 
 use super::{State, apply::Outcome, backups::reachable, events::bounded, volumes::Volumes};
-use crate::model::{
+use disco_model::{
     disk::{Attachment, DEVICES_MAX, DISKS_PER_NODE_MAX, DiskChange, DiskRecord, DiskSite, DiskStep, device_name},
     ids::{NodeId, OperationId},
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},

@@ -1,7 +1,7 @@
 //! Records the events that users see. Only the newest `EVENTS_KEPT` are kept.
 
 use super::State;
-use crate::model::{
+use disco_model::{
     event::Event,
     limits::{EVENT_TEXT_BYTES_MAX, EVENTS_KEPT},
 };

@@ -4,7 +4,7 @@
 //! when a task has run with it, or when its data comes from elsewhere, and the orders of tasks name the marked volumes.
 
 use super::State;
-use crate::model::{
+use disco_model::{
     service::ServiceSpec,
     task::{Exit, TaskNumber, TaskRecord},
     volume::VolumeRecord,

@@ -5,7 +5,7 @@
 //! an import is interrupted, its data is deleted like that of any given-up volume.
 
 use super::{State, apply::Outcome, events::bounded};
-use crate::model::{
+use disco_model::{
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
     project::Project,

@@ -5,7 +5,7 @@
 //! successor has run. An update does the same if files of the old container belong in a new volume.
 
 use super::State;
-use crate::model::{
+use disco_model::{
     container::Mount,
     ids::NodeId,
     service::{Rollout, ServiceSpec, single_of},

@@ -4,7 +4,7 @@
 //! under the same name, the managers keep the older one for as long as a service may need it.
 
 use super::{State, apply::Outcome, events::bounded};
-use crate::model::{
+use disco_model::{
     container::{ContainerSpec, Image, ImageVolumes},
     digest::Digest,
     ids::NodeId,

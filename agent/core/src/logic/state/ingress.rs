@@ -1,7 +1,7 @@
 //! Public names: which service has which name, and what a node must know to serve these names (`model/ingress.rs`).
 
 use super::{State, apply::Outcome};
-use crate::model::{
+use disco_model::{
     dns::DnsProvider,
     ids::NodeId,
     ingress::{INGRESS_LABEL, IngressTable, Route},

@@ -1,7 +1,7 @@
 //! Instances: which machines should exist, what the provider reports about them, and the limits for launches.
 
 use super::{State, apply::Outcome};
-use crate::model::{
+use disco_model::{
     ids::OperationId,
     instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState},
     limits::{EVENT_TEXT_BYTES_MAX, INSTANCES_ENDED_KEPT, INSTANCES_MAX},
@@ -211,16 +211,5 @@ impl State {
         if let Some((_, oldest)) = oldest.filter(|_| count > INSTANCES_ENDED_KEPT) {
             self.instances.remove(&oldest);
         }
-    }
-}
-
-impl InstanceRecord {
-    pub fn ended(&self) -> bool {
-        matches!(self.state, InstanceState::Terminated | InstanceState::Failed)
-    }
-
-    /// The instance's name until the provider has given it an id.
-    pub fn pending_name(&self) -> String {
-        format!("launch-{}", self.ordinal)
     }
 }

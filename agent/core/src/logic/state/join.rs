@@ -1,17 +1,15 @@
 //! Admits nodes that present a valid credential, and removes nodes.
 
 use super::{State, apply::Outcome};
-use crate::{
-    logic::token,
-    model::{
-        authority::CertificateStatus,
-        command::Joiner,
-        ids::{NodeId, OperationId},
-        instance::InstanceDesired,
-        limits::{LABELS_MAX, NAME_BYTES_MAX, NODES_MAX, REMOVED_NODES_KEPT, TOKENS_MAX},
-        node::{KIND_OF_DESCRIPTIONS, NodeRecord, NodeState, Role, is_address},
-        token::{Credential, TokenKey, TokenLabels, TokenRecord},
-    },
+use crate::logic::token;
+use disco_model::{
+    authority::CertificateStatus,
+    command::Joiner,
+    ids::{NodeId, OperationId},
+    instance::InstanceDesired,
+    limits::{LABELS_MAX, NAME_BYTES_MAX, NODES_MAX, REMOVED_NODES_KEPT, TOKENS_MAX},
+    node::{KIND_OF_DESCRIPTIONS, NodeRecord, NodeState, Role, is_address},
+    token::{Credential, TokenKey, TokenLabels, TokenRecord},
 };
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Replicated keys and values.
 
 use super::{KvRecord, State, apply::Outcome};
-use crate::model::{
+use disco_model::{
     limits::{KEY_BYTES_MAX, KEYS_MAX, KV_BYTES_MAX, VALUE_BYTES_MAX},
     project::Project,
 };

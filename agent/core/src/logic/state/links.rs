@@ -2,7 +2,7 @@
 //! connections that the node must forward (`model/link.rs`).
 
 use super::State;
-use crate::model::{
+use disco_model::{
     ids::NodeId,
     link::{Caller, Endpoint, Link, LinkTable, PublishedPort, Target},
     service::{ServiceRecord, ServiceSpec},

@@ -1,7 +1,7 @@
 //! The volumes that stand for files and folders beside cluster.js: which content their services get, and how two of them become one.
 
 use super::{State, too_many_volumes};
-use crate::model::{
+use disco_model::{
     container::{LocalFiles, Mount, MountSource, contains},
     ids::NodeId,
     limits::VOLUMES_MAX,

@@ -6,7 +6,7 @@
 //! the restore is cancelled if their node returns.
 
 use super::{State, apply::Outcome, events::bounded, rough};
-use crate::model::{
+use disco_model::{
     copies::CopySource,
     ids::NodeId,
     lease::Lease,

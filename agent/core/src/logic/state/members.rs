@@ -4,7 +4,7 @@
 //! same image. A wrong guess costs little: such services get different nodes, and one is updated after the other.
 
 use super::State;
-use crate::model::{
+use disco_model::{
     project::Project,
     service::{Rollout, ServiceRecord, ServiceSpec, single_of},
 };

@@ -57,11 +57,12 @@ pub use users::ServiceUsers;
 pub use volumes::Volumes;
 pub(super) use volumes::too_many_volumes;
 
-use crate::model::{
+use disco_model::{
     admin::Admins,
     authority::Rotation,
     certificate::Certificates,
-    codec::{self, DecodeError},
+    codec,
+    codec::DecodeError,
     command::{Joiner, KINDS_BEFORE_CEILING},
     event::Event,
     ids::{ClusterId, MemberId, NodeId, OperationId},

@@ -5,7 +5,7 @@
 //! rollback.
 
 use super::{State, apply::Outcome, events::bounded};
-use crate::model::{
+use disco_model::{
     copies::{Keeper, Move, MovePart, MoveStep, Repository},
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX, VOLUMES_MAX},

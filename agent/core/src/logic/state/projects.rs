@@ -4,7 +4,7 @@
 //! them there. As long as there is only one project, the state therefore has the same encoding as in those releases.
 
 use super::{KvRecord, State, apply::Outcome};
-use crate::model::{command::ProjectChange, limits::PROJECTS_MAX, project::Project, script::ScriptRecord};
+use disco_model::{command::ProjectChange, limits::PROJECTS_MAX, project::Project, script::ScriptRecord};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 

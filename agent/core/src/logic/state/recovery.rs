@@ -1,7 +1,7 @@
 //! How the state changes when one manager continues without the others, after a majority of the managers was lost (`disco recover`).
 
 use super::State;
-use crate::model::ids::{MemberId, NodeId};
+use disco_model::ids::{MemberId, NodeId};
 
 /// A recovery adds this value to the counters of seats, tasks, volumes and CA versions. The lost managers may have assigned numbers that
 /// this node has never seen. Such a number may still be in use, for example by a seat on the disk of a surviving node, or by a process on a

@@ -1,7 +1,7 @@
 //! Removes services. Their tasks end in the reverse order of `after`, so that a program can still save its work in its database.
 
 use super::{State, apply::Outcome, services::no_service};
-use crate::model::{
+use disco_model::{
     service::ServiceSpec,
     task::{Removed, TaskRecord},
 };

@@ -5,21 +5,19 @@
 //! records of volumes.
 
 use super::State;
-use crate::{
-    logic::seal::Sealer,
-    model::{
-        codec,
-        command::KINDS_KNOWN,
-        container::{LocalFiles, MountSource, Packed, image_name},
-        copies::{CopyRecord, EarlierCopy, LATEST, Repository},
-        ids::{ClusterId, MemberId, NodeId},
-        local_files::{FileList, Found},
-        node::NodeState,
-        project::Project,
-        secret::SecretValue,
-        service::single_of,
-        units::utc,
-    },
+use crate::logic::seal::Sealer;
+use disco_model::{
+    codec,
+    command::KINDS_KNOWN,
+    container::{LocalFiles, MountSource, Packed, image_name},
+    copies::{CopyRecord, EarlierCopy, LATEST, Repository},
+    ids::{ClusterId, MemberId, NodeId},
+    local_files::{FileList, Found},
+    node::NodeState,
+    project::Project,
+    secret::SecretValue,
+    service::single_of,
+    units::utc,
 };
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};

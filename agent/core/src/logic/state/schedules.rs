@@ -5,11 +5,10 @@
 //! themselves, because two releases may interpret a schedule differently.
 
 use super::{SetBack, State, apply::Outcome, services::no_service};
-use crate::model::{
+use disco_model::{
     ids::NodeId,
     node::NodeState,
-    schedule::{Runs, Schedule},
-    service::ServiceRecord,
+    schedule::Runs,
     task::{TaskNumber, TaskSeen, TaskState},
     units::utc,
 };
@@ -82,17 +81,6 @@ impl State {
         let at_ms = self.stamp_ms;
         if let Some(runs) = self.services.get_mut(service).and_then(|service| service.runs.as_mut()) {
             runs.end(task, at_ms, failure);
-        }
-    }
-}
-
-impl ServiceRecord {
-    /// Called when the service gets a version with this schedule. If the schedule has changed, the leader must compute the next time again.
-    pub(super) fn reschedule(&mut self, schedule: Option<&Schedule>) {
-        match schedule {
-            None => self.runs = None,
-            Some(new) if self.spec().schedule.as_deref() != Some(new) => self.runs.get_or_insert_default().next_ms = None,
-            Some(_) => {}
         }
     }
 }

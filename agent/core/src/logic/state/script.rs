@@ -1,7 +1,7 @@
 //! Stores a project's script: the versions of its JavaScript modules, what these modules declare, and the error of the last run.
 
 use super::{State, apply::Outcome, events::bounded, projects::no_project, restore::UNKNOWN_DIGEST, services};
-use crate::model::{
+use disco_model::{
     codec,
     digest::Digest,
     limits::{

@@ -1,10 +1,11 @@
 //! Secrets, in encrypted form. Only managers have the key.
 
 use super::{State, apply::Outcome, events::bounded, services::Cause};
-use crate::model::{
+use disco_model::{
     limits::{NAME_BYTES_MAX, SECRET_BYTES_MAX, SECRETS_BYTES_MAX, SECRETS_MAX},
     project::Project,
-    secret::{self, SecretName, is_secret_name},
+    secret,
+    secret::{SecretName, is_secret_name},
     service::{Rollout, ServiceRecord, ServiceSpec},
     task::{NextImage, TaskOrder},
 };

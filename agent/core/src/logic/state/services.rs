@@ -4,7 +4,7 @@
 //! of copies, the restart policy) also creates a version, but the existing tasks move to that version without a restart.
 
 use super::{State, apply::Outcome, events::bounded, projects::no_project};
-use crate::model::{
+use disco_model::{
     change::LinkTarget,
     codec,
     container::{Filling, Image},
@@ -15,7 +15,8 @@ use crate::model::{
     link::{is_link_name, link_variable},
     node::{NodeRecord, NodeState},
     project::Project,
-    service::{self, Replicas, Rollout, ServiceRecord, ServiceSpec, single_name, single_of},
+    service,
+    service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_name, single_of},
     task::{TaskRecord, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! Ties services together that use the same folder of a node, or a folder inside it. They see the same files only on the same node.
 
 use super::State;
-use crate::model::{
+use disco_model::{
     container::{MountSource, contains},
     ids::NodeId,
     script::Declaration,

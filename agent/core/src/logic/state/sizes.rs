@@ -2,7 +2,7 @@
 //! must be replaced.
 
 use super::{State, services::Cause};
-use crate::model::{service::Rollout, task::TaskState};
+use disco_model::{service::Rollout, task::TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {

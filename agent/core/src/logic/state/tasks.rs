@@ -1,7 +1,7 @@
 //! Tasks: where the plan placed them, and what their nodes report about them.
 
 use super::{State, apply::Outcome};
-use crate::model::{
+use disco_model::{
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_MAX, TASKS_PER_NODE_MAX},
     service::{Reserve, Rollout, ServiceSpec, single_of},

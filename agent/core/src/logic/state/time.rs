@@ -1,7 +1,7 @@
 //! Sets the cluster's time back when most voters' clocks agree on an earlier time.
 
 use super::{State, apply::Outcome};
-use crate::model::{admin::Admins, token::TokenRecord, volume::GivenUpVolume};
+use disco_model::{admin::Admins, token::TokenRecord, volume::GivenUpVolume};
 
 /// The cluster's time goes back from `from` to `to`.
 #[derive(Clone, Copy, Debug)]

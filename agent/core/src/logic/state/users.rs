@@ -4,7 +4,7 @@
 //! removed service keeps its number for a while, so that the service still owns its files if it is declared again.
 
 use super::State;
-use crate::model::{
+use disco_model::{
     limits::SERVICE_USERS_KEPT,
     service::{USER_NUMBERS, single_of},
 };

@@ -6,7 +6,7 @@
 //! volume with `VolumeChange::Remove`.
 
 use super::{State, apply::Outcome, events::bounded};
-use crate::model::{
+use disco_model::{
     copies::{Move, Repository},
     disk::DiskRecord,
     ids::NodeId,

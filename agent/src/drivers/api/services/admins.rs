@@ -1,19 +1,16 @@
 //! Issues certificates to administrators. The administrator's key is first added to the replicated list of administrators. Then this node
 //! signs the certificate.
 
-use crate::{
-    drivers::{
-        api::{Api, signing_error},
-        pki,
-        wall_clock::wall_ms,
-        wire::{
-            projects,
-            refusal::{refuse, wrong_reply},
-        },
+use crate::drivers::api::{Api, signing_error};
+use disco_model::{admin::Issuer, codec, query::Principal};
+use disco_os::wall_clock::wall_ms;
+use proto::{
+    v1::{self, forward_reply::Reply, forward_request::Request as Wire, write_reply::Result as Written},
+    wire::{
+        projects,
+        refusal::{refuse, wrong_reply},
     },
-    model::{admin::Issuer, codec, query::Principal},
 };
-use proto::v1::{self, forward_reply::Reply, forward_request::Request as Wire, write_reply::Result as Written};
 use std::time::{Duration, Instant};
 use tonic::{Request, Status};
 
@@ -54,7 +51,7 @@ impl Api {
 
     async fn list_admin(&self, asked: v1::IssueAdminRequest, key: Vec<u8>, by: Issuer) -> Result<(String, u64), Status> {
         // Older clients send no request id: choose a random one.
-        let client = if asked.client == 0 { u64::from_be_bytes(pki::random_bytes()) } else { asked.client };
+        let client = if asked.client == 0 { u64::from_be_bytes(disco_pki::random_bytes()) } else { asked.client };
         let issue = v1::AdminIssue { client, sequence: asked.sequence, name: asked.name, key: key.clone(), by: codec::encode(&by) };
         let Reply::Write(v1::WriteReply { result: Some(Written::AdminIssued(issued)), .. }) =
             self.settle(Principal::Admin, Wire::AdminIssue(issue)).await?

@@ -8,16 +8,16 @@ use crate::drivers::api::{
     tasks::{exec, logs, tunnel, usage},
     volumes, watch,
 };
-use crate::{
-    drivers::wire::{
-        from_proto,
-        refusal::{self, refuse, wrong_reply},
+use disco_model::query::{Answer, Principal, Query, Request as Ask, View};
+use futures_lite::Stream;
+use proto::{
+    v1::{self, disco_server::Disco, forward_reply::Reply, forward_request::Request as Wire},
+    wire::{
+        from_proto, refusal,
+        refusal::{refuse, wrong_reply},
         to_proto,
     },
-    model::query::{Answer, Principal, Query, Request as Ask, View},
 };
-use futures_lite::Stream;
-use proto::v1::{self, disco_server::Disco, forward_reply::Reply, forward_request::Request as Wire};
 use std::{pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status};
 

@@ -6,30 +6,26 @@
 //! Some rate limits are shared by all callers. These limits apply only after the token has turned out to be wrong, so callers that guess
 //! tokens cannot block a node that has a valid token.
 
-use crate::{
-    drivers::{
-        api::{
-            Api,
-            activity::Work,
-            signing_error,
-            throttle::{REFUSAL_DELAY, source_of},
-        },
-        pki::{self, Purpose, TokenProof},
-        wire::{
-            refusal::{refuse, wrong_reply},
-            to_proto,
-        },
-    },
-    model::{
-        command::Joiner,
-        limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
-        query::{Admission, Answer, Principal, Request as Ask},
-        token::{ShownToken, TokenKey},
-    },
+use crate::drivers::api::{
+    Api,
+    activity::Work,
+    signing_error,
+    throttle::{REFUSAL_DELAY, source_of},
 };
+use disco_model::{
+    command::Joiner,
+    limits::{ADDRESS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
+    query::{Admission, Answer, Principal, Request as Ask},
+    token::{ShownToken, TokenKey},
+};
+use disco_pki::{Purpose, TokenProof};
 use proto::{
     Caller, CallerStatusHandle, Message as _,
     v1::{self, forward_reply::Reply, forward_request::Request as Wire, join_server::Join},
+    wire::{
+        refusal::{refuse, wrong_reply},
+        to_proto,
+    },
 };
 use std::{sync::Arc, time::Instant};
 use tonic::{Code, Request, Response, Status};
@@ -70,7 +66,7 @@ impl Join for JoinService {
                 // Delay the refusal of a wrong token. The two codes below mean that the cluster itself has failed, so they are returned at
                 // once.
                 if !matches!(refusal.code(), Code::Unavailable | Code::ResourceExhausted) {
-                    async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(pki::random_fraction())).await;
+                    async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(disco_pki::random_fraction())).await;
                 }
                 Err(refusal)
             }
@@ -96,7 +92,7 @@ impl Api {
                 let bytes = request.token_secret.len();
                 return Err(refuse("invalid", format!("`token_secret` has {bytes} bytes, but at most {SECRET_BYTES_MAX} are allowed")));
             }
-            None => (pki::sent_token(&request.token_secret), request),
+            None => (disco_pki::sent_token(&request.token_secret), request),
         };
         let bounded = [
             ("name", request.name.len(), NAME_BYTES_MAX),
@@ -107,9 +103,9 @@ impl Api {
         if let Some((field, size, bound)) = bounded.into_iter().find(|(_, size, bound)| size > bound) {
             return Err(refuse("invalid", format!("the length of `{field}` is {size}, but the limit is {bound}")));
         }
-        let public_key = pki::check_csr(&request.csr).map_err(signing_error)?;
+        let public_key = disco_pki::check_csr(&request.csr).map_err(signing_error)?;
         let node = Joiner {
-            id: pki::node_of(&public_key),
+            id: disco_pki::node_of(&public_key),
             name: request.name,
             address: request.address,
             public_key,

@@ -5,29 +5,27 @@
 //! managers only from these answers, and accepts manager-only requests only from the nodes listed there. So a new node cannot become a Raft
 //! member until its first report is answered. This takes about a second, because a node reports once a second.
 
-use crate::{
-    drivers::{
-        api::{
-            Api,
-            activity::Work,
-            images, signing_error,
-            tasks::{exec, logs, tunnel, usage},
-            volumes,
-        },
-        wire::{from_proto, refusal, to_proto},
-    },
-    model::{
-        authority::Authorities,
-        codec,
-        ids::{MemberId, NodeId},
-        io::{Clocks, DiskFacts, Input, Keyring},
-        limits::{RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
-        query::{Answer, Principal, Request as Ask},
-        task::Orders,
-    },
+use crate::drivers::api::{
+    Api,
+    activity::Work,
+    images, signing_error,
+    tasks::{exec, logs, tunnel, usage},
+    volumes,
+};
+use disco_model::{
+    authority::Authorities,
+    codec,
+    ids::{MemberId, NodeId},
+    io::{Clocks, DiskFacts, Input, Keyring},
+    limits::{RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
+    query::{Answer, Principal, Request as Ask},
+    task::Orders,
 };
 use futures_lite::{StreamExt, future::or};
-use proto::v1::{self, Done, peer_server::Peer};
+use proto::{
+    v1::{self, Done, peer_server::Peer},
+    wire::{from_proto, refusal, to_proto},
+};
 use std::{
     pin::pin,
     sync::Arc,

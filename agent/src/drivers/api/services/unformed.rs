@@ -1,8 +1,8 @@
 //! The API of a node that does not belong to a cluster yet. It has one method, `join`, which refuses every caller. The refusal contains
 //! this node's id.
 
-use crate::{drivers::wire::refusal::unformed, model::ids::NodeId};
-use proto::{Routes, ServerLimits, v1};
+use disco_model::ids::NodeId;
+use proto::{Routes, ServerLimits, v1, wire::refusal::unformed};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -23,7 +23,7 @@ impl v1::join_server::Join for Unformed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::drivers::wire::refusal::unformed_id;
+    use proto::wire::refusal::unformed_id;
 
     #[test]
     fn the_answer_contains_the_id_of_the_node() {

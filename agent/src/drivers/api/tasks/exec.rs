@@ -1,25 +1,23 @@
 //! `disco exec`: runs a program in the environment of a task, on the node of that task.
 
 use super::logs::Replies;
-use crate::{
-    drivers::{
-        api::Api,
-        runner::wire::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
-        wire::{
-            from_proto,
-            refusal::{self, invalid, refuse},
-        },
-    },
-    model::{
-        ids::NodeId,
-        node::UNREACHABLE,
-        query::Principal,
-        service::single_of,
-        task::{Exit, TaskNumber},
-    },
+use crate::drivers::api::Api;
+use disco_model::{
+    ids::NodeId,
+    node::UNREACHABLE,
+    query::Principal,
+    runner::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
+    service::single_of,
+    task::{Exit, TaskNumber},
 };
 use futures_lite::{Stream, StreamExt, stream};
-use proto::v1::{self, exec_input::Input as In, exec_output::Output as Out};
+use proto::{
+    v1::{self, exec_input::Input as In, exec_output::Output as Out},
+    wire::{
+        from_proto, refusal,
+        refusal::{invalid, refuse},
+    },
+};
 use std::{io::ErrorKind, sync::Arc};
 use tonic::{Code, Status, Streaming};
 

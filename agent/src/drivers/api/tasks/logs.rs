@@ -5,21 +5,19 @@
 //! line about that failure to the output and continues, because the other nodes' lines are still useful.
 
 use super::{requests, usage};
-use crate::{
-    drivers::{
-        api::Api,
-        task_logs::{
-            Follower, Logs,
-            lines::{Line, Reader, Wanted},
-        },
-        wall_clock::wall_ms,
-        wire::{from_proto, refusal::refuse},
-    },
-    model::{ids::NodeId, ingress::INGRESS_LABEL, query::Principal},
-};
+use crate::drivers::api::Api;
 use async_channel::{Receiver, Sender, TryRecvError};
+use disco_model::{ids::NodeId, ingress::INGRESS_LABEL, query::Principal};
+use disco_os::wall_clock::wall_ms;
+use disco_runner::task_logs::{
+    Follower, Logs,
+    lines::{Line, Reader, Wanted},
+};
 use futures_lite::{FutureExt, Stream, StreamExt, stream};
-use proto::v1;
+use proto::{
+    v1,
+    wire::{from_proto, refusal::refuse},
+};
 use std::{
     collections::{BTreeSet, VecDeque},
     pin::Pin,

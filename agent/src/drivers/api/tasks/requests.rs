@@ -1,16 +1,11 @@
 //! Serves `disco logs --requests`: streams the most recent HTTP requests that this node received from the visitors of a public service.
 
-use crate::{
-    drivers::{
-        api::Api,
-        ingress::{Answered, Wanted},
-        task_logs::Follower,
-        wire::refusal::refuse,
-    },
-    model::task::TaskNumber,
-};
+use crate::drivers::api::Api;
+use disco_model::task::TaskNumber;
+use disco_net::ingress::{Answered, Wanted};
+use disco_runner::task_logs::Follower;
 use futures_lite::{Stream, stream};
-use proto::v1;
+use proto::{v1, wire::refusal::refuse};
 use std::{collections::VecDeque, sync::Arc};
 use tonic::Status;
 

@@ -4,16 +4,13 @@ use super::{
     exec::{Found, explain, find},
     logs::Replies,
 };
-use crate::{
-    drivers::{
-        api::Api,
-        peers::keeping,
-        wire::refusal::{invalid, refuse},
-    },
-    model::{query::Principal, task::TaskNumber},
-};
+use crate::drivers::{api::Api, peers::keeping};
+use disco_model::{query::Principal, task::TaskNumber};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, StreamExt, stream};
-use proto::v1;
+use proto::{
+    v1,
+    wire::refusal::{invalid, refuse},
+};
 use smol::{Async, lock::SemaphoreGuardArc};
 use std::{
     net::{Shutdown, TcpStream},

@@ -2,9 +2,11 @@
 //! lets one service connect to another).
 
 use crate::drivers::api::Api;
-use crate::drivers::{helpers, ingress, links::LinkFacts, machine, room, runner::wire::TaskUsage, wire::refusal::refuse};
+use disco_model::runner::TaskUsage;
+use disco_net::{ingress, links::LinkFacts};
+use disco_os::{helpers, machine, room};
 use futures_lite::FutureExt;
-use proto::v1;
+use proto::{v1, wire::refusal::refuse};
 use std::{path::Path, sync::Arc, time::Duration};
 use tonic::Status;
 

@@ -1,6 +1,6 @@
 //! The arguments of hooks, as JSON.
 
-use crate::model::event::Event;
+use disco_model::event::Event;
 
 pub(super) fn event(event: &Event) -> String {
     let Event { id, at_ms, name, subject, text } = event;

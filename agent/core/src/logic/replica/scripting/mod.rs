@@ -12,7 +12,7 @@ mod questions;
 mod timetable;
 
 use super::Replica;
-use crate::model::{
+use disco_model::{
     event::Event,
     io::{Effect, Level},
     limits::SCRIPT_TURN_MS,

@@ -4,23 +4,22 @@
 //! A project answers one such question at a time. A question to another project waits for at most one turn (`SCRIPT_TURN_MS`).
 
 use super::Running;
-use crate::{
-    logic::{
-        plan,
-        replica::Replica,
-        state::{NO_EARLIER_MODULES, check_modules},
-    },
-    model::{
-        disk::WantedDisks,
-        ids::Ticket,
-        limits::SCRIPT_CALLS_MAX,
-        local_files::{self, WantedFiles},
-        local_volumes::Roots,
-        open_port::open_ports,
-        project::Project,
-        query::Answer,
-        script::{Declaration, Hook, ModuleSet, ScriptReport},
-    },
+use crate::logic::{
+    plan,
+    replica::Replica,
+    state::{NO_EARLIER_MODULES, check_modules},
+};
+use disco_model::{
+    disk::WantedDisks,
+    ids::Ticket,
+    limits::SCRIPT_CALLS_MAX,
+    local_files,
+    local_files::WantedFiles,
+    local_volumes::Roots,
+    open_port::open_ports,
+    project::Project,
+    query::Answer,
+    script::{Declaration, Hook, ModuleSet, ScriptReport},
 };
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -5,23 +5,21 @@
 //! timers are retried later.
 
 use super::{Running, json};
-use crate::{
-    logic::{
-        replica::{
-            Replica,
-            propose::{NOT_YET, Refusal, no_room},
-        },
-        state::{bounded, digest},
+use crate::logic::{
+    replica::{
+        Replica,
+        propose::{NOT_YET, Refusal, no_room},
     },
-    model::{
-        codec,
-        command::{Command, ProjectChange},
-        event::Event,
-        io::{Effect, Level},
-        limits::{DECLARATION_BYTES_MAX, EVERY_MS_MIN, REGISTRATIONS_MAX, SCRIPT_CALLS_MAX, SCRIPT_ERROR_BYTES_MAX},
-        project::Project,
-        script::{Declaration, Hook, ModuleSet, Registration, RegistrationKind, ScriptReport},
-    },
+    state::{bounded, digest},
+};
+use disco_model::{
+    codec,
+    command::{Command, ProjectChange},
+    event::Event,
+    io::{Effect, Level},
+    limits::{DECLARATION_BYTES_MAX, EVERY_MS_MIN, REGISTRATIONS_MAX, SCRIPT_CALLS_MAX, SCRIPT_ERROR_BYTES_MAX},
+    project::Project,
+    script::{Declaration, Hook, ModuleSet, Registration, RegistrationKind, ScriptReport},
 };
 use std::{
     collections::{BTreeMap, VecDeque},

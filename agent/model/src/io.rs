@@ -1,0 +1,498 @@
+//! The contract between logic and drivers: what happened (`Input`), and what to do (`Effect`).
+//!
+//! Each effect that takes time has an id and gets exactly one input as its answer (done, failed, timed out). A Raft message that
+//! depends on durable data is emitted only after the `Persisted` input for that data.
+
+use super::{
+    authority::{Authorities, CertificateStatus, NextKeys},
+    backup::PlainBackup,
+    certificate::{CertificateCall, Certified},
+    container::Image,
+    copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep},
+    disk::{DiskAnswer, DiskCall, DiskOrder},
+    dns::DnsCall,
+    ids::{MemberId, NodeId, OperationId, Ticket},
+    ingress::IngressTable,
+    instance::{Attached, InstanceSeen},
+    link::LinkTable,
+    notice::Notice,
+    project::Project,
+    query::{Answer, LaunchRequest, LogFacts, ManagerAddress, Peer, Principal, Report, Request},
+    script::{ScriptCall, ScriptReport},
+    task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+};
+use alloc::{boxed::Box, string::String, sync::Arc, vec::Vec};
+use core::net::IpAddr;
+use minicbor::{Decode, Encode};
+
+/// What a node's clocks show when it sends a message. 0 means that the value is unknown, or that the sender is an older build that omits
+/// it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Clocks {
+    /// The node's wall clock.
+    pub wall_ms: u64,
+    /// The cluster's time, if the node leads.
+    pub cluster_ms: u64,
+    pub disk: DiskFacts,
+    /// Identifies the sending process, as in `Report`.
+    pub boot: u64,
+}
+
+/// What a manager knows about the disk that holds its copy of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskFacts {
+    /// How long the slowest write of the last minute took.
+    pub slowest_ms: u64,
+    /// The number of free bytes. Set only if the disk is almost full.
+    pub free: Option<u64>,
+}
+
+/// Why other nodes cannot connect to a node that is able to connect to them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// No connection to its address can be made.
+    NoConnection,
+    /// Another node, or another program, answers at its address.
+    OtherNode,
+    /// Small requests get through, but large ones do not.
+    LargePackets,
+}
+
+/// Something that happened, as a driver reports it to the logic.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// Time passed: the caller waited until `poll_deadline()`.
+    Tick,
+    /// The store made `Effect::Persist { number }` durable.
+    Persisted {
+        number: u64,
+    },
+    /// The store's disk has only this many bytes free. `None`: it has enough free space again.
+    DiskFree(Option<u64>),
+    /// The store failed. The node must stop, because otherwise it would confirm data that is not durable.
+    StoreFailed {
+        why: String,
+    },
+    /// Raft messages from a peer. The driver has checked that the certificate belongs to `from`.
+    Raft {
+        from: NodeId,
+        to: MemberId,
+        messages: Vec<Vec<u8>>,
+        clocks: Clocks,
+    },
+    /// A whole snapshot from a peer: the Raft message without data, and the data.
+    Snapshot {
+        from: NodeId,
+        to: MemberId,
+        message: Vec<u8>,
+        data: Vec<u8>,
+    },
+    /// The result of sending a snapshot.
+    SnapshotSent {
+        to: MemberId,
+        ok: bool,
+    },
+    /// Connecting or sending to a node failed.
+    Unreachable {
+        node: NodeId,
+    },
+    /// A client's request; answered by one `Effect::Reply`.
+    Request {
+        ticket: Ticket,
+        principal: Principal,
+        request: Request,
+    },
+    /// The client no longer waits for its answer.
+    Cancelled {
+        ticket: Ticket,
+    },
+    /// The leader orders this node to take this Raft seat and to keep this keyring. `Reply` (Written) answers it once both are durable.
+    AddMember {
+        ticket: Ticket,
+        from: NodeId,
+        member: MemberId,
+        keyring: Keyring,
+    },
+    /// The leader orders this node to leave its seat and to delete the keyring. `Reply` (Written) answers it once both are durable.
+    RemoveMember {
+        ticket: Ticket,
+        from: NodeId,
+        member: MemberId,
+    },
+    /// Answer to `Effect::AddMember` / `Effect::RemoveMember`.
+    MemberAdded {
+        node: NodeId,
+        member: MemberId,
+        ok: bool,
+    },
+    MemberRemoved {
+        node: NodeId,
+        member: MemberId,
+        ok: bool,
+    },
+    /// Answer to `Effect::DeleteVolume`.
+    VolumeDeleted {
+        number: u64,
+        ok: bool,
+    },
+    /// Answer to `Effect::CopyVolume`.
+    VolumeCopied {
+        repository: u64,
+        /// The volume's number.
+        volume: u64,
+        step: Option<(u64, MoveStep)>,
+        outcome: CopyOutcome,
+    },
+    /// Answer to `Effect::UploadBackup`. The error is a message for the user.
+    BackupUploaded {
+        id: u64,
+        outcome: Result<(), String>,
+    },
+    /// Answer to `Effect::Test`. `obstacle`: why this node cannot connect to the tested node.
+    Tested {
+        node: NodeId,
+        address: String,
+        obstacle: Option<Obstacle>,
+    },
+    /// Answer to a provider effect.
+    Provided {
+        id: u64,
+        outcome: Provided,
+    },
+    /// Answer to `Effect::Certify`. `name`: the host name in the call; empty if it has none.
+    Certified {
+        id: u64,
+        name: String,
+        outcome: Certified,
+    },
+    /// Answer to `Effect::SetDns`. The error is a message for the user.
+    DnsSet {
+        id: u64,
+        name: String,
+        addresses: Vec<IpAddr>,
+        outcome: Result<(), String>,
+    },
+    /// Answer to `Effect::Report`. `leader` is `None` if no node answered or no node leads.
+    ReportAnswered {
+        leader: Option<(NodeId, String)>,
+        managers: Vec<Peer>,
+        removed: Vec<NodeId>,
+        orders: Orders,
+        authorities: Authorities,
+        /// This node's Raft seat has left the group, so the node must give it up.
+        leave_seat: Option<MemberId>,
+    },
+    /// A member that knows no leader has answered this node's report with a list of all members, and the facts of its log.
+    MembersNamed(Vec<Peer>, LogFacts),
+    /// A member has answered this node's report. This input comes before `ReportAnswered`.
+    LogSeen(NodeId, LogFacts),
+    /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input
+    /// comes before `ReportAnswered`.
+    Doubled(Option<NodeId>),
+    /// The driver has read the lists of seeds. As long as this node knows no manager, it also sends its reports to these addresses.
+    Seeds(Vec<ManagerAddress>),
+    /// The status of this node's certificates. Sent when the process starts, and after each change.
+    CertificateStatus(CertificateStatus),
+    /// The answer to a report said that this node was permanently removed from the cluster.
+    Removed,
+    /// The runtime reports what happened to a task's process. When the daemon starts, the runtime sends one `Up { ready: true }` or `Ended`
+    /// for each task found on disk, then `TasksFound`.
+    Task {
+        number: TaskNumber,
+        event: TaskEvent,
+    },
+    /// The runtime has reported all tasks on disk. `orders` are those that the tasks were started with.
+    TasksFound {
+        orders: Vec<TaskOrder>,
+    },
+    /// Answer to `Effect::Script`. An error in it comes from the script itself, and names the file and the line.
+    Scripted {
+        id: u64,
+        outcome: Result<ScriptReport, String>,
+    },
+    /// Answer to `Effect::Notify`. The error is a message for the user, without the secret parts of the URL.
+    Notified {
+        id: u64,
+        outcome: Result<(), String>,
+    },
+    /// SIGHUP: run the script's `configure` again.
+    ReloadScript,
+    /// SIGTERM: transfer leadership, then `Effect::Stop`.
+    Shutdown,
+    /// Like `Shutdown`, but this process then executes another version of the program. The tasks always keep running in this case.
+    Restart,
+    /// The program that ran on trial was confirmed (`model/program.rs`).
+    Confirmed,
+}
+
+/// The result of a provider call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Provided {
+    Launched {
+        operation: OperationId,
+        id: String,
+        address: String,
+    },
+    /// All instances of this cluster that the provider knows.
+    Described(Vec<InstanceSeen>),
+    Attached(Attached),
+    Disk(DiskAnswer),
+    /// Start, stop or terminate was accepted.
+    Done,
+    /// The call failed. If `final_` is set, repeating the same call cannot help.
+    Failed {
+        why: String,
+        final_: bool,
+    },
+}
+
+/// Something that a driver must do for the logic.
+#[derive(Clone, Debug)]
+pub enum Effect {
+    /// Make this durable in one transaction, then send `Persisted { number }`. Batches come in order, one at a time.
+    Persist {
+        number: u64,
+        batch: Batch,
+    },
+    /// Send Raft messages to a member, over the connection to its node. The driver may drop them, and should then send `Unreachable`.
+    Send {
+        node: NodeId,
+        address: String,
+        to: MemberId,
+        messages: Vec<Vec<u8>>,
+        clocks: Clocks,
+    },
+    /// A snapshot, sent in chunks; answered by `SnapshotSent`.
+    SendSnapshot {
+        node: NodeId,
+        address: String,
+        to: MemberId,
+        message: Vec<u8>,
+        data: Arc<Vec<u8>>,
+    },
+    Reply {
+        ticket: Ticket,
+        answer: Answer,
+    },
+    AddMember {
+        node: NodeId,
+        address: String,
+        member: MemberId,
+        keyring: Keyring,
+    },
+    RemoveMember {
+        node: NodeId,
+        address: String,
+        member: MemberId,
+    },
+    /// Connect to a node, to find out whether it is reachable; answered by `Tested`.
+    Test {
+        node: NodeId,
+        address: String,
+    },
+    /// Tell a node to delete the data of a removed volume, or a repository with copies; answered by `VolumeDeleted`.
+    DeleteVolume {
+        node: NodeId,
+        address: String,
+        /// The volume's full name. `None`: `number` identifies a repository, not a volume.
+        name: Option<String>,
+        number: u64,
+    },
+    /// Copy a volume into its repository, or restore the volume from there; answered by `VolumeCopied`.
+    CopyVolume(Box<CopyOrder>),
+    /// Delete this repository, given by its number, from its bucket; answered by `VolumeDeleted`.
+    DeleteFromBucket(u64, Box<BucketAccess>),
+    /// Encrypt the cluster's own backup, and store it in this folder of a bucket; answered by `BackupUploaded { id }`.
+    UploadBackup {
+        id: u64,
+        backup: Box<(BucketAccess, PlainBackup)>,
+    },
+    /// Provider calls; each is answered by one `Provided { id }`. They are never emitted for replayed entries.
+    Provide {
+        id: u64,
+        call: ProviderCall,
+    },
+    /// Tell the node with this id and address to open or close a disk; answered by one `Provided { id }`.
+    OrderDisk {
+        id: u64,
+        to: (NodeId, String),
+        order: Box<DiskOrder>,
+    },
+    /// One step towards a certificate; answered by one `Certified { id }`.
+    Certify {
+        id: u64,
+        call: CertificateCall,
+    },
+    /// Set the DNS records of a public name; answered by one `DnsSet { id }`.
+    SetDns {
+        id: u64,
+        call: DnsCall,
+    },
+    /// Report to the leader that this node is alive. If the leader is unknown, send the report to the addresses in `try_in_order`, one
+    /// after the other, until one answers.
+    Report {
+        report: Report,
+        try_in_order: Vec<ManagerAddress>,
+        /// Nodes that may have become managers. Try them last, and only if they prove that they are managers.
+        others: Vec<ManagerAddress>,
+    },
+    /// The replicated state changed up to `index`: wake its watchers, and use the new access list if there is one.
+    Changed {
+        index: u64,
+        access: Option<Arc<Access>>,
+    },
+    /// Save the keyring file, or delete it (`None`). This must finish before the answer to `AddMember` or `RemoveMember` is sent.
+    Keyring(Option<Keyring>),
+    /// Save this node's orders. Finish this before the next effect, because that effect may carry out the orders.
+    Assignment(Orders),
+    /// A call for the runtime.
+    Task(TaskCall),
+    /// The connections that this node must forward for its tasks. Replaces the previous table.
+    Links(LinkTable),
+    /// The public names that this node must serve. Replaces the previous table.
+    Ingress(IngressTable),
+    /// The pushed images that this node must have. The driver gets missing ones from other nodes.
+    Images(Vec<Image>),
+    /// Post this notice; answered by `Notified { id }`.
+    Notify {
+        id: u64,
+        notice: Notice,
+    },
+    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook at a time. One interactive call, for
+    /// which a user is waiting, may run alongside it: `disco eval`, or the `configure` of `disco plan`.
+    Script {
+        id: u64,
+        call: ScriptCall,
+    },
+    /// End the executors of running script calls, because their answers are no longer needed. If `project` is set, only that project's
+    /// calls end, because its modules changed. If it is `None`, all calls end, because this node no longer leads.
+    ScriptEnd {
+        project: Option<Project>,
+    },
+    /// A line for the log.
+    Log {
+        level: Level,
+        text: String,
+    },
+    /// End the process for the reason in `why`. If `failed` is set, the exit code is 2.
+    Stop {
+        failed: bool,
+        why: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProviderCall {
+    Launch(LaunchRequest),
+    /// Lists all machines. `silent` names the machines whose nodes have been silent for a long time. If such a machine runs but its process
+    /// does not answer, the machine counts as stopped.
+    Describe {
+        silent: Vec<String>,
+    },
+    Start {
+        id: String,
+    },
+    Stop {
+        id: String,
+    },
+    Terminate {
+        id: String,
+    },
+    /// Moves the cluster's public address to the first of these instances, unless one of them already has the address.
+    Attach {
+        ids: Vec<String>,
+        address: String,
+    },
+    Disk(DiskCall),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    Info,
+    Warn,
+    Error,
+}
+
+/// One durable transaction. Applied in this order: seat, snapshot, entries, hard state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Batch {
+    /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave the current one.
+    pub seat: Option<Seat>,
+    /// Replaces the snapshot and drops all entries up to its index (all entries, if `reset_log`).
+    pub snapshot: Option<SnapshotRecord>,
+    /// Entries to write, ascending and without gaps. Stored entries at or after the first one's index are dropped first.
+    pub entries: Vec<LogRecord>,
+    /// Opaque to the store: `logic/raft/codec.rs` encodes it, with a version.
+    pub hard_state: Option<Vec<u8>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Seat {
+    Take(MemberId),
+    Leave,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotRecord {
+    /// The log index of the snapshot.
+    pub index: u64,
+    /// Opaque metadata (term, ConfState).
+    pub meta: Vec<u8>,
+    pub data: Arc<Vec<u8>>,
+    /// True if the snapshot came from a leader. All stored entries are then invalid, whatever their index.
+    pub reset_log: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogRecord {
+    pub index: u64,
+    /// Opaque entry.
+    pub bytes: Vec<u8>,
+}
+
+/// What the store contained when the process started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Restored {
+    pub member: Option<MemberId>,
+    pub snapshot: Option<SnapshotRecord>,
+    pub entries: Vec<LogRecord>,
+    pub hard_state: Option<Vec<u8>>,
+}
+
+/// The cluster's private keys, which only voters and learners have. The keys are stored in a file with mode 0600. They never appear in a
+/// log or snapshot, and are never printed.
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Keyring {
+    /// PKCS#8 DER of the CA's key.
+    #[cbor(n(0), with = "minicbor::bytes")]
+    pub ca_key: Vec<u8>,
+    /// 32 bytes, used to derive launch tokens.
+    #[cbor(n(1), with = "minicbor::bytes")]
+    pub join_key: Vec<u8>,
+    /// 32 bytes, used to encrypt secrets at rest.
+    #[cbor(n(2), with = "minicbor::bytes")]
+    pub secrets_key: Vec<u8>,
+    #[n(3)]
+    pub epoch: u32,
+    /// The new CA's keys, while the CA is being replaced.
+    #[n(4)]
+    pub next: Option<NextKeys>,
+}
+
+impl core::fmt::Debug for Keyring {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.write_str("Keyring(..)")
+    }
+}
+
+/// The nodes and administrators that may connect to this node. Drivers check certificates against this list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Access {
+    /// Each node's id, its raw ed25519 public key, and whether it is a manager now (voter or learner). A node without Raft data knows only
+    /// the managers, from the last answer to its report.
+    pub nodes: Vec<(NodeId, Vec<u8>, bool)>,
+    pub removed: Vec<NodeId>,
+    /// The leader, to which a follower forwards requests.
+    pub leader: Option<(NodeId, String)>,
+    pub authorities: Authorities,
+}

@@ -1,0 +1,411 @@
+//! The messages that the daemon and its runner exchange over a Unix socket. Each message is preceded by a four-byte length.
+//!
+//! The daemon begins with `Hello` and gets the state of every task that the runner knows. Then it makes calls. The runner
+//! confirms each call with `Done`. After a broken connection, the daemon repeats the calls that were not confirmed, with
+//! the same ids, so the runner must not start a task twice for one id.
+
+use crate::{
+    container::ImageConfig,
+    digest::Digest,
+    ids::{ClusterId, NodeId},
+    limits::{NODE_LAYERS_MAX, SECRETS_BYTES_MAX, SERVICE_SPEC_BYTES_MAX},
+    secret::TaskSecrets,
+    task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
+};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// The socket's name in the runner's folder.
+pub const SOCKET: &str = "runner.sock";
+/// The name of the runner's pid file, which is stored next to the task records. The file exists only if the daemon, and not the
+/// service manager, started the runner.
+pub const RUNNER_PID: &str = "runner.pid";
+/// The folder of the volumes, in the runner's folder.
+pub const VOLUMES: &str = "volumes";
+/// The largest messages contain a service's declaration and its secrets, or the digests of all layers that a node keeps.
+pub const MESSAGE_BYTES_MAX: usize = 4 * SERVICE_SPEC_BYTES_MAX + SECRETS_BYTES_MAX + 40 * NODE_LAYERS_MAX;
+
+/// The facts about the node that each task gets in its environment.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct NodeInfo {
+    #[n(0)]
+    pub node: NodeId,
+    #[n(1)]
+    pub name: String,
+    /// The host name or address at which other machines reach this node.
+    #[n(2)]
+    pub host: String,
+    /// The cluster's id is part of each volume's path, because an earlier cluster on this machine may have had volumes with the same names.
+    #[n(3)]
+    pub cluster: ClusterId,
+    /// The path of the device that holds all volumes of this node. `None`: they are on the disk of the runner's folder.
+    #[n(12)]
+    pub volumes_device: Option<String>,
+}
+
+/// A program to run in the environment of a task.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ExecOrder {
+    #[n(0)]
+    pub task: TaskNumber,
+    #[n(1)]
+    pub command: Vec<String>,
+    /// The size of its terminal; `None`: it gets pipes.
+    #[n(2)]
+    pub terminal: Option<TerminalSize>,
+    /// The value of the program's environment variable TERM.
+    #[n(3)]
+    pub terminal_kind: String,
+    /// The secrets that the task uses. They are needed because the program gets the task's whole environment.
+    #[n(4)]
+    pub secrets: TaskSecrets,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TerminalSize {
+    #[n(0)]
+    pub rows: u16,
+    #[n(1)]
+    pub columns: u16,
+}
+
+/// The answer to [`Request::Usage`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Usage {
+    #[n(0)]
+    pub tasks: Vec<TaskUsage>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TaskUsage {
+    /// `service.number`
+    #[n(0)]
+    pub task: String,
+    /// Bytes.
+    #[n(1)]
+    pub memory: u64,
+    /// Processor time since the task's start, in microseconds.
+    #[n(2)]
+    pub busy_us: u64,
+}
+
+/// A message to the program of an [`ExecOrder`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ExecInput {
+    #[n(0)]
+    Data(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    /// Closes the program's standard input.
+    #[n(1)]
+    End,
+    #[n(2)]
+    Resize(#[n(0)] TerminalSize),
+}
+
+/// A message from the program of an [`ExecOrder`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ExecOutput {
+    #[n(0)]
+    Started,
+    /// The reason why the program was not started, as a message for the user.
+    #[n(1)]
+    Refused(#[n(0)] String),
+    #[n(2)]
+    Out(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    #[n(3)]
+    Err(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    /// Always the last message.
+    #[n(4)]
+    Ended(#[n(0)] Exit),
+}
+
+/// From the daemon to the runner.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Request {
+    #[n(0)]
+    Hello(#[n(0)] NodeInfo),
+    #[n(1)]
+    Call {
+        #[n(0)]
+        id: u64,
+        #[n(1)]
+        call: TaskCall,
+        /// The configuration of the image. Set only if `call` is the `Start` of a container.
+        #[n(2)]
+        image: Option<Box<ImageConfig>>,
+    },
+    /// The first and only request on a connection of its own. [`ExecInput`] and [`ExecOutput`] follow.
+    #[n(2)]
+    Exec(#[n(0)] ExecOrder),
+    /// Like `Exec`, but the program runs as `user`. This is a request of its own, because an older runner would skip an unknown field and run
+    /// the program as the task's user. An unknown request makes it close the connection.
+    #[n(7)]
+    ExecAs {
+        #[n(0)]
+        order: ExecOrder,
+        /// `user` or `user:group`.
+        #[n(1)]
+        user: String,
+    },
+    /// The first and only request on a connection of its own. [`Usage`] follows.
+    #[n(3)]
+    Usage,
+    /// The first and only request on a connection of its own. The SHA-256 of the runner's program follows, in hex.
+    #[n(4)]
+    Program,
+    /// The first and only request on a connection of its own. Asks the runner to replace its program. [`Renewal`] follows. Only a process
+    /// that already has the runner's privileges may ask for this.
+    #[n(5)]
+    Renew {
+        /// The program's absolute path.
+        #[n(0)]
+        program: String,
+    },
+    /// The first and only request on a connection of its own. Sent by the process `discod links`. [`LinkAnswer`] follows.
+    #[n(6)]
+    Link(#[n(0)] LinkRequest),
+    /// Unpack a layer of an image. This is the first and only request on a connection of its own. The daemon then sends the layer in the
+    /// form in which the registry stores it, and the runner answers with [`LayerAnswer`].
+    #[n(10)]
+    Layer {
+        /// The digest of the unpacked layer (`diff_id`).
+        #[n(0)]
+        digest: Digest,
+        /// The number of bytes of layer data that follow this request.
+        #[n(1)]
+        bytes: u64,
+        /// The image's layers below this one; the lowest comes first. A layer may contain a file without an entry for the file's parent
+        /// folder. Such a folder gets its owner and mode from these lower layers.
+        #[n(2)]
+        below: Vec<Digest>,
+    },
+    /// The first and only request on a connection of its own. The answer is a list of digests: those layers in `wanted` that are not
+    /// unpacked yet.
+    #[n(11)]
+    Layers {
+        #[n(0)]
+        wanted: Vec<Digest>,
+        /// Delete all other layers, except those of running tasks. `None`: delete nothing.
+        #[n(1)]
+        keep: Option<Vec<Digest>>,
+    },
+    /// Work on the data of a volume. This is the first and only request on a connection of its own. [`VolumeAnswer`] follows.
+    #[n(12)]
+    Volume {
+        #[n(0)]
+        cluster: ClusterId,
+        /// Its full name.
+        #[n(1)]
+        name: String,
+        #[n(2)]
+        number: u64,
+        #[n(3)]
+        work: VolumeWork,
+        /// For [`VolumeWork::Fill`]: the maximum size of the new volume, in bytes.
+        #[n(12)]
+        size: Option<u64>,
+        /// See [`NodeInfo::volumes_device`].
+        #[n(13)]
+        device: Option<String>,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum VolumeWork {
+    #[n(0)]
+    Look,
+    #[n(1)]
+    Delete,
+    /// The daemon then sends a tar archive with the data, and shuts down its side of the connection to mark the end.
+    #[n(2)]
+    Fill,
+    /// Copy the volume, or restore it from a copy. The daemon then sends a `copies::message::ChildOrder`, and receives `FromChild` messages
+    /// as answers.
+    #[n(3)]
+    Copy,
+    /// Open or close the volume's disk. A `DiskOrder` follows.
+    #[n(4)]
+    Disk,
+}
+
+/// The answer to [`Request::Volume`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum VolumeAnswer {
+    #[n(0)]
+    Data(#[n(0)] VolumeData),
+    /// The reason for the failure, as a message for the user.
+    #[n(1)]
+    Refused(#[n(0)] String),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct VolumeData {
+    #[n(0)]
+    pub path: String,
+    /// Whether the volume's data folder exists. The folder is not created until the volume is first used.
+    #[n(1)]
+    pub exists: bool,
+    /// How much disk space the files use.
+    #[n(2)]
+    pub bytes: u64,
+    #[n(3)]
+    pub files: u64,
+    /// Counting stopped early, so the volume holds more than `bytes` and `files` say.
+    #[n(4)]
+    pub is_partial: bool,
+}
+
+/// Privileged operations that the runner performs for the processes `discod links` and `discod ingress`, which have no privileges
+/// themselves.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum LinkRequest {
+    /// Start `discod links` with the rights of the daemon, unless it is running already.
+    #[n(0)]
+    Begin {
+        /// The daemon's data dir.
+        #[n(0)]
+        folder: String,
+        /// The runner's socket.
+        #[n(1)]
+        runner: String,
+    },
+    /// Let a task connect to these links and ports, and to no others. A new task's program does not start until the task's links are open.
+    /// If the answer is [`LinkAnswer::NodeNetwork`], the process that sent the request opens the links itself, and then closes the
+    /// connection.
+    #[n(1)]
+    Open {
+        #[n(0)]
+        task: TaskNumber,
+        /// The index of each link, and the port.
+        #[n(1)]
+        ports: Vec<(u8, u16)>,
+        /// Whether the runner should send back the listening socket that accepts the task's connections.
+        #[n(2)]
+        listen: bool,
+    },
+    /// Return the address at which the node reaches a task that has a network of its own.
+    #[n(2)]
+    Find {
+        #[n(0)]
+        task: TaskNumber,
+    },
+    /// Listen on a port of the node, and send back the socket. The requesting process is not allowed to bind ports below 1024 itself.
+    #[n(3)]
+    Listen {
+        /// An IP address and a port.
+        #[n(0)]
+        address: String,
+    },
+    /// Connect to a port of a task from inside its network, and send back the socket.
+    #[n(4)]
+    Connect {
+        #[n(0)]
+        task: TaskNumber,
+        #[n(1)]
+        port: u16,
+    },
+    /// Start the process `discod ingress`, under a dedicated Unix user.
+    #[n(5)]
+    BeginIngress {
+        /// The daemon's data dir.
+        #[n(0)]
+        folder: String,
+    },
+}
+
+/// The answer to [`Request::Link`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum LinkAnswer {
+    #[n(0)]
+    Done,
+    /// The runner sends the socket's file descriptor after this message (see `drivers::descriptor`). In an answer to `Open`, the socket
+    /// belongs to a container, and `pid` is the process whose exit ends that container.
+    #[n(1)]
+    Socket {
+        #[n(0)]
+        pid: u32,
+        /// When the process started, in clock ticks after boot.
+        #[n(1)]
+        started: u64,
+    },
+    /// The task uses the node's network, and ends when the process `pid` ends.
+    #[n(2)]
+    NodeNetwork {
+        #[n(0)]
+        pid: u32,
+        #[n(1)]
+        started: u64,
+    },
+    /// An IP address.
+    #[n(3)]
+    Address(#[n(0)] String),
+    /// The reason for the failure, as a message for the user.
+    #[n(4)]
+    Refused(#[n(0)] String),
+    /// The task is a container on a node without root. The node can reach the task only through ports of the node. The map gives the node's
+    /// port for each port that the task declares.
+    #[n(5)]
+    Ports(#[n(0)] BTreeMap<u16, u16>),
+}
+
+/// The answer to [`Request::Renew`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Renewal {
+    /// The new program sends this when it has found all tasks.
+    #[n(0)]
+    Done,
+    /// The reason why the runner's program was not replaced, as a message for the user.
+    #[n(1)]
+    Refused(#[n(0)] String),
+}
+
+/// The answer to [`Request::Layer`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum LayerAnswer {
+    #[n(0)]
+    Unpacked,
+    /// The reason for the failure, as a message for the user.
+    #[n(1)]
+    Refused(#[n(0)] String),
+    /// The disk has no room for the layer. `why` is a message for the user.
+    #[n(2)]
+    Full {
+        #[n(0)]
+        why: String,
+    },
+}
+
+/// From the runner to the daemon.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Reply {
+    /// A task that the runner knew before this connection, and its state.
+    #[n(0)]
+    Found {
+        #[n(0)]
+        order: Box<TaskOrder>,
+        #[n(1)]
+        event: TaskEvent,
+    },
+    /// All known tasks have now been reported.
+    #[n(1)]
+    AllFound {
+        /// Whether the runner understands `TaskCall::Lease`. An older runner closes the connection if it receives that call.
+        #[n(0)]
+        #[cbor(default)]
+        has_leases: bool,
+        /// Whether the runner builds the containers of `ContainerSpec::needs_newer_runner`.
+        #[n(1)]
+        #[cbor(default)]
+        keeps_files: bool,
+    },
+    #[n(2)]
+    Task {
+        #[n(0)]
+        number: TaskNumber,
+        #[n(1)]
+        event: TaskEvent,
+    },
+    /// The call with this id was carried out. All events that the call caused were sent before this message.
+    #[n(3)]
+    Done(#[n(0)] u64),
+}

@@ -1,0 +1,468 @@
+//! Services as they are declared, and how newer copies replace older ones.
+
+use super::{
+    codec,
+    container::{ContainerSpec, Content, MountSource},
+    health::{Check, Health, Milestone},
+    limits::NAME_BYTES_MAX,
+    public::Public,
+    schedule::{Runs, Schedule},
+    task_seen::HeldFiles,
+    units::{self, option},
+};
+use alloc::{
+    borrow::ToOwned,
+    boxed::Box,
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    vec,
+    vec::Vec,
+};
+use core::ops::RangeInclusive;
+use minicbor::{Decode, Encode};
+
+pub use super::service_options::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, STOP_SIGNALS, Update};
+
+/// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
+/// 100,000 on are reserved for the containers of login accounts (subuid(5)).
+pub const USER_NUMBERS: RangeInclusive<u32> = 70_001..=99_998;
+/// The Unix user id of the process that serves public services (`model/ingress.rs`).
+pub const USER_INGRESS: u32 = 99_999;
+/// The Unix user id that services share until an upgrade is finished. After the upgrade, each service has its own id.
+pub const USER_SHARED: u32 = 70_000;
+
+/// Whether a service may have this name: names are used in paths, links and DNS labels.
+pub fn is_name(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.chars().all(plain)
+}
+
+/// Whether a new service or volume may have this name. A leading dash is refused, because `disco` would parse the name as a flag. Earlier
+/// releases did not have this rule and may have stored such names, so [`is_name`] allows them.
+pub fn is_new_name(name: &str) -> bool {
+    is_name(name) && !name.starts_with('-')
+}
+
+/// Only the services that `disco run` makes have this character in their names.
+const SINGLE: char = '~';
+
+/// The name of the service that `disco run` derives from `service`. `index` is the index of the log entry that creates it.
+pub fn single_name(service: &str, index: u64) -> String {
+    format!("{service}{SINGLE}{index}")
+}
+
+/// The reverse of `single_name`: returns the name of the original service. Returns `None` if `name` was declared in cluster.js.
+pub fn single_of(name: &str) -> Option<&str> {
+    name.split_once(SINGLE).map(|(service, _)| service)
+}
+
+/// A service's declaration, parsed and checked when it arrives. Field names end with their unit, like `_ms`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ServiceSpec {
+    /// Program and arguments, no shell.
+    #[n(0)]
+    pub command: Vec<String>,
+    #[n(1)]
+    pub cwd: Option<String>,
+    #[n(2)]
+    pub user: Option<String>,
+    /// Number of the signal that asks the process to end (default SIGTERM, 15).
+    #[n(3)]
+    pub stop_signal: u32,
+    /// If the process has not ended this long after the signal, it is killed.
+    #[n(4)]
+    pub stop_timeout_ms: u64,
+    #[n(5)]
+    pub env: BTreeMap<String, String>,
+    #[n(6)]
+    pub replicas: Replicas,
+    #[n(7)]
+    pub ports: Vec<PortSpec>,
+    /// How many bytes of memory a copy may use.
+    #[n(8)]
+    pub memory: Option<u64>,
+    /// Thousandths of a core.
+    #[n(9)]
+    pub cpus_milli: Option<u32>,
+    /// Labels that a node must have.
+    #[n(10)]
+    pub labels: BTreeMap<String, String>,
+    /// Avoid nodes that run these services, if another node is suitable.
+    #[n(11)]
+    pub avoid: Vec<String>,
+    #[n(12)]
+    pub restart: Restart,
+    /// A task without a health check counts as running when it has stayed up for this long.
+    #[n(13)]
+    pub grace_ms: u64,
+    #[n(14)]
+    pub update: Update,
+    /// The image and the options of a container. `None`: the program is on the node, and `command` names it.
+    #[n(15)]
+    pub container: Option<Box<ContainerSpec>>,
+    /// Environment variables whose values are secrets of the service's project. Maps the variable's name to the secret's name.
+    #[n(16)]
+    pub env_secrets: Option<BTreeMap<String, String>>,
+    /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms` decides.
+    #[n(17)]
+    pub health: Option<Health>,
+    /// The milestones that other services must reach before this service starts for the first time or is updated. Restarts do not wait.
+    #[n(18)]
+    pub after: Option<BTreeMap<String, Milestone>>,
+    /// If set, the program does not run permanently. It is started at the scheduled times and runs until it exits.
+    #[n(19)]
+    pub schedule: Option<Box<Schedule>>,
+    /// The services that a task can call. Maps the host name that the task uses to the service's name.
+    #[n(20)]
+    pub links: Option<BTreeMap<String, String>>,
+    /// If set, the service has no tasks, and links to the service lead to this address outside the cluster, like `10.0.0.9:5432`.
+    #[n(21)]
+    pub external: Option<String>,
+    /// Arguments whose values are secrets. Maps an index in `command` to the secret's name. `command` has an empty string at that index.
+    #[n(22)]
+    pub command_secrets: Option<BTreeMap<u32, String>>,
+    /// The domain names under which visitors reach the service.
+    #[n(23)]
+    pub public: Option<Box<Public>>,
+    /// `None`: the limits `memory` and `cpus_milli` are reserved.
+    #[n(24)]
+    pub reserve: Option<Reserve>,
+    /// The service restarts whenever one of these services is restarted or updated.
+    #[n(25)]
+    pub restart_with: Option<Vec<String>>,
+}
+
+impl Default for ServiceSpec {
+    fn default() -> ServiceSpec {
+        ServiceSpec {
+            command: Vec::new(),
+            cwd: None,
+            user: None,
+            stop_signal: 15,
+            stop_timeout_ms: 10_000,
+            env: BTreeMap::new(),
+            replicas: Replicas::Count(1),
+            ports: Vec::new(),
+            memory: None,
+            cpus_milli: None,
+            labels: BTreeMap::new(),
+            avoid: Vec::new(),
+            restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
+            grace_ms: 1_000,
+            update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000 },
+            container: None,
+            env_secrets: None,
+            health: None,
+            after: None,
+            links: None,
+            external: None,
+            command_secrets: None,
+            schedule: None,
+            public: None,
+            reserve: None,
+            restart_with: None,
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// The host names at which the service is public.
+    pub fn public_hosts(&self) -> impl Iterator<Item = &str> {
+        let names = self.public.iter().flat_map(|public| &public.names);
+        names.map(|name| name.host.as_str()).filter(|host| !host.is_empty())
+    }
+
+    /// The kind of a log command that contains this spec: the newest kind that introduced a field that is set here.
+    pub fn kind(&self) -> u32 {
+        if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
+            return 8;
+        }
+        let is_new = self.container.is_some()
+            || self.env_secrets.is_some()
+            || self.health.is_some()
+            || self.after.is_some()
+            || self.links.is_some()
+            || self.external.is_some()
+            || self.command_secrets.is_some()
+            || self.schedule.is_some()
+            || self.public.is_some();
+        if is_new { 7 } else { 2 }
+    }
+
+    /// What a node must have free for one task.
+    pub fn reserved(&self) -> Reserve {
+        self.reserve.unwrap_or(Reserve { memory: self.memory, cpus_milli: self.cpus_milli })
+    }
+
+    /// Whether the service is declared with at most one copy.
+    pub fn has_one_task(&self) -> bool {
+        matches!(self.replicas, Replicas::Count(0 | 1))
+    }
+
+    /// The names of the secrets that each task gets.
+    pub fn secrets(&self) -> impl Iterator<Item = &str> {
+        let files = self.container.iter().flat_map(|container| container.files.values());
+        let files = files.filter_map(|content| if let Content::Secret(name) = content { Some(name) } else { None });
+        let arguments = self.command_secrets.iter().flat_map(BTreeMap::values);
+        self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).map(String::as_str)
+    }
+
+    /// Returns the volumes and the written node folders that the service uses. This data binds the service to the node that stores it.
+    /// Folders are left out if the service has several copies, because the copies use the same path on different nodes on purpose.
+    pub fn data(&self) -> impl Iterator<Item = &str> {
+        let single = self.has_one_task();
+        let mounts = self.container.iter().flat_map(|container| &container.mounts);
+        let own = mounts.filter_map(move |mount| match &mount.source {
+            MountSource::Node(path) if single && !mount.read_only => Some(path.as_str()),
+            source => source.volume(),
+        });
+        own.chain(self.container.iter().flat_map(|container| container.shares.iter().flatten()).map(String::as_str))
+    }
+
+    /// Whether two copies can run on one node at the same time.
+    pub fn may_overlap(&self) -> bool {
+        !self.has_public_port() && self.may_start_first()
+    }
+
+    /// Whether an update may start a new copy before it stops an old one. This is allowed for a container with public TCP ports, but the
+    /// new copy needs a different node. The ports stay reachable, because every node forwards them to wherever the copy runs.
+    pub fn may_start_first(&self) -> bool {
+        // A container in the node's network opens its ports directly on the node, so two copies would conflict.
+        let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
+        let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || self.container.is_none());
+        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.data().next().is_none()
+    }
+
+    /// The spec of the task that `disco run` makes. The task has the same environment, files, volumes and links as the service. Its first
+    /// process does nothing but wait until it is killed.
+    pub fn for_single_task(&self) -> ServiceSpec {
+        // This count is not the number of tasks: `replicas_by_hand` sets that number to one. Replace `EveryNode` with two and not with one,
+        // because with a count of one, `data` would bind the service to the node whose folders it writes to.
+        let replicas = if self.replicas == Replicas::EveryNode { Replicas::Count(2) } else { self.replicas };
+        let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
+        // Remove the fixed ports, because the service's regular tasks already use them.
+        let ports = self.ports.iter().map(|port| PortSpec { public: None, ..port.clone() }).collect();
+        let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
+        let update = ServiceSpec::default().update;
+        // The service's health check would fail, because this task does not run the service's program.
+        let health = Some(Health { check: Some(Check::Off), ..Health::default() });
+        // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
+        let (after, schedule, public, restart_with) = (None, None, None, None);
+        ServiceSpec {
+            replicas,
+            restart,
+            ports,
+            stop_signal,
+            stop_timeout_ms,
+            grace_ms,
+            update,
+            health,
+            after,
+            schedule,
+            public,
+            restart_with,
+            ..self.clone()
+        }
+    }
+
+    /// Whether the service has a fixed port: then two copies cannot run on one node at the same time.
+    pub fn has_public_port(&self) -> bool {
+        self.ports.iter().any(|p| p.public.is_some())
+    }
+
+    /// The size of one task's order in bytes: the encoded spec, plus 128 bytes for the service's name and some numbers.
+    pub fn weight(&self) -> usize {
+        128 + codec::encoded_len(self)
+    }
+
+    /// Returns each option's name in cluster.js and its value, so that `disco plan` can show the changes. An unset option has an empty
+    /// value. `replicas` is left out, because an administrator may have overridden it (`ServiceRecord::replicas_by_hand`).
+    pub fn options(&self) -> Vec<(String, Vec<String>)> {
+        // This pattern has no `..` on purpose: if a field is added to the struct but not here, the compiler reports it.
+        let ServiceSpec {
+            command,
+            cwd,
+            user,
+            stop_signal,
+            stop_timeout_ms,
+            env,
+            replicas: _,
+            ports,
+            memory,
+            cpus_milli,
+            labels,
+            avoid,
+            restart,
+            grace_ms,
+            update,
+            container,
+            env_secrets,
+            health,
+            after,
+            links,
+            external,
+            command_secrets,
+            schedule,
+            public,
+            reserve,
+            restart_with,
+        } = self;
+        let secret = |name: &String| Content::Secret(name.clone()).to_string();
+        let mut command = command.clone();
+        for (at, name) in command_secrets.iter().flatten() {
+            command.get_mut(*at as usize).into_iter().for_each(|argument| *argument = secret(name));
+        }
+        let mut options = vec![
+            option("command", command),
+            option("cwd", cwd.clone()),
+            option("user", user.clone()),
+            option("external", external.clone()),
+            option("memory", memory.map(units::size)),
+            option("cpus", cpus_milli.map(|milli| units::cores(milli.into()))),
+            option("reserve.memory", reserve.and_then(|reserve| reserve.memory).map(units::size)),
+            option("reserve.cpus", reserve.and_then(|reserve| reserve.cpus_milli).map(|milli| units::cores(milli.into()))),
+            option("ports", ports.iter().map(PortSpec::to_string)),
+            option("place.avoid", avoid.clone()),
+            option("restart.policy", [restart.policy.as_str().to_owned()]),
+            option("restart.backoff", [units::duration(restart.backoff_ms)]),
+            option("restart.max", restart.max.map(|max| max.to_string())),
+            option("restart.with", restart_with.clone().unwrap_or_default()),
+            option("stop.signal", [signal_name(*stop_signal)]),
+            option("stop.timeout", [units::duration(*stop_timeout_ms)]),
+            option("update.order", [if update.start_first { "start-first" } else { "stop-first" }.to_owned()]),
+            option("update.parallel", [update.parallel.to_string()]),
+            option("update.rollback", [update.rollback.to_string()]),
+            option("update.deadline", [units::duration(update.deadline_ms)]),
+        ];
+        options.extend(env.iter().map(|(key, value)| option(&format!("env.{key}"), [value.clone()])));
+        options.extend(env_secrets.iter().flatten().map(|(key, name)| option(&format!("env.{key}"), [secret(name)])));
+        options.extend(links.iter().flatten().map(|(name, service)| option(&format!("links.{name}"), [service.clone()])));
+        options.extend(public.iter().flat_map(|public| public.options()));
+        options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
+        options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));
+        options.extend(container.iter().flat_map(|container| container.options()));
+        // The fields `health.grace_ms` and `grace_ms` differ in meaning but share one option name. If `health.grace_ms` is set, show that.
+        if health.as_ref().is_none_or(|health| health.grace_ms.is_none()) {
+            options.push(option("health.grace", [units::duration(*grace_ms)]));
+        }
+        options.extend(health.iter().flat_map(Health::options));
+        if let Some(Schedule { cron, zone, overlap }) = schedule.as_deref() {
+            options.push(option("schedule", [cron.clone()]));
+            options.extend(zone.iter().map(|zone| option("schedule.zone", [zone.name.clone()])));
+            options.push(option("schedule.overlap", [overlap.to_string()]));
+        }
+        options
+    }
+
+    /// Whether a process that was started with one spec may keep running with the other spec. It may if the specs differ only in fields
+    /// that do not affect the process. `data` must be equal too: the number of copies decides whether a folder of the node binds the
+    /// service to that node, and the state records this binding only when it creates a new task.
+    pub fn runs_alike(&self, other: &ServiceSpec) -> bool {
+        let process = |s: &ServiceSpec| ServiceSpec {
+            replicas: Replicas::EveryNode,
+            avoid: Vec::new(),
+            stop_signal: 0,
+            stop_timeout_ms: 0,
+            restart: Restart { policy: RestartPolicy::Always, backoff_ms: 0, max: None },
+            grace_ms: 0,
+            update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 0 },
+            after: None,
+            public: None,
+            restart_with: None,
+            ..s.without_image_volumes()
+        };
+        process(self) == process(other) && self.data().eq(other.data())
+    }
+
+    /// The spec without what it knows about the `VOLUME`s of its image. All that follows from them is in the mounts.
+    pub fn without_image_volumes(&self) -> ServiceSpec {
+        let mut spec = self.clone();
+        spec.container.iter_mut().for_each(|container| container.image_volumes = None);
+        spec
+    }
+}
+
+fn signal_name(number: u32) -> String {
+    STOP_SIGNALS.iter().find(|(_, known)| *known == number).map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
+}
+
+/// A service in the replicated state.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ServiceRecord {
+    #[n(0)]
+    pub name: String,
+    /// Each change of the spec, each restart and each rollback raises the version. Tasks of older versions are replaced, unless their
+    /// processes may keep running.
+    #[n(1)]
+    pub version: u64,
+    /// The specs by version. The map keeps the newest version, the last version that was rolled out completely, the version that `rollback`
+    /// restores, and the versions of existing tasks.
+    #[n(2)]
+    pub specs: BTreeMap<u64, ServiceSpec>,
+    /// The number of copies that an administrator or a script has set. It overrides the declared number until the next `disco apply`, or
+    /// until the declaration in cluster.js changes.
+    #[n(3)]
+    pub replicas_by_hand: Option<u32>,
+    #[n(4)]
+    pub roll: Rollout,
+    // Do not use 5: it belonged to a field that was removed.
+    /// The newest earlier version that was rolled out completely. `rollback_target` begins its search here.
+    #[n(6)]
+    pub last_completed: Option<u64>,
+    /// Becomes true when all wanted copies run, and false when copies are missing. A new copy that is still starting counts as missing only
+    /// after it has failed. Each change of this flag adds the event `service.healthy` or `service.degraded`.
+    #[n(7)]
+    pub healthy: bool,
+    /// `None`: the service has no schedule.
+    #[n(8)]
+    pub runs: Option<Box<Runs>>,
+    /// The version created by the most recent restart or secret change. Tasks of earlier versions must be replaced, even if a later
+    /// version has the same program.
+    #[n(9)]
+    pub renewed: Option<u64>,
+    /// If this version is a rollback after a stopped update: why that update stopped.
+    #[n(10)]
+    pub went_back: Option<String>,
+    /// If the service has one task: `TaskRecord::host` of all its tasks.
+    #[n(11)]
+    pub host: Option<u64>,
+    /// What its tasks have last reported as held back. It stays when these tasks are gone, because they may fail for lack of the files.
+    #[n(12)]
+    pub held_files: Option<Vec<HeldFiles>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Rollout {
+    /// The tasks of the newest version are being started, or wait for another service.
+    #[n(0)]
+    InProgress,
+    #[n(1)]
+    Done,
+    /// The update failed, for this reason. The old tasks are kept.
+    #[n(2)]
+    Stopped(#[n(0)] String),
+}
+
+impl ServiceRecord {
+    pub fn spec(&self) -> &ServiceSpec {
+        self.specs.get(&self.version).expect("the newest version's spec is always kept")
+    }
+
+    /// The version that `rollback` restores: of the versions up to `last_completed`, the newest whose spec differs from the current one.
+    pub fn rollback_target(&self) -> Option<u64> {
+        let before = self.specs.range(..=self.last_completed?).rev();
+        before.filter(|(version, _)| **version != self.version).find(|(_, spec)| *spec != self.spec()).map(|(version, _)| *version)
+    }
+}
+
+impl ServiceRecord {
+    /// Called when the service gets a version with this schedule. If the schedule has changed, the leader must compute the next time again.
+    pub fn reschedule(&mut self, schedule: Option<&Schedule>) {
+        match schedule {
+            None => self.runs = None,
+            Some(new) if self.spec().schedule.as_deref() != Some(new) => self.runs.get_or_insert_default().next_ms = None,
+            Some(_) => {}
+        }
+    }
+}

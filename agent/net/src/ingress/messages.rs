@@ -1,0 +1,42 @@
+//! The messages from the daemon to the process `discod ingress`, encoded as described in `runner::wire`.
+
+use super::requests::Wanted;
+use disco_model::ingress::IngressTable;
+use minicbor::{Decode, Encode};
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Message {
+    /// The newest table of routes and certificates.
+    #[n(0)]
+    Table(#[n(0)] IngressTable),
+    /// Announces that the daemon will next pass a connection to `discod links` (see `drivers::descriptor`).
+    #[n(1)]
+    Links,
+    /// Announces that the daemon will next pass a listening socket for visitors. `secure`: it is the socket for HTTPS.
+    #[n(2)]
+    Listener {
+        #[n(0)]
+        secure: bool,
+    },
+    /// Asks which sockets the process already has. The answer is [`Seen`].
+    #[n(3)]
+    Look,
+    /// Asks for the recent visitor requests. The process answers with a [`super::Batch`] and closes the connection.
+    #[n(4)]
+    Requests(#[n(0)] Wanted),
+    /// Asks how many requests there were. The process answers with a list of [`super::Count`] and closes the connection.
+    #[n(5)]
+    Counts,
+}
+
+/// The sockets that the process has received from the daemon. The daemon has to ask, because it may have restarted since it sent them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Seen {
+    #[n(0)]
+    pub has_links: bool,
+    /// The address and port at which visitors arrive.
+    #[n(1)]
+    pub http: Option<String>,
+    #[n(2)]
+    pub https: Option<String>,
+}

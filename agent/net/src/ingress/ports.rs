@@ -1,0 +1,73 @@
+//! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the privileges to open them itself.
+
+use crate::{links, links::Place};
+use disco_model::runner::LinkRequest;
+use disco_os::port_holder;
+use std::{
+    io::{self, ErrorKind},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    ops::Range,
+};
+
+/// The standard port, and a range of fallback ports that an ordinary user may open. We chose unusual fallback ports, so that common ports
+/// like 8080 stay free for other services on a developer's machine.
+type Ports = (u16, Range<u16>);
+const HTTP: Ports = (80, 8880..8900);
+const HTTPS: Ports = (443, 8843..8863);
+
+/// Opens the port for HTTP or HTTPS. On a developer's machine, this function may use a fallback port if the standard port is not available.
+/// That does no harm, because no public name points to such a machine.
+///
+/// # Errors
+/// The port cannot be opened. The error names the port, and the program that is using it.
+pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
+    let (usual, others) = if secure { HTTPS } else { HTTP };
+    let addresses = addresses(&place.host);
+    let failure = match listen(place, &addresses, usual).await {
+        Ok(socket) => return Ok(socket),
+        Err(error) => error,
+    };
+    let is_local = addresses.iter().any(IpAddr::is_loopback);
+    if is_local || !place.is_service && failure.kind() == ErrorKind::PermissionDenied {
+        for port in others {
+            if let Ok(socket) = listen(place, &addresses, port).await {
+                return Ok(socket);
+            }
+        }
+    }
+    Err(io::Error::other(format!("cannot open port {usual}: {failure}")))
+}
+
+/// The addresses to listen on: normally all addresses of the machine. A node with a loopback address listens only on 127.0.0.1, because
+/// browsers resolve `localhost` to that address. If several such nodes share a machine, each gets a different port.
+fn addresses(host: &str) -> Vec<IpAddr> {
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(host) if host.is_loopback() => vec![Ipv4Addr::LOCALHOST.into()],
+        // The IPv6 address also accepts IPv4 connections. The IPv4 address is a fallback for a kernel without IPv6.
+        _ => vec![Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()],
+    }
+}
+
+async fn listen(place: &Place, addresses: &[IpAddr], port: u16) -> io::Result<TcpListener> {
+    let mut last = io::Error::from(ErrorKind::AddrNotAvailable);
+    for address in addresses {
+        let address = SocketAddr::new(*address, port);
+        last = match TcpListener::bind(address) {
+            Ok(socket) => return Ok(socket),
+            // Ask the runner, which may have the right to open ports below 1024 even though the daemon does not.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied && place.is_service => {
+                match links::ask(&place.runner, LinkRequest::Listen { address: address.to_string() }).await {
+                    Ok((_, Some(socket))) => return Ok(socket.into()),
+                    Ok((_, None)) => error,
+                    Err(refused) => refused,
+                }
+            }
+            Err(error) => port_holder::explain(error, port),
+        };
+        // Do not try the remaining addresses. A program that occupies the port usually occupies it at all addresses.
+        if last.kind() == ErrorKind::AddrInUse {
+            break;
+        }
+    }
+    Err(last)
+}

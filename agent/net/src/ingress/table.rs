@@ -1,0 +1,187 @@
+//! The process's routes and certificates, indexed by host name. A new table takes effect immediately, without closing any
+//! connections.
+
+use disco_model::{
+    ingress::{IngressTable, Route, ServedCertificate},
+    public::PublicName,
+};
+use rustls::{
+    crypto::ring::sign::any_supported_type,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    server::{ClientHello, ResolvesServerCert},
+    sign::CertifiedKey,
+};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::{IpAddr, Ipv6Addr},
+    sync::{Arc, PoisonError, RwLock},
+};
+
+/// Browsers resolve all names that end in `.localhost` to the local machine (RFC 6761, 6.3). So a user can test a site as
+/// `example.org.localhost` before `example.org` has a DNS record.
+const LOCAL: &str = ".localhost";
+
+#[derive(Default)]
+pub struct Table {
+    /// The routes of each host. The route with the longest path comes first.
+    routes: BTreeMap<String, Vec<Arc<Route>>>,
+    /// The host whose routes apply when a request names an IP address instead of a host name.
+    of_addresses: Option<String>,
+    certificates: BTreeMap<String, Arc<CertifiedKey>>,
+    pub thumbprint: String,
+}
+
+/// How a request refers to the host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Called {
+    /// By its public name.
+    Name,
+    /// By an address of the node.
+    Address,
+    /// By its public name with `.localhost` appended.
+    Local,
+}
+
+impl Table {
+    pub fn new(told: IngressTable) -> Table {
+        let mut table = Table { thumbprint: told.thumbprint, ..Table::default() };
+        let services: BTreeSet<&str> = told.routes.iter().map(|route| route.service.as_str()).collect();
+        let first = told.routes.iter().find(|route| route.redirect.is_none());
+        let nodes = PublicName::of_nodes().host;
+        table.of_addresses = match (told.routes.iter().any(|route| route.name.host == nodes), first) {
+            (true, _) => Some(nodes),
+            // With a single public service, there is no doubt what a visitor wants.
+            (false, Some(first)) if services.len() == 1 => Some(first.name.host.clone()),
+            _ => None,
+        };
+        for route in told.routes {
+            table.routes.entry(route.name.host.clone()).or_default().push(Arc::new(route));
+        }
+        for routes in table.routes.values_mut() {
+            routes.sort_by_key(|route| Reverse(route.name.path.len()));
+        }
+        for certificate in told.certificates {
+            match certified(&certificate) {
+                Ok(key) => table.certificates.extend(certificate.names.into_iter().map(|name| (name, key.clone()))),
+                Err(error) => log::error!("cannot use the certificate for {}: {error}", certificate.names.join(", ")),
+            }
+        }
+        table
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.routes.is_empty()
+    }
+
+    pub fn has_service(&self, service: &str) -> bool {
+        self.routes.values().flatten().any(|route| route.service == service)
+    }
+
+    /// Finds the route for a request. `host` is the host that the request names, in lower case. `is_here` says whether the visitor is on
+    /// this machine.
+    pub fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<Route>, Called)> {
+        let is_address = host.parse::<IpAddr>().is_ok() || host.trim_matches(['[', ']']).parse::<Ipv6Addr>().is_ok() || host == "localhost";
+        let (host, called) = match host.strip_suffix(LOCAL) {
+            _ if is_address => (self.of_addresses.as_deref()?, Called::Address),
+            Some(name) if is_here => (name, Called::Local),
+            _ => (host, Called::Name),
+        };
+        let covers = |host: &str| self.routes.get(host)?.iter().find(|route| route.name.covers(path)).cloned();
+        Some((covers(host).or_else(|| covers(&any_below(host)?))?, called))
+    }
+
+    pub fn certificate(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
+        self.certificates.get(host).or_else(|| self.certificates.get(&any_below(host)?))
+    }
+}
+
+/// Returns the wildcard name that covers `host`, such as `*.example.org` for `www.example.org`.
+fn any_below(host: &str) -> Option<String> {
+    host.split_once('.').map(|(_, parent)| format!("*.{parent}"))
+}
+
+fn certified(certificate: &ServedCertificate) -> Result<Arc<CertifiedKey>, String> {
+    let chain = CertificateDer::pem_slice_iter(certificate.chain.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let chain = chain.map_err(|error| error.to_string())?;
+    let key = PrivateKeyDer::from_pem_slice(certificate.key.as_bytes()).map_err(|error| error.to_string())?;
+    let key = any_supported_type(&key).map_err(|error| error.to_string())?;
+    if chain.is_empty() { Err("it has no certificate".into()) } else { Ok(Arc::new(CertifiedKey::new(chain, key))) }
+}
+
+/// The newest table.
+#[derive(Default)]
+pub struct Live(RwLock<Arc<Table>>);
+
+impl Live {
+    pub fn now(&self) -> Arc<Table> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub fn set(&self, table: Table) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
+    }
+}
+
+impl fmt::Debug for Live {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Live")
+    }
+}
+
+/// If the client sends no server name, or a name for which there is no certificate, the handshake ends with an alert. So the client never
+/// sees a certificate for a different name.
+impl ResolvesServerCert for Live {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.now().certificate(&hello.server_name()?.to_ascii_lowercase()).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(names: &[(&str, &str)]) -> Table {
+        let route = |(service, name): &(&str, &str)| Route {
+            name: if *name == "true" { PublicName::of_nodes() } else { PublicName::parse(name).expect("a public name") },
+            service: (*service).to_owned(),
+            port: 80,
+            redirect: None,
+            logins: None,
+            timeout_ms: 1,
+            tasks: Vec::new(),
+        };
+        Table::new(IngressTable { routes: names.iter().map(route).collect(), ..IngressTable::default() })
+    }
+
+    #[test]
+    fn the_longest_path_of_the_host_wins() {
+        let table = table(&[("web", "a.org"), ("api", "a.org/api"), ("old", "a.org/api/v1"), ("other", "b.org/x"), ("any", "*.b.org")]);
+        for (host, path, expected) in [
+            ("a.org", "/", Some("web")),
+            ("a.org", "/api", Some("api")),
+            ("a.org", "/api/v1/x", Some("old")),
+            ("a.org", "/apis", Some("web")),
+            ("b.org", "/", None),
+            ("c.org", "/", None),
+            ("x.b.org", "/x", Some("any")),
+            ("y.x.b.org", "/", None),
+            ("127.0.0.1", "/", None),
+            ("a.org.localhost", "/api", Some("api")),
+        ] {
+            let found = table.find(host, path, true).map(|(route, _)| route.service.clone());
+            assert_eq!(found.as_deref(), expected, "{host}{path}");
+        }
+        assert!(table.find("a.org.localhost", "/", false).is_none(), "`.localhost` names should work only for local visitors");
+    }
+
+    #[test]
+    fn an_address_leads_to_the_only_service_or_to_the_one_that_wants_it() {
+        let found = |names: &[(&str, &str)], host: &str| Some(table(names).find(host, "/", false)?.0.service.clone());
+        let one = [("web", "a.org"), ("web", "www.a.org")];
+        assert_eq!([found(&one, "10.0.0.1"), found(&one, "[::1]"), found(&one, "localhost")], [(); 3].map(|()| Some("web".to_owned())));
+        let two = [("web", "a.org"), ("home", "true")];
+        assert_eq!((found(&two, "10.0.0.1").as_deref(), found(&two, "a.org").as_deref()), (Some("home"), Some("web")));
+    }
+}

@@ -1,0 +1,4 @@
+//! The two processes that carry the traffic of services, `discod links` and `discod ingress`, and the daemon's handles to them.
+
+pub mod ingress;
+pub mod links;

@@ -1,0 +1,213 @@
+//! The receiving end of a link (a link lets one service connect to another). This module connects to a task of this node on behalf of a
+//! caller. A caller on another node arrives over a carrier, which is a reusable TLS connection between two nodes.
+
+use super::{
+    carrier::{CONNECT, Carrier, dial, within, without_delay},
+    join,
+    messages::{Kind, Open},
+    relay, runner,
+    shared::{Counted, KEPT_FOR, Shared},
+};
+use disco_model::{
+    codec,
+    ids::NodeId,
+    link::LinkTable,
+    runner::{LinkAnswer, LinkRequest},
+};
+use disco_os::syscall;
+use rustix::{
+    io::Errno,
+    net::{self, AddressFamily, SocketFlags, SocketType, sockopt},
+};
+use smol::Async;
+use std::{
+    io::{self, ErrorKind},
+    net::{IpAddr, SocketAddr, TcpStream},
+    os::fd::OwnedFd,
+    rc::Rc,
+    time::Duration,
+};
+
+/// How long to keep an unused carrier. The other node's time limit is shorter, so that node never sends a request on a carrier that this
+/// node has closed.
+const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
+
+/// Serves a carrier that another node has opened, until that node closes it.
+///
+/// # Errors
+/// The carrier is broken. This is normal when a node or a task ends.
+pub async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<()> {
+    // Box the futures of the short-lived steps, so that their memory is freed while the connection stays open.
+    let carrier = Box::pin(Carrier::accept(&shared.keys, socket)).await?;
+    let first = within(UNUSED, carrier.next(&shared.buffers)).await?;
+    match first {
+        (Kind::Offer, _) => {
+            shared.take_offer(carrier);
+            Ok(())
+        }
+        (Kind::Through, node) => Box::pin(join::serve(&shared, carrier, &node)).await,
+        _ => answer(&shared, &carrier, first).await,
+    }
+}
+
+/// Connects the other node to tasks of this node, until the other node closes the carrier. `message`: the first message that arrived on the
+/// carrier.
+///
+/// # Errors
+/// As [`serve`].
+pub async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, Vec<u8>)) -> io::Result<()> {
+    loop {
+        let (Kind::Open, open) = message else { return Err(ErrorKind::InvalidData.into()) };
+        let open: Open = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
+        let counted = Counted::new(shared, open.service.is_empty());
+        let connected = if counted.is_none() {
+            Err(io::Error::other("the node carries as many connections as it can"))
+        } else if may_connect(&shared.setting().table, carrier.node, &open) {
+            Box::pin(connect(shared, &open)).await
+        } else {
+            Err(io::Error::other(format!("the calling node has no task of `{}` that may call `{}`", open.service, open.target)))
+        };
+        match connected {
+            Ok(task) => {
+                carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
+                let relayed = relay::over_carrier(&shared.buffers, &task, carrier).await;
+                if relayed.is_err() {
+                    let _ = sockopt::set_socket_linger(&task, Some(Duration::ZERO));
+                }
+                relayed?;
+            }
+            Err(error) => carrier.tell(&shared.buffers, Kind::Refused, error.to_string().as_bytes()).await?,
+        }
+        drop(counted);
+        message = within(UNUSED, carrier.next(&shared.buffers)).await?;
+    }
+}
+
+/// A node may connect only on behalf of its own tasks, and only if their service declares the link. So a compromised node can reach only
+/// the services that its tasks may reach.
+fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
+    let declared = table.callers.iter().find(|caller| caller.service == open.service && caller.target == open.target);
+    let is_public = || table.targets.get(&open.target).is_some_and(|target| target.public_ports.contains(&open.port));
+    declared.is_some_and(|caller| if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) })
+}
+
+/// Connects to a task of this node. The connection's source address is never 127.0.0.1, because many databases accept connections from that
+/// address without a password.
+///
+/// # Errors
+/// The task does not run here, or does not listen on the port.
+pub async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream>> {
+    let setting = shared.setting();
+    let endpoints = setting.table.targets.get(&open.target).into_iter().flat_map(|target| &target.endpoints);
+    let endpoint = endpoints.into_iter().find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
+    let missing = || io::Error::new(ErrorKind::NotFound, "the task is not accepting connections");
+    let endpoint = endpoint.ok_or_else(missing)?;
+    let port = *endpoint.ports.get(&open.port).ok_or_else(missing)?;
+    let port = if endpoint.own_network {
+        match runner::ask(&shared.runner, LinkRequest::Find { task: open.task }).await? {
+            (LinkAnswer::Address(address), _) => {
+                let address: IpAddr = address.parse().map_err(io::Error::other)?;
+                return within(CONNECT, dial_container(SocketAddr::new(address, port))).await;
+            }
+            (LinkAnswer::Ports(ports), _) => *ports.get(&port).ok_or_else(missing)?,
+            _ => return Err(missing()),
+        }
+    } else {
+        port
+    };
+    match setting.host.parse() {
+        Ok(host) if IpAddr::is_loopback(&host) => within(CONNECT, dial_from_own_address(SocketAddr::new(host, port))).await,
+        _ => dial(&format!("{}:{port}", setting.host)).await,
+    }
+}
+
+/// Connects to a loopback address, and uses the same address as the source. Otherwise the kernel would choose 127.0.0.1. This is needed for
+/// nodes of the provider `local`, each of which has its own loopback address.
+async fn dial_from_own_address(address: SocketAddr) -> io::Result<Async<TcpStream>> {
+    dial_with(address, |socket| Ok(net::bind(socket, &SocketAddr::new(address.ip(), 0))?)).await
+}
+
+/// Connects to a container of this node. If the container has just ended, the node has no route to its address any more. The kernel would
+/// then send the packets to the default gateway, where they could reach another machine with the same address. So this socket is set to use
+/// no gateway.
+async fn dial_container(address: SocketAddr) -> io::Result<Async<TcpStream>> {
+    dial_with(address, |socket| syscall::avoid_gateways(socket)).await
+}
+
+/// Connects to `address`. Calls `prepare` on the socket before connecting.
+async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<Async<TcpStream>> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    prepare(&socket)?;
+    match net::connect(&socket, &address) {
+        Ok(()) | Err(Errno::INPROGRESS) => {}
+        Err(error) => return Err(error.into()),
+    }
+    let stream = Async::new_nonblocking(TcpStream::from(socket))?;
+    stream.writable().await?;
+    match stream.get_ref().take_error()? {
+        None => without_delay(stream),
+        Some(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_model::{
+        link::{Caller, Target},
+        task::TaskNumber,
+    };
+    use futures_lite::future::block_on;
+    use std::net::TcpListener;
+
+    #[test]
+    fn connections_to_containers_use_no_gateway() {
+        let here = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let own = here.local_addr().expect("it is bound");
+        assert!(block_on(dial_container(own)).is_ok());
+        let elsewhere = "203.0.113.9:80".parse().expect("an address");
+        let refused = block_on(dial_container(elsewhere)).expect_err("no interface of this machine has this network");
+        assert_eq!(refused.kind(), ErrorKind::NetworkUnreachable);
+    }
+
+    #[test]
+    fn no_connection_to_a_task_holds_back_small_pieces() {
+        let task = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let at = task.local_addr().expect("it is bound");
+        for connection in [block_on(dial_container(at)), block_on(dial_from_own_address(at)), block_on(dial(&at.to_string()))] {
+            assert!(connection.expect("the task listens").get_ref().nodelay().expect("it is a TCP socket"));
+        }
+    }
+
+    #[test]
+    fn a_task_on_a_node_with_a_loopback_address_sees_that_address() {
+        let task = TcpListener::bind("127.9.8.7:0").expect("a free port");
+        let own = task.local_addr().expect("it is bound");
+        let _connection = block_on(dial_from_own_address(own)).expect("the task listens");
+        assert_eq!(task.accept().expect("a connection waits").1.ip(), own.ip());
+    }
+
+    #[test]
+    fn a_node_can_connect_only_for_services_that_it_runs_and_that_declare_the_link() {
+        let caller = |service: &str, target: &str, nodes: &[u64]| Caller {
+            service: service.into(),
+            target: target.into(),
+            nodes: nodes.iter().copied().map(NodeId).collect(),
+        };
+        let page = Target { public_ports: vec![80], ..Target::default() };
+        let table = LinkTable {
+            callers: vec![caller("web", "db", &[2, 3]), caller("", "page", &[])],
+            targets: [("page".to_owned(), page), ("db".to_owned(), Target::default())].into(),
+            ..LinkTable::default()
+        };
+        let may = |node, service: &str, target: &str, port| {
+            let open = Open { service: service.into(), target: target.into(), task: TaskNumber(1), port };
+            may_connect(&table, NodeId(node), &open)
+        };
+        assert!(may(2, "web", "db", 5432) && may(3, "web", "db", 1));
+        assert!(!may(4, "web", "db", 5432), "node 4 runs no task of web");
+        assert!(!may(2, "other", "db", 5432) && !may(2, "web", "page", 80), "these links are not declared");
+        assert!(may(9, "", "page", 80) && !may(9, "", "page", 22) && !may(9, "", "db", 5432), "visitors may reach only public ports");
+    }
+}

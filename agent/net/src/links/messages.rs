@@ -1,0 +1,114 @@
+//! The messages from the daemon to the process `discod links`, encoded as described in `runner::wire`. Also the messages between the
+//! `discod links` processes of two nodes. These travel over a reusable TLS connection that is called a carrier.
+
+use disco_model::{ids::NodeId, link::LinkTable, task::TaskNumber};
+use minicbor::{Decode, Encode};
+
+/// A message from the daemon. The first message of a connection says what the connection is for.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Message {
+    /// The newest table. More tables can follow on the same connection.
+    #[n(0)]
+    Table(#[n(0)] Box<Setting>),
+    /// Another node's process has connected to this node's port. The socket follows (`drivers::descriptor`).
+    #[n(1)]
+    Carrier,
+    /// Asks for statistics about the links of this node. The answer is a list of [`super::LinkFacts`].
+    #[n(2)]
+    Facts,
+    /// From now on, the process `discod ingress` sends [`Visit`] messages on this connection to request connections to tasks.
+    #[n(3)]
+    Visits,
+}
+
+/// Asks for a connection to a task of a public service. The socket for the answer is sent just before this message
+/// (`descriptor::send_with`).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Visit {
+    /// The full name of the service.
+    #[n(0)]
+    pub target: String,
+    /// The port that the service declares.
+    #[n(1)]
+    pub port: u16,
+    /// The task to try first.
+    #[n(2)]
+    pub wanted: Option<TaskNumber>,
+}
+
+/// The answer to [`Visit`]. `task`: `None` if the service is outside the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Visited {
+    /// The socket that is connected to the task is sent next (`drivers::descriptor`).
+    #[n(0)]
+    Direct {
+        #[n(0)]
+        task: Option<TaskNumber>,
+    },
+    /// The bytes of the connection follow on this socket.
+    #[n(1)]
+    Relayed {
+        #[n(0)]
+        task: Option<TaskNumber>,
+    },
+    /// The connection failed. Contains the reason, as a message for the user.
+    #[n(2)]
+    Refused(#[n(0)] String),
+}
+
+/// What the process must do.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Setting {
+    #[n(0)]
+    pub node: NodeId,
+    /// The host name or address at which others reach this node.
+    #[n(1)]
+    pub host: String,
+    #[n(2)]
+    pub table: LinkTable,
+}
+
+/// The type of a message on a carrier. It is sent as the first byte of the TLS record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Data of the forwarded connection.
+    Data = 0,
+    /// The sender has no more data to send.
+    End = 1,
+    /// [`Open`] follows.
+    Open = 2,
+    /// The task has accepted the connection.
+    Opened = 3,
+    /// The connection failed. Contains the reason, as a message for the user.
+    Refused = 4,
+    /// The sender accepts no incoming connections, so it has opened this carrier for the receiver to use. The receiver may send `Open` on
+    /// it.
+    Offer = 5,
+    /// A [`NodeId`] follows. That node accepts no incoming connections, so the sender wants to reach it through the receiver.
+    Through = 6,
+    /// From now on, the connection leads to another node. The two end nodes start a new TLS session, so the node between them cannot read
+    /// the data.
+    Join = 7,
+}
+
+impl Kind {
+    pub fn of(byte: u8) -> Option<Kind> {
+        let all = [Kind::Data, Kind::End, Kind::Open, Kind::Opened, Kind::Refused, Kind::Offer, Kind::Through, Kind::Join];
+        all.into_iter().find(|kind| *kind as u8 == byte)
+    }
+}
+
+/// Asks the process on the other node for a connection to one of its tasks.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Open {
+    /// The full name of the service that calls; empty for a visitor of a public port.
+    #[n(0)]
+    pub service: String,
+    #[n(1)]
+    pub target: String,
+    #[n(2)]
+    pub task: TaskNumber,
+    /// The port to which the caller connected. The task may actually listen on a different port.
+    #[n(3)]
+    pub port: u16,
+}

@@ -1,0 +1,32 @@
+//! Asks the runner to perform operations that need more privileges than this process has.
+
+use disco_model::runner::{LinkAnswer, LinkRequest, Request};
+use disco_os::{descriptor, frame, socket_path::SocketPath};
+use smol::Async;
+use std::{
+    io::{self, ErrorKind},
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    path::Path,
+};
+
+/// Returns the answer, and the socket that comes with [`LinkAnswer::Socket`].
+///
+/// # Errors
+/// The runner does not answer, or refuses. After a refusal, the error's text is the runner's reason.
+pub async fn ask(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>)> {
+    begin(runner, request).await.map(|(answer, socket, _)| (answer, socket))
+}
+
+/// Like `ask`. Also returns the connection to the runner, because some requests stay in effect until the caller closes that connection.
+///
+/// # Errors
+/// As [`ask`].
+pub async fn begin(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>, Async<UnixStream>)> {
+    let stream = Async::<UnixStream>::connect(SocketPath::of(runner)?.as_path()).await?;
+    frame::send(&mut &stream, &Request::Link(request)).await?;
+    match frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)? {
+        LinkAnswer::Refused(why) => Err(io::Error::other(why)),
+        answer @ LinkAnswer::Socket { .. } => Ok((answer, Some(descriptor::receive(&stream).await?), stream)),
+        answer => Ok((answer, None, stream)),
+    }
+}

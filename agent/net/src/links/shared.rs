@@ -1,0 +1,206 @@
+//! The state that all connections of the process `discod links` share. A single thread serves all connections.
+
+use super::{buffers::Buffers, carrier::Carrier, facts::Facts, keys::Keys, messages::Setting};
+use async_channel::Sender;
+use disco_model::{ids::NodeId, limits::LINK_CONNECTIONS_MAX, link::PublishedPort};
+use smol::{LocalExecutor, Task};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+/// An idle carrier (a TLS connection to another node) stays open for reuse. These constants limit the number of idle carriers per node, and
+/// their idle time.
+const KEPT_PER_NODE_MAX: usize = 8;
+pub const KEPT_FOR: Duration = Duration::from_secs(60);
+/// A node that accepts no incoming connections opens carriers to this node instead: it "offers" them. `OFFERED` is how long to wait
+/// for such a carrier, and `LOOK` is the polling interval.
+const OFFERED: Duration = Duration::from_secs(3);
+const LOOK: Duration = Duration::from_millis(10);
+/// How long to wait while other connections take the offered carriers.
+const OFFERED_MAX: Duration = Duration::from_secs(60);
+/// For this long after a connection to a node has failed, that node's tasks are tried last.
+const AVOIDED: Duration = Duration::from_secs(5);
+
+/// An idle carrier, and the time at which it became idle.
+type Kept = (Rc<Carrier>, Instant);
+
+pub struct Shared {
+    pub setting: RefCell<Rc<Setting>>,
+    /// The runner's socket.
+    pub runner: PathBuf,
+    changed: Sender<()>,
+    pub buffers: RefCell<Buffers>,
+    pub keys: Keys,
+    pub executor: LocalExecutor<'static>,
+    pub facts: RefCell<Facts>,
+    /// The public ports that are open, each with the async task that accepts its connections.
+    pub published: RefCell<BTreeMap<PublishedPort, Task<()>>>,
+    /// The number of connections that are open or being opened.
+    pub connections: Cell<usize>,
+    /// How many of these connections belong to visitors or are relayed between two other nodes. See `Counted::new`.
+    foreign: Cell<usize>,
+    /// Which task of a service the next connection tries first. See `entry::in_order`.
+    pub turn: Cell<usize>,
+    kept: RefCell<BTreeMap<NodeId, Vec<Kept>>>,
+    avoided: RefCell<BTreeMap<NodeId, Instant>>,
+    /// The time of the latest offer from each node that offers carriers.
+    offered: RefCell<BTreeMap<NodeId, Instant>>,
+}
+
+impl Shared {
+    /// `changed`: gets a message when the listeners may have to change.
+    pub fn new(setting: Setting, folder: &Path, runner: PathBuf, changed: Sender<()>) -> Shared {
+        Shared {
+            setting: RefCell::new(Rc::new(setting)),
+            runner,
+            changed,
+            buffers: RefCell::default(),
+            keys: Keys::new(folder),
+            executor: LocalExecutor::new(),
+            facts: RefCell::default(),
+            published: RefCell::default(),
+            connections: Cell::new(0),
+            foreign: Cell::new(0),
+            turn: Cell::new(0),
+            kept: RefCell::default(),
+            avoided: RefCell::default(),
+            offered: RefCell::default(),
+        }
+    }
+
+    /// Wakes the loop that updates the listeners from the table.
+    pub fn has_changed(&self) {
+        // If the channel is full, a wake-up is already pending, and it covers this change too.
+        let _ = self.changed.try_send(());
+    }
+
+    /// Installs a new table. Immediately closes the public ports that are no longer in the table, because the runner may be waiting for
+    /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
+    /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
+    pub fn follow(&self, setting: Setting) {
+        self.published.borrow_mut().retain(|port, _| setting.table.published.contains(port));
+        *self.setting.borrow_mut() = Rc::new(setting);
+        self.has_changed();
+    }
+
+    pub fn setting(&self) -> Rc<Setting> {
+        self.setting.borrow().clone()
+    }
+
+    /// Takes an unused carrier to the node, if there is one.
+    pub fn take_kept(&self, node: NodeId) -> Option<Rc<Carrier>> {
+        let mut kept = self.kept.borrow_mut();
+        let (carrier, since) = kept.get_mut(&node)?.pop()?;
+        // Do not use an older carrier: the other node closes it shortly after `KEPT_FOR`.
+        (since.elapsed() < KEPT_FOR).then_some(carrier)
+    }
+
+    /// Takes an idle carrier to the node. If there is none but the node offers carriers, waits for its next offer.
+    pub async fn existing(&self, node: NodeId) -> Option<Rc<Carrier>> {
+        let begun = Instant::now();
+        loop {
+            let kept = self.take_kept(node);
+            // Offers come one after the other. As long as they come, one of the next is for this connection.
+            let last_offer = self.offered.borrow().get(&node).map_or(begun, |at| begun.max(*at));
+            if kept.is_some() || !self.gets_offers(node) || last_offer.elapsed() >= OFFERED || begun.elapsed() >= OFFERED_MAX {
+                return kept;
+            }
+            async_io::Timer::after(LOOK).await;
+        }
+    }
+
+    pub fn keep(&self, node: NodeId, carrier: Rc<Carrier>) {
+        let mut kept = self.kept.borrow_mut();
+        let of_node = kept.entry(node).or_default();
+        of_node.retain(|(_, since)| since.elapsed() < KEPT_FOR);
+        if of_node.len() == KEPT_PER_NODE_MAX {
+            // Close the oldest carrier.
+            of_node.remove(0);
+        }
+        of_node.push((carrier, Instant::now()));
+    }
+
+    /// Stores a carrier that another node has offered.
+    pub fn take_offer(&self, carrier: Carrier) {
+        let mut offered = self.offered.borrow_mut();
+        offered.retain(|_, since| since.elapsed() < KEPT_FOR);
+        offered.insert(carrier.node, Instant::now());
+        self.keep(carrier.node, Rc::new(carrier));
+    }
+
+    /// Whether `node` has recently offered a carrier. If so, this node does not need to open a carrier to `node`.
+    pub fn gets_offers(&self, node: NodeId) -> bool {
+        self.offered.borrow().get(&node).is_some_and(|since| since.elapsed() < KEPT_FOR)
+    }
+
+    /// Closes carriers that have been unused for too long.
+    pub fn close_unused(&self) {
+        self.kept.borrow_mut().retain(|_, carriers| {
+            carriers.retain(|(_, since)| since.elapsed() < KEPT_FOR);
+            !carriers.is_empty()
+        });
+    }
+
+    /// Closes the unused carriers to a node that does not answer. Otherwise a new connection would try each of these carriers, and wait for
+    /// a timeout every time.
+    pub fn close_kept(&self, node: NodeId) {
+        self.kept.borrow_mut().remove(&node);
+    }
+
+    pub fn avoid(&self, node: NodeId) {
+        let mut avoided = self.avoided.borrow_mut();
+        avoided.retain(|_, since| since.elapsed() < AVOIDED);
+        avoided.insert(node, Instant::now());
+    }
+
+    pub fn is_avoided(&self, node: NodeId) -> bool {
+        self.avoided.borrow().get(&node).is_some_and(|since| since.elapsed() < AVOIDED)
+    }
+}
+
+/// A guard that counts one connection until the guard is dropped.
+pub struct Counted {
+    shared: Rc<Shared>,
+    is_foreign: bool,
+}
+
+impl Counted {
+    /// Returns `None` if the connection limit is reached. `is_foreign` means that the connection belongs to a visitor, or is relayed
+    /// between two other nodes. Foreign connections may use at most half of the limit, so that they cannot block the connections between
+    /// services.
+    pub fn new(shared: &Rc<Shared>, is_foreign: bool) -> Option<Counted> {
+        let (all, foreign) = (shared.connections.get() + 1, shared.foreign.get() + usize::from(is_foreign));
+        (all <= LINK_CONNECTIONS_MAX && foreign <= LINK_CONNECTIONS_MAX / 2).then(|| {
+            shared.connections.set(all);
+            shared.foreign.set(foreign);
+            Counted { shared: shared.clone(), is_foreign }
+        })
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.shared.connections.update(|count| count - 1);
+        self.shared.foreign.update(|count| count - usize::from(self.is_foreign));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn visitors_get_the_free_room_up_to_half_of_all() {
+        let setting = Setting { node: NodeId(1), host: String::new(), table: Default::default() };
+        let shared = Rc::new(Shared::new(setting, Path::new("/nonexistent"), PathBuf::new(), async_channel::bounded(1).0));
+        let open = |count, is_foreign| (0..count).filter_map(|_| Counted::new(&shared, is_foreign)).collect::<Vec<_>>();
+        for (links, visitors, more_links) in [(300, 200, 0), (0, 250, 250), (500, 0, 0)] {
+            let all = [open(links, false), open(1_000, true), open(1_000, false)];
+            assert_eq!(all.each_ref().map(Vec::len), [links, visitors, more_links]);
+        }
+    }
+}

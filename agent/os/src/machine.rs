@@ -1,0 +1,68 @@
+//! The name and the size of this machine, and how busy it is.
+
+use disco_model::limits::NAME_BYTES_MAX;
+use std::{fs, thread};
+
+/// The length of one tick in proc_stat(5), in microseconds.
+const TICK_US: u64 = 10_000;
+
+/// The machine's host name (proc(5), `/proc/sys/kernel/hostname`).
+pub fn name() -> String {
+    let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name: String = name.trim().chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect();
+    if name.is_empty() { "node".into() } else { name }
+}
+
+/// The number of processors that this process may use.
+pub fn cpus() -> u32 {
+    thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX))
+}
+
+/// Memory in bytes; 0 if the kernel does not report it.
+pub fn memory() -> u64 {
+    memory_field("MemTotal:")
+}
+
+/// The memory in bytes that programs can still get; 0 if the kernel does not report it.
+pub fn memory_available() -> u64 {
+    memory_field("MemAvailable:")
+}
+
+/// A line of proc_meminfo(5), in bytes.
+fn memory_field(name: &str) -> u64 {
+    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let line = text.lines().find_map(|line| line.strip_prefix(name));
+    let kib = line.and_then(|rest| rest.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
+    kib.unwrap_or(0) * 1024
+}
+
+/// The processor time that this machine has used since it booted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Busy {
+    /// The number of processors in the machine. This process may be allowed to use fewer: see [`cpus`].
+    pub cpus: u32,
+    /// The busy time, summed over all processors, in microseconds.
+    pub busy_us: u64,
+}
+
+/// The machine's processor time from proc_stat(5).
+pub fn busy() -> Busy {
+    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+    let cpus = stat.lines().filter(|line| line.starts_with("cpu")).count().saturating_sub(1);
+    // The columns are: user, nice, system, idle, iowait, irq, softirq, steal.
+    let ticks: Vec<u64> = stat.lines().next().unwrap_or_default().split_whitespace().filter_map(|word| word.parse().ok()).take(8).collect();
+    let idle = [3, 4].iter().filter_map(|index| ticks.get(*index)).sum::<u64>();
+    Busy { cpus: cpus as u32, busy_us: ticks.iter().sum::<u64>().saturating_sub(idle) * TICK_US }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn processors_and_memory_are_not_zero() {
+        assert!(cpus() >= 1);
+        assert!(memory() > 1 << 20 && (1..memory()).contains(&memory_available()));
+        assert!(busy().cpus >= cpus() && busy().busy_us > 0);
+    }
+}

@@ -1,0 +1,248 @@
+//! Authenticates the caller of a request, and returns its identity as a `Principal`.
+//!
+//! At the start of the connection, TLS has checked that the caller holds its certificate's key, and that the cluster's CA signed the
+//! certificate. This file then checks the caller against local copies of the replicated lists of nodes and administrators. So once a node
+//! or administrator has been removed from the lists, even its open connections are refused. An administrator whose CA is no longer trusted
+//! is also refused on an open connection.
+
+use super::{
+    admin_id,
+    identity::{Identity, Subject},
+    trust::Trust,
+    wall_ms,
+};
+use disco_model::{
+    admin::NotAdmitted,
+    ids::{ClusterId, NodeId},
+    io::Access,
+    query::Principal,
+};
+use proto::Caller;
+use std::sync::Arc;
+
+/// Checks callers against the newest lists that this node has.
+pub struct CallerVerifier {
+    cluster: ClusterId,
+    /// The trusted CAs, and the node list.
+    trust: Arc<Trust>,
+    /// The only user besides root who may use `control.sock`.
+    own_uid: u32,
+}
+
+/// An accepted caller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Admitted {
+    /// The identity under which the caller sends requests.
+    pub principal: Principal,
+    /// Whether the caller is a node that is a manager now.
+    pub manager: bool,
+}
+
+/// Part of the refusal message when the administrator is not on the list.
+pub const UNKNOWN_ADMIN: &str = "does not know the administrator of this certificate";
+
+/// Why a caller is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// The node once belonged to the cluster.
+    #[error("node {0} was removed from the cluster")]
+    Removed(NodeId),
+    /// The node list does not contain the node.
+    #[error("node {0} is not a node of this cluster")]
+    Unknown(NodeId),
+    /// The node list has a different key for the node.
+    #[error("node {0} presents a different key than the one in the cluster's list")]
+    OtherKey(NodeId),
+    /// The certificate has expired: a connection may outlive the certificate with which it began.
+    #[error("the certificate has expired")]
+    Expired,
+    #[error("this administrator's certificate was revoked")]
+    Revoked,
+    /// This node's list does not contain the administrator. Other nodes may have a newer list that does.
+    #[error("this node {words}: the certificate was revoked long ago, or issued a moment ago", words = UNKNOWN_ADMIN)]
+    Unlisted,
+    /// The certificate cannot be read, or this build does not know its kind.
+    #[error(transparent)]
+    Certificate(#[from] super::PkiError),
+    /// The caller on `control.sock` runs as a user who may not use it.
+    #[error("user {0} may not administer this node; only root and the node's own user may")]
+    OtherUser(u32),
+}
+
+impl CallerVerifier {
+    /// The node list is empty until the first call of `update`. Until then, the only accepted callers are administrators, joining nodes
+    /// and, on `control.sock`, root and `own_uid`.
+    pub fn new(cluster: ClusterId, trust: Arc<Trust>, own_uid: u32) -> CallerVerifier {
+        CallerVerifier { cluster, trust, own_uid }
+    }
+
+    /// Replaces the lists (`Effect::Changed`).
+    pub fn update(&self, access: Arc<Access>) {
+        self.trust.know_nodes(access);
+    }
+
+    /// The current lists.
+    pub fn access(&self) -> Arc<Access> {
+        self.trust.nodes()
+    }
+
+    /// Identifies the caller, and tells whether it is a manager.
+    ///
+    /// # Errors
+    /// The caller is refused and may do nothing here.
+    pub fn check(&self, caller: &Caller) -> Result<Admitted, Refusal> {
+        if let Some(uid) = caller.uid {
+            return match uid == 0 || uid == self.own_uid {
+                true => Ok(Admitted { principal: Principal::Admin, manager: false }),
+                false => Err(Refusal::OtherUser(uid)),
+            };
+        }
+        let Some(certificate) = &caller.certificate else {
+            return Ok(Admitted { principal: Principal::Joiner, manager: false });
+        };
+        let identity = Identity::read(certificate)?;
+        if identity.cluster != self.cluster {
+            return Err(super::PkiError::OtherCluster { found: identity.cluster, expected: self.cluster }.into());
+        }
+        match identity.subject {
+            Subject::Node(node) => self.check_node(node, &identity.public_key),
+            _ if !identity.is_valid_at(wall_ms()) => Err(Refusal::Expired),
+            Subject::Admin(id) => {
+                self.trust.check_admin_again(certificate, wall_ms())?;
+                self.check_admin(&id, &identity.public_key, Principal::Admin)
+            }
+            Subject::Deploy(id, project) => {
+                self.trust.check_admin_again(certificate, wall_ms())?;
+                self.check_admin(&id, &identity.public_key, Principal::Deploy(project))
+            }
+        }
+    }
+
+    /// Checks a key against the list of administrators. The list covers both full administrators and those whose certificate only allows
+    /// deploying a project.
+    fn check_admin(&self, id: &str, key: &[u8], principal: Principal) -> Result<Admitted, Refusal> {
+        let ids = [id.parse().unwrap_or_default(), admin_id(key)];
+        let admitted = self.access().authorities.admins.as_ref().map_or(Ok(()), |admins| admins.admit(key, ids));
+        admitted.map_err(|why| match why {
+            NotAdmitted::Revoked => Refusal::Revoked,
+            NotAdmitted::Unlisted => Refusal::Unlisted,
+        })?;
+        Ok(Admitted { principal, manager: false })
+    }
+
+    fn check_node(&self, node: NodeId, key: &[u8]) -> Result<Admitted, Refusal> {
+        let access = self.access();
+        match access.nodes.iter().find(|(known, _, _)| *known == node) {
+            Some((_, known, manager)) if known == key => Ok(Admitted { principal: Principal::Node(node), manager: *manager }),
+            Some(_) => Err(Refusal::OtherKey(node)),
+            None if access.removed.contains(&node) => Err(Refusal::Removed(node)),
+            None => Err(Refusal::Unknown(node)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Authority, new_key, public_key};
+    use disco_model::{
+        admin::{AdminAccess, PublicKey},
+        authority::{Authorities, Certificate},
+    };
+
+    const CLUSTER: ClusterId = ClusterId(1);
+
+    fn caller(certificate: Option<Vec<u8>>, uid: Option<u32>) -> Caller {
+        Caller { certificate: certificate.map(Arc::from), address: "127.0.0.1:1".into(), uid, session: None }
+    }
+
+    #[test]
+    fn each_caller_is_identified_or_refused() {
+        let authority = Authority::create(CLUSTER, wall_ms());
+        let other = Authority::create(ClusterId(2), wall_ms());
+        let key = public_key(&new_key()).expect("a valid key");
+        let other_key = public_key(&new_key()).expect("a valid key");
+        let trust = Trust::new();
+        let secret = new_key();
+        let shown = authority.sign_node(NodeId(9), &public_key(&secret).expect("a valid key"), 1).expect("32 bytes");
+        trust.install(&shown, &secret, authority.certificate()).expect("the key belongs to the certificate");
+        let verifier = CallerVerifier::new(CLUSTER, trust, 1000);
+        let node = |id: u64, key: &[u8]| Some(authority.sign_node(NodeId(id), key, 1).expect("32 bytes"));
+        let admin = |now_ms| Some(authority.sign_admin(&key, now_ms).expect("32 bytes"));
+        verifier.update(Arc::new(Access {
+            nodes: vec![(NodeId(1), key.clone(), true), (NodeId(2), key.clone(), false)],
+            removed: vec![NodeId(3)],
+            leader: None,
+            ..Access::default()
+        }));
+        let admitted = |principal, manager| Ok(Admitted { principal, manager });
+        let table = [
+            (caller(None, None), admitted(Principal::Joiner, false)),
+            (caller(None, Some(0)), admitted(Principal::Admin, false)),
+            (caller(None, Some(1000)), admitted(Principal::Admin, false)),
+            (caller(None, Some(1001)), Err("user 1001 may not administer this node; only root and the node's own user may")),
+            (caller(node(1, &key), None), admitted(Principal::Node(NodeId(1)), true)),
+            (caller(node(2, &key), None), admitted(Principal::Node(NodeId(2)), false)),
+            (caller(node(2, &other_key), None), Err("node 0000000000000002 presents a different key than the one in the cluster's list")),
+            (caller(node(3, &key), None), Err("node 0000000000000003 was removed from the cluster")),
+            (caller(node(4, &key), None), Err("node 0000000000000004 is not a node of this cluster")),
+            (caller(admin(wall_ms()), None), admitted(Principal::Admin, false)),
+            (caller(admin(1), None), Err("the certificate has expired")),
+            (
+                caller(Some(other.sign_admin(&key, wall_ms()).expect("32 bytes")), None),
+                Err("the certificate belongs to cluster 0000000000000002, but this is cluster 0000000000000001"),
+            ),
+        ];
+        for (caller, expected) in table {
+            assert_eq!(verifier.check(&caller).map_err(|refusal| refusal.to_string()), expected.map_err(str::to_owned));
+        }
+    }
+
+    #[test]
+    fn an_administrator_who_is_not_listed_is_accepted_only_if_the_cluster_allows_it() {
+        let authority = Authority::create(CLUSTER, wall_ms());
+        let secret = new_key();
+        let key = public_key(&secret).expect("a valid key");
+        let trust = Trust::new();
+        let shown = authority.sign_node(NodeId(9), &key, 1).expect("32 bytes");
+        trust.install(&shown, &secret, authority.certificate()).expect("the key belongs to the certificate");
+        let verifier = CallerVerifier::new(CLUSTER, trust, 1000);
+        let admin = caller(Some(authority.sign_admin(&key, wall_ms()).expect("32 bytes")), None);
+        let (listed, other) = (PublicKey(key.clone()), PublicKey(vec![7; 32]));
+        let none = Vec::new;
+        for (keys, revoked, unlisted, expected) in [
+            (vec![other.clone(), listed], none(), false, Ok(())),
+            (vec![other.clone()], none(), false, Err(Refusal::Unlisted)),
+            (vec![other.clone()], none(), true, Ok(())),
+            (vec![other.clone()], vec![admin_id(&key)], true, Err(Refusal::Revoked)),
+            (vec![other], vec![admin_id(&key)], false, Err(Refusal::Revoked)),
+        ] {
+            let admins = Some(AdminAccess { keys, revoked, unlisted });
+            let authorities = Authorities { admins, ..Authorities::default() };
+            verifier.update(Arc::new(Access { authorities, ..Access::default() }));
+            assert_eq!(verifier.check(&admin).map(drop), expected);
+        }
+    }
+
+    #[test]
+    fn an_administrator_of_a_dropped_ca_is_refused_on_an_open_connection() {
+        let (old, new) = (Authority::create(CLUSTER, wall_ms()), Authority::create(CLUSTER, wall_ms()));
+        let secret = new_key();
+        let key = public_key(&secret).expect("a valid key");
+        let by = |authority: &Authority| authority.sign_node(NodeId(9), &key, 1).expect("32 bytes");
+        let trusted = |some: &[&Authority]| some.iter().map(|ca| Certificate(ca.certificate().to_vec())).collect();
+        let trust = Trust::new();
+        let both = Authorities { version: 1, trusted: trusted(&[&old, &new]), ..Authorities::default() };
+        trust.install_all(&[by(&old), by(&new)], &secret, both).expect("the key belongs to both certificates");
+        let verifier = CallerVerifier::new(CLUSTER, Arc::clone(&trust), 1000);
+        let admin = |authority: &Authority| caller(Some(authority.sign_admin(&key, wall_ms()).expect("32 bytes")), None);
+        let (yesterdays, todays) = (admin(&old), admin(&new));
+        for _ in 0..2 {
+            assert_eq!([&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()), [true; 2]);
+        }
+        trust
+            .learn(&Authorities { version: 2, trusted: trusted(&[&new]), ..Authorities::default() })
+            .expect("the node has a certificate of the new authority");
+        assert_eq!([&yesterdays, &todays].map(|admin| verifier.check(admin).is_ok()), [false, true]);
+    }
+}

@@ -1,0 +1,148 @@
+//! The content of a certificate: its owner, the cluster, the key and the validity period.
+//!
+//! The owner's name is a URI in the subject's alternative names. It begins with `disco://<cluster id>/` and ends with `node/<node id>`,
+//! `admin/<hex>` or `deploy/<hex>/<project>`. Reading a certificate does not prove that it is genuine; `check.rs` does that.
+
+use super::PkiError;
+use disco_model::{
+    ids::{ClusterId, NodeId},
+    project::Project,
+};
+use std::fmt;
+use x509_parser::{extensions::GeneralName, prelude::X509Certificate};
+
+/// The owner of a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// A node.
+    Node(NodeId),
+    /// An administrator. The text is the id in the certificate.
+    Admin(String),
+    /// The owner of a deploy certificate, who may apply this project and do nothing else. The text is the id in the certificate. Older
+    /// releases do not know this form of name and refuse the certificate.
+    Deploy(String, Project),
+}
+
+impl Subject {
+    pub(super) fn uri(&self, cluster: ClusterId) -> String {
+        match self {
+            Subject::Node(node) => format!("disco://{cluster}/node/{node}"),
+            Subject::Admin(name) => format!("disco://{cluster}/admin/{name}"),
+            Subject::Deploy(name, project) => format!("disco://{cluster}/deploy/{name}/{}", project.name()),
+        }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Subject::Node(node) => write!(f, "node {node}"),
+            Subject::Admin(name) => write!(f, "admin {name}"),
+            Subject::Deploy(name, _) => write!(f, "deploy {name}"),
+        }
+    }
+}
+
+/// The content of a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster for which it was issued.
+    pub cluster: ClusterId,
+    /// The owner.
+    pub subject: Subject,
+    /// Raw ed25519 key, 32 bytes.
+    pub public_key: Vec<u8>,
+    /// Whether it is a manager's server certificate. It then contains `proto::MANAGER_NAME`, which proves that the owner has the CA's key.
+    pub manager: bool,
+    /// Milliseconds since 1970.
+    pub not_before_ms: u64,
+    /// Milliseconds since 1970.
+    pub not_after_ms: u64,
+}
+
+impl Identity {
+    /// Reads a certificate (DER).
+    ///
+    /// # Errors
+    /// The certificate is damaged, its key is not ed25519, or it does not name a valid owner.
+    pub fn read(certificate: &[u8]) -> Result<Identity, PkiError> {
+        let parsed = parse(certificate, "certificate")?;
+        let (cluster, subject) = cluster_and_subject(&parsed).ok_or(PkiError::NoSubject)?;
+        let validity = parsed.validity();
+        Ok(Identity {
+            cluster,
+            public_key: key_of(&parsed, "certificate")?,
+            manager: matches!(subject, Subject::Node(_)) && names_a_manager(&parsed),
+            not_before_ms: ms(validity.not_before.timestamp()),
+            not_after_ms: ms(validity.not_after.timestamp()),
+            subject,
+        })
+    }
+
+    /// Whether the certificate should be renewed, which is the case after two thirds of its validity period.
+    pub fn is_due(&self, now_ms: u64) -> bool {
+        let life = self.not_after_ms.saturating_sub(self.not_before_ms);
+        now_ms > self.not_before_ms.saturating_add(life / 3 * 2)
+    }
+
+    pub(super) fn is_valid_at(&self, now_ms: u64) -> bool {
+        (self.not_before_ms..=self.not_after_ms).contains(&now_ms)
+    }
+}
+
+/// The raw ed25519 key of any certificate.
+pub(super) fn raw_public_key(certificate: &[u8], what: &'static str) -> Result<Vec<u8>, PkiError> {
+    key_of(&parse(certificate, what)?, what)
+}
+
+fn parse<'a>(certificate: &'a [u8], what: &'static str) -> Result<X509Certificate<'a>, PkiError> {
+    let damaged = |why: String| PkiError::Damaged { what, why };
+    let (rest, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|error| damaged(error.to_string()))?;
+    if !rest.is_empty() {
+        return Err(damaged(format!("{} bytes too many", rest.len())));
+    }
+    Ok(parsed)
+}
+
+fn key_of(parsed: &X509Certificate<'_>, what: &'static str) -> Result<Vec<u8>, PkiError> {
+    let info = parsed.public_key();
+    let key = &info.subject_public_key.data;
+    // RFC 8410, 3: id-Ed25519.
+    if info.algorithm.algorithm.to_id_string() != "1.3.101.112" || key.len() != 32 {
+        return Err(PkiError::OtherKeyKind(what));
+    }
+    Ok(key.to_vec())
+}
+
+/// Reads the certificate's only URI. Two URIs would be ambiguous and are refused.
+fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subject)> {
+    let names = parsed.subject_alternative_name().ok()??;
+    let mut uris = names.value.general_names.iter().filter_map(|name| match name {
+        GeneralName::URI(uri) => Some(*uri),
+        _ => None,
+    });
+    let uri = uris.next().filter(|_| uris.next().is_none())?;
+    let mut parts = uri.strip_prefix("disco://")?.split('/');
+    let cluster = parts.next()?.parse().ok()?;
+    let subject = match (parts.next()?, parts.next()?) {
+        ("node", node) => Subject::Node(node.parse().ok()?),
+        ("admin", name) if is_id(name) => Subject::Admin(name.to_owned()),
+        ("deploy", name) if is_id(name) => Subject::Deploy(name.to_owned(), Project::parse(parts.next()?)?),
+        _ => return None,
+    };
+    parts.next().is_none().then_some((cluster, subject))
+}
+
+fn is_id(name: &str) -> bool {
+    name.len() == 16 && name.bytes().all(|b| b.is_ascii_hexdigit())
+}
+
+fn names_a_manager(parsed: &X509Certificate<'_>) -> bool {
+    let names = parsed.subject_alternative_name().ok().flatten();
+    let is_manager_name = |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(proto::MANAGER_NAME));
+    names.is_some_and(|names| names.value.general_names.iter().any(is_manager_name))
+}
+
+fn ms(seconds: i64) -> u64 {
+    u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)
+}

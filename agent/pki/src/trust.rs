@@ -1,0 +1,396 @@
+//! The certificates that this process presents ("shows") in TLS, and the CAs that it accepts. Both can change while the sockets stay open.
+//!
+//! A node keeps listening while its certificate is renewed. It also keeps listening while it becomes a manager and receives the CA's keys,
+//! or stops being a manager and deletes them. So the TLS settings made here look up the current values at each handshake. While the cluster
+//! replaces its CA, a node trusts both CAs and may have a certificate from each.
+
+use super::{
+    Authority, PkiError, Subject, ca_cluster, ca_digest,
+    check::{check, is_signed_by},
+    check_csr,
+    identity::Identity,
+    public_key, wall_ms,
+};
+use disco_model::{
+    authority::{Authorities, Certificate, CertificateStatus, NextKeys},
+    ids::{ClusterId, NodeId},
+    io::{Access, Keyring},
+    project::Project,
+    query::Admission,
+};
+use rustls::{
+    SignatureScheme,
+    client::ResolvesClientCert,
+    crypto::ring::sign::any_eddsa_type,
+    pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime},
+    server::{ClientHello, ResolvesServerCert},
+    sign::CertifiedKey,
+};
+use std::{
+    sync::{Arc, Mutex, PoisonError, RwLock},
+    time::Duration,
+};
+use webpki::KeyUsage;
+
+/// This node's certificates and key, the cluster's CAs, and (with a keyring) the CA keys to sign with.
+#[derive(Default)]
+pub struct Trust {
+    shown: RwLock<Option<Arc<Shown>>>,
+    /// The CAs whose private keys this node holds.
+    signers: RwLock<Vec<Arc<Authority>>>,
+    /// The nodes and their keys, as far as this process knows them.
+    nodes: RwLock<Arc<Access>>,
+}
+
+struct Shown {
+    /// The content of the newest certificate.
+    identity: Identity,
+    cluster: ClusterId,
+    known: Authorities,
+    anchors: Vec<CertificateDer<'static>>,
+    key: Vec<u8>,
+    /// This node's certificates, at most one from each CA, sorted by the CA's index in `anchors`.
+    leaves: Vec<(usize, Vec<u8>)>,
+    /// Index of the CA that signed the server's certificate.
+    shows: usize,
+    /// The certificates of the server and of its CA. The latter is included so that a joining node can check the CA's digest. A manager's
+    /// certificate has the extra name that proves its role.
+    as_server: Arc<CertifiedKey>,
+    /// The newest certificate, for outgoing connections.
+    as_client: Arc<CertifiedKey>,
+    /// The administrator's certificate that was last checked successfully.
+    checked_admin: Mutex<Option<Arc<[u8]>>>,
+}
+
+impl std::fmt::Debug for Trust {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Trust(..)")
+    }
+}
+
+impl Trust {
+    /// Starts empty: until `install`, it shows no certificate and accepts none.
+    pub fn new() -> Arc<Trust> {
+        Arc::default()
+    }
+
+    /// Shows this certificate (DER) and trusts this CA (DER) from now on. The key is PKCS#8 DER.
+    ///
+    /// # Errors
+    /// One of them is damaged, the key is not the certificate's, or the CA did not sign the certificate. Then nothing has changed.
+    pub fn install(&self, certificate: &[u8], key: &[u8], ca: &[u8]) -> Result<(), PkiError> {
+        let known = Authorities { trusted: vec![Certificate(ca.to_vec())], ..Authorities::default() };
+        self.install_all(&[certificate.to_vec()], key, known)
+    }
+
+    /// Like `install`, with several certificates and CAs, at least one of each. Ignores a certificate that none of the CAs signed, as long
+    /// as a valid one remains. A certificate without a CA can be left on disk if the process stopped after removing a CA, but before
+    /// removing the certificate that the CA had issued to this node.
+    ///
+    /// # Errors
+    /// As [`Trust::install`].
+    pub fn install_all(&self, certificates: &[Vec<u8>], key: &[u8], known: Authorities) -> Result<(), PkiError> {
+        let none = |what: &'static str| PkiError::Damaged { what, why: "there is none".into() };
+        let cluster = ca_cluster(&known.trusted.first().ok_or(none("CA certificate"))?.0)?;
+        if let Some(other) = known.trusted.iter().map(|ca| ca_cluster(&ca.0)).find(|found| *found != Ok(cluster)) {
+            return Err(PkiError::OtherCluster { found: other?, expected: cluster });
+        }
+        let anchors: Vec<CertificateDer<'static>> = known.trusted.iter().map(|ca| CertificateDer::from(ca.0.clone())).collect();
+        let mut leaves: Vec<(usize, Vec<u8>)> = Vec::new();
+        for certificate in certificates {
+            let identity = Identity::read(certificate)?;
+            if public_key(key)? != identity.public_key {
+                return Err(PkiError::KeyDiffers("key"));
+            }
+            if cluster != identity.cluster {
+                return Err(PkiError::OtherCluster { found: identity.cluster, expected: cluster });
+            }
+            let Some(place) = signed_by(certificate, &anchors) else { continue };
+            leaves.retain(|(other, _)| *other != place);
+            leaves.push((place, certificate.clone()));
+        }
+        leaves.sort();
+        if leaves.is_empty() && !certificates.is_empty() {
+            return Err(not_signed());
+        }
+        let signing =
+            any_eddsa_type(&PrivatePkcs8KeyDer::from(key)).map_err(|error| PkiError::Damaged { what: "key", why: error.to_string() })?;
+        let (oldest, newest) = leaves.first().zip(leaves.last()).ok_or(none("certificate"))?;
+        let (place, leaf) = if known.show_newest { newest } else { oldest };
+        let (shows, last) = (*place, &newest.1);
+        let identity = Identity::read(last)?;
+        let leaf = self.sign_for_own_server(&identity, &anchors[shows]).unwrap_or_else(|| leaf.clone());
+        let chain = vec![CertificateDer::from(leaf), anchors[shows].clone()];
+        let as_server = Arc::new(CertifiedKey::new(chain, signing.clone()));
+        let as_client = Arc::new(CertifiedKey::new(vec![CertificateDer::from(last.clone())], signing));
+        let shown = Shown {
+            identity,
+            cluster,
+            known,
+            anchors,
+            key: key.to_vec(),
+            leaves,
+            shows,
+            as_server,
+            as_client,
+            checked_admin: Mutex::default(),
+        };
+        *self.shown.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(shown));
+        Ok(())
+    }
+
+    /// Adds a renewed certificate for the same key. Returns all certificates that are now in use.
+    ///
+    /// # Errors
+    /// The certificate is damaged, has another key or cluster, or its CA is not trusted here. Then nothing has changed.
+    pub fn install_renewed(&self, certificate: &[u8]) -> Result<Vec<Vec<u8>>, PkiError> {
+        let shown = self.shown()?;
+        signed_by(certificate, &shown.anchors).ok_or_else(not_signed)?;
+        let mut certificates = shown.certificates();
+        certificates.push(certificate.to_vec());
+        self.install_all(&certificates, &shown.key, shown.known.clone())?;
+        Ok(self.shown()?.certificates())
+    }
+
+    /// Adopts the cluster's list of trusted CAs. Returns whether the list was new. This node must have a certificate
+    /// from one of the CAs that stay trusted.
+    ///
+    /// # Errors
+    /// A CA is damaged or belongs to another cluster, or none of the CAs signed a certificate of this node. Then nothing has changed.
+    pub fn learn(&self, authorities: &Authorities) -> Result<bool, PkiError> {
+        let shown = self.shown()?;
+        // Leave out the list of administrators. `CallerVerifier` uses that list, but no certificate of this node depends on it.
+        let authorities = &Authorities { admins: None, ..authorities.clone() };
+        if authorities.trusted.is_empty() || authorities.version < shown.known.version || *authorities == shown.known {
+            return Ok(false);
+        }
+        let is_trusted = |ca: &usize| authorities.trusted.contains(&shown.known.trusted[*ca]);
+        let kept: Vec<Vec<u8>> = shown.leaves.iter().filter(|(ca, _)| is_trusted(ca)).map(|(_, leaf)| leaf.clone()).collect();
+        if kept.is_empty() {
+            return Err(PkiError::LeftBehind);
+        }
+        self.install_all(&kept, &shown.key, authorities.clone()).map(|()| true)
+    }
+
+    /// The certificates of the CAs that this process trusts.
+    pub fn authorities(&self) -> Vec<Certificate> {
+        self.shown().map(|shown| shown.known.trusted.clone()).unwrap_or_default()
+    }
+
+    /// The trusted CAs and this node's certificates (DER), the newest last.
+    pub fn certificates(&self) -> Option<(Authorities, Vec<Vec<u8>>)> {
+        self.shown().ok().map(|shown| (shown.known.clone(), shown.certificates()))
+    }
+
+    /// A short summary of `certificates` for the node's report to the cluster.
+    pub fn certificate_status(&self) -> CertificateStatus {
+        let Ok(shown) = self.shown() else { return CertificateStatus::default() };
+        let mark = |place: usize| {
+            let digest = ca_digest(&shown.anchors[place]);
+            digest.first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
+        };
+        let newest_signing_ca = shown.leaves.last().map_or(0, |(place, _)| mark(*place));
+        CertificateStatus { newest_trusted_ca: mark(shown.anchors.len() - 1), newest_signing_ca, server_ca: mark(shown.shows) }
+    }
+
+    /// Installs the CA keys, so that this node can sign certificates. `None` removes them.
+    ///
+    /// # Errors
+    /// A CA key is damaged, or none of the keys belongs to a trusted CA.
+    pub fn set_keyring(&self, keyring: Option<&Keyring>) -> Result<(), PkiError> {
+        let mut signers = Vec::new();
+        if let Some(keyring) = keyring {
+            let known = self.shown()?.known.clone();
+            // The keyring and the list of CAs are stored in two files, so during a replacement of the CA, one file can be a step ahead of
+            // the other. The keyring is ahead if the process stopped between writing the two files. The keyring is behind if the answer to
+            // a report has told this node that the replacement has finished, but the node has not applied the corresponding log entry yet.
+            // In that case, the keyring still has the keys of both the new CA and the dropped CA.
+            let mut opened = Err(PkiError::NoCluster);
+            for ca in &known.trusted {
+                opened = opened.or_else(|_| Authority::open(&keyring.ca_key, &ca.0));
+            }
+            let next = keyring.next.as_ref().map(|next| Authority::open(&next.ca_key, &next.ca).map(|signer| (signer, &next.ca)));
+            let next = next.transpose()?;
+            match opened {
+                Ok(signer) => signers.push(Arc::new(signer)),
+                Err(_) if next.as_ref().is_some_and(|(_, ca)| known.trusted.iter().any(|known| known.0 == **ca)) => {}
+                Err(error) => return Err(error),
+            }
+            signers.extend(next.map(|(signer, _)| Arc::new(signer)));
+        }
+        *self.signers.write().unwrap_or_else(PoisonError::into_inner) = signers;
+        // The server's certificate changes when this node becomes a manager or stops being one.
+        match self.shown() {
+            Ok(shown) => self.install_all(&shown.certificates(), &shown.key, shown.known.clone()),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Signs a manager's certificate for this node's own server, if this node has the key of `ca`. The certificate is never
+    /// written to disk, so a node that stops being a manager cannot show it any more.
+    fn sign_for_own_server(&self, own: &Identity, ca: &[u8]) -> Option<Vec<u8>> {
+        let Subject::Node(node) = own.subject else { return None };
+        let signers = self.signers.read().unwrap_or_else(PoisonError::into_inner);
+        let signer = signers.iter().find(|signer| signer.certificate() == ca)?;
+        signer.sign_manager(node, &own.public_key, wall_ms()).ok()
+    }
+
+    /// Replaces the node list with a newer one.
+    pub fn know_nodes(&self, access: Arc<Access>) {
+        *self.nodes.write().unwrap_or_else(PoisonError::into_inner) = access;
+    }
+
+    /// The current node list.
+    pub fn nodes(&self) -> Arc<Access> {
+        Arc::clone(&self.nodes.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Creates the keys of a new CA for this cluster.
+    ///
+    /// # Errors
+    /// This process does not belong to a cluster.
+    pub fn new_keys(&self) -> Result<NextKeys, PkiError> {
+        let authority = Authority::create(self.shown()?.cluster, wall_ms());
+        let join_key = super::random_bytes::<32>().to_vec();
+        Ok(NextKeys { ca: authority.certificate().to_vec(), ca_key: authority.key(), join_key, term: 0 })
+    }
+
+    /// The certificate (DER) of the active CA (see `Shown::in_force`); empty if there is none yet.
+    pub fn ca(&self) -> Vec<u8> {
+        self.shown().map(|shown| shown.anchors[shown.in_force()].to_vec()).unwrap_or_default()
+    }
+
+    /// The content of this node's newest certificate.
+    pub fn identity(&self) -> Option<Identity> {
+        self.shown().ok().map(|shown| shown.identity.clone())
+    }
+
+    /// A certificate request (DER) to renew this node's certificate. Returns `None` if no renewal is due. A renewal is due after two thirds
+    /// of the certificate's life, or when this node needs a certificate from a new CA.
+    pub fn renewal(&self) -> Option<Vec<u8>> {
+        let newest = |shown: &Shown| shown.leaves.iter().any(|(place, _)| place + 1 == shown.anchors.len());
+        let due = |shown: &Arc<Shown>| shown.identity.is_due(wall_ms()) || shown.known.certify && !newest(shown);
+        let shown = self.shown().ok().filter(due)?;
+        super::new_csr(&shown.key).ok()
+    }
+
+    /// The certificate (DER) of a node that the cluster has admitted. The same admission always gives the same bytes.
+    ///
+    /// # Errors
+    /// This node holds no keyring.
+    pub fn certify(&self, admission: &Admission) -> Result<Vec<u8>, PkiError> {
+        self.signer(false)?.sign_node(admission.node, &admission.public_key, admission.stamp_ms)
+    }
+
+    /// A new certificate (DER) for a node's existing key, valid from now.
+    ///
+    /// # Errors
+    /// The request is invalid or for another key, or this node holds no keyring.
+    pub fn renew(&self, node: NodeId, public_key: &[u8], csr: &[u8]) -> Result<Vec<u8>, PkiError> {
+        if check_csr(csr)? != public_key {
+            return Err(PkiError::RequestForOtherKey);
+        }
+        self.signer(true)?.sign_node(node, public_key, wall_ms())
+    }
+
+    /// Checks an administrator's certificate request and returns its key. Fails early if this node is unable to sign certificates.
+    ///
+    /// # Errors
+    /// The request is invalid, or this node holds no keyring.
+    pub fn check_admin_request(&self, csr: &[u8]) -> Result<Vec<u8>, PkiError> {
+        self.signer(true)?;
+        check_csr(csr)
+    }
+
+    /// An administrator's certificate (DER).
+    ///
+    /// # Errors
+    /// This node holds no keyring.
+    pub fn sign_admin(&self, public_key: &[u8], stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+        self.signer(true)?.sign_admin(public_key, stamp_ms)
+    }
+
+    /// A certificate (DER) that allows its owner to apply one project and nothing else.
+    ///
+    /// # Errors
+    /// This node holds no keyring.
+    pub fn sign_deploy(&self, public_key: &[u8], project: &Project, stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+        self.signer(true)?.sign_deploy(public_key, project, stamp_ms)
+    }
+
+    /// Checks an administrator's certificate again: a connection may outlive the CA that signed its certificate. The last
+    /// accepted certificate is cached until the CAs change.
+    ///
+    /// # Errors
+    /// The certificate has expired, or no trusted CA signed it.
+    pub(super) fn check_admin_again(&self, certificate: &Arc<[u8]>, now_ms: u64) -> Result<(), PkiError> {
+        let shown = self.shown()?;
+        let mut checked_admin = shown.checked_admin.lock().unwrap_or_else(PoisonError::into_inner);
+        if checked_admin.as_ref().is_none_or(|known| known != certificate) {
+            let (leaf, now) = (CertificateDer::from(&**certificate), UnixTime::since_unix_epoch(Duration::from_millis(now_ms)));
+            check(&leaf, &shown.anchors, shown.cluster, KeyUsage::client_auth(), now)?;
+            *checked_admin = Some(Arc::clone(certificate));
+        }
+        Ok(())
+    }
+
+    pub(super) fn authorities_to_check(&self) -> Result<(Vec<CertificateDer<'static>>, ClusterId), PkiError> {
+        let shown = self.shown()?;
+        Ok((shown.anchors.clone(), shown.cluster))
+    }
+
+    fn shown(&self) -> Result<Arc<Shown>, PkiError> {
+        self.shown.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(PkiError::NoCluster)
+    }
+
+    /// Chooses the CA to sign with. Normally this is the active CA. If `newest` is set and the cluster has begun to issue certificates from
+    /// a new CA (`certify`), it is the new CA. Set `newest` if the certificate's recipient already belongs to the cluster.
+    fn signer(&self, newest: bool) -> Result<Arc<Authority>, PkiError> {
+        let signers = self.signers.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let shown = self.shown()?;
+        let place = if newest && shown.known.certify { shown.anchors.len() - 1 } else { shown.in_force() };
+        let wanted = signers.iter().find(|signer| signer.certificate() == &*shown.anchors[place]);
+        wanted.or(signers.first()).cloned().ok_or(PkiError::NoKeyring)
+    }
+}
+
+impl Shown {
+    /// Returns the index of the active CA. During a replacement, the old CA stays active until the cluster tells servers to present
+    /// certificates of the new CA (`show_newest`).
+    fn in_force(&self) -> usize {
+        if self.known.show_newest { self.anchors.len() - 1 } else { 0 }
+    }
+
+    fn certificates(&self) -> Vec<Vec<u8>> {
+        self.leaves.iter().map(|(_, leaf)| leaf.clone()).collect()
+    }
+}
+
+/// Index of the CA that signed the certificate.
+fn signed_by(certificate: &[u8], anchors: &[CertificateDer<'_>]) -> Option<usize> {
+    anchors.iter().position(|ca| is_signed_by(&CertificateDer::from(certificate), ca))
+}
+
+fn not_signed() -> PkiError {
+    PkiError::NotSigned("nor by the CA that replaces it".into())
+}
+
+/// Gives TLS the current certificate at each handshake.
+#[derive(Debug)]
+pub(super) struct CurrentCertificate(pub Arc<Trust>);
+
+impl ResolvesServerCert for CurrentCertificate {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.0.shown().ok().map(|shown| Arc::clone(&shown.as_server))
+    }
+}
+
+impl ResolvesClientCert for CurrentCertificate {
+    fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.0.shown().ok().map(|shown| Arc::clone(&shown.as_client))
+    }
+
+    fn has_certs(&self) -> bool {
+        self.0.shown().is_ok()
+    }
+}

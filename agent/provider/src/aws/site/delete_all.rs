@@ -1,0 +1,134 @@
+//! Deletes everything that a cluster has in AWS.
+
+use super::super::{
+    AwsProvider,
+    error::{self, aws_error},
+    tags,
+};
+use crate::{Provider as _, ProviderError};
+use sigv4_ec2::{ErrorCode, Filter, Instance, Peer, Rule};
+
+impl AwsProvider {
+    /// Whether AWS shows any resource of this cluster: its security group, an address, or a machine, even one that has ended.
+    /// With another account's credentials, or in another region, AWS shows nothing.
+    pub fn sees_anything(&self) -> Result<bool, ProviderError> {
+        if self.group()?.is_some() || !self.addresses()?.is_empty() {
+            return Ok(true);
+        }
+        let listed = self.client.describe_instances(&[], &[self.cluster_filter()]).map_err(|e| aws_error("list the instances", e))?;
+        Ok(!listed.is_empty())
+    }
+
+    /// Removes everything except the disks and the security groups, and calls `tell` for each thing removed. Returns true if all machines
+    /// have ended. `names_role` means that the user configured an existing IAM role for the nodes. In that case, the user's credentials
+    /// may lack the permission to read roles.
+    ///
+    /// # Errors
+    /// A request to AWS failed. Call this again to continue.
+    pub fn delete_all(&self, names_role: bool, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
+        let listed = self.client.describe_instances(&[], &[self.cluster_filter()]).map_err(|e| aws_error("list the instances", e))?;
+        for instance in listed.iter().filter(|instance| !instance.state.is_gone()) {
+            self.terminate(&instance.id)?;
+            tell(format!("terminating instance {}", instance.id));
+        }
+        for address in self.addresses()? {
+            if let Some(association) = &address.association {
+                self.client.disassociate_address(association).map_err(|e| aws_error("detach the public address", e))?;
+            }
+            self.client.release_address(&address.allocation).map_err(|e| aws_error("release the public address", e))?;
+            tell(format!("released public address {}", address.public));
+        }
+        if let Some(pair) = self.key_pair()? {
+            self.client.delete_key_pair(&pair.name).map_err(|e| aws_error("remove the key pair", e))?;
+            tell(format!("deleted key pair {}", pair.name));
+        }
+        if self.remove_own_profile(names_role)? {
+            tell(format!("deleted role {}", self.name()));
+        }
+        Ok(listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated))
+    }
+
+    /// Deletes all disks with the cluster's tag, after the machines have ended. That includes disks that came with a launch and have
+    /// outlived their machine. Returns false if EC2 has not freed all of them yet. `may_exist`: the nodes may have been allowed to create
+    /// the disks of volumes at some time.
+    ///
+    /// # Errors
+    /// A request to AWS failed, or a machine outside the cluster has a disk.
+    pub fn delete_disks(&self, may_exist: bool, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
+        let disks = match self.disks(Filter::new("tag-key", [tags::CLUSTER])) {
+            // The user's policy for an earlier release does not allow this call.
+            Err(error) if error::is_denied(&error) && !may_exist => return Ok(true),
+            Err(error) if error::is_denied(&error) => {
+                let what = "the cluster's disks may still cost money: add ec2:DescribeVolumes and ec2:DeleteVolume to your policy";
+                return Err(ProviderError::Answer { what: what.into() });
+            }
+            disks => disks?,
+        };
+        let mut all_gone = true;
+        for disk in disks {
+            match &disk.attachment {
+                None => {
+                    self.client.delete_volume(&disk.id).map_err(|e| aws_error(format!("delete disk {}", disk.id), e))?;
+                    tell(format!("deleted disk {}", disk.id));
+                }
+                Some(at) if matches!(self.instance_of_cluster(&at.instance), Err(ProviderError::Unknown { .. })) => {
+                    let what = format!("disk {} is attached to {}, which is not part of the cluster: detach it", disk.id, at.instance);
+                    return Err(ProviderError::Answer { what });
+                }
+                Some(_) => all_gone = false,
+            }
+        }
+        Ok(all_gone)
+    }
+
+    /// Removes the role and the instance profile that we created. Even if the user has configured another role, we may have created ours
+    /// earlier, so look for it. If the credentials lack the permission to look, they cannot have created a role either, so ignore that
+    /// error.
+    fn remove_own_profile(&self, names_role: bool) -> Result<bool, ProviderError> {
+        match self.remove_profile() {
+            Err(error) if names_role && error::is_denied(&error) => Ok(false),
+            removed => removed,
+        }
+    }
+
+    /// Removes the security groups. Call this last, because `disco` uses the groups to find the cluster again. Returns true if no group is
+    /// left, and false if something still uses one.
+    ///
+    /// # Errors
+    /// A request to AWS failed. Call this again to continue.
+    pub fn remove_groups(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
+        let groups =
+            self.client.describe_security_groups(&[], &[self.cluster_filter()]).map_err(|e| aws_error("look for the security group", e))?;
+        let mut all_gone = true;
+        for group in groups {
+            match self.client.delete_security_group(&group.id) {
+                Ok(()) => tell(format!("deleted security group {}", group.id)),
+                Err(error) if error.is_not_found() => {}
+                Err(error) if matches!(error.code(), Some(ErrorCode::DependencyViolation | ErrorCode::GroupInUse)) => all_gone = false,
+                Err(error) => return Err(aws_error("remove the security group", error)),
+            }
+        }
+        Ok(all_gone)
+    }
+
+    /// Lists the resources outside the cluster that use its security groups: instances, and other groups whose rules refer to our groups. A
+    /// group cannot be deleted while it is in use. This function does not find other kinds of resource that use a group, such as load
+    /// balancers.
+    ///
+    /// # Errors
+    /// A request to AWS failed.
+    pub fn strangers_in_groups(&self) -> Result<Vec<String>, ProviderError> {
+        let groups = self.client.describe_security_groups(&[], &[]).map_err(|e| aws_error("list the security groups", e))?;
+        let (own, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(|group| tags::cluster_of(&group.tags) == Some(self.cluster));
+        let is_own = |id: &String| own.iter().any(|group| group.id == *id);
+        let instances = self.client.describe_instances(&[], &[]).map_err(|e| aws_error("list the instances", e))?;
+        let uses = |instance: &Instance| !instance.state.is_gone() && instance.security_groups.iter().any(is_own);
+        let strangers = instances.iter().filter(|found| uses(found) && tags::cluster_of(&found.tags) != Some(self.cluster));
+        let names = |rule: &Rule| matches!(&rule.peer, Peer::Group(id) if is_own(id));
+        let naming = others.iter().filter(|group| group.ingress.iter().any(names));
+        Ok(strangers
+            .map(|found| format!("instance {}", found.id))
+            .chain(naming.map(|group| format!("security group {}", group.id)))
+            .collect())
+    }
+}

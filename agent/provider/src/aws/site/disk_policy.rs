@@ -1,0 +1,92 @@
+//! Lets the nodes create and move disks. Only the role of a cluster that needs disks has these permissions.
+//!
+//! The permissions are a policy of their own, so writing the role's main policy never changes them. The policy's name ends with the size
+//! limit, like `disco-disks-10`. So any project folder learns the limit from the list of the role's policies.
+
+use super::super::{AwsProvider, error::aws_error, tags};
+use crate::ProviderError;
+
+const PREFIX: &str = "disco-disks-";
+
+/// The upper limits for an IAM condition: the IOPS and MiB/s that are included in the price of a gp3 volume. More speed costs extra (EBS
+/// User Guide, "General Purpose SSD (gp3) volumes").
+pub(super) fn included_speed() -> serde_json::Value {
+    serde_json::json!({ "ec2:VolumeIops": "3000", "ec2:VolumeThroughput": "125" })
+}
+
+impl AwsProvider {
+    /// The size in GiB of the largest disk that the nodes' role may create. 0: the role has no permissions for disks, or does not exist.
+    ///
+    /// # Errors
+    /// A request to AWS failed.
+    pub fn disk_limit(&self) -> Result<u32, ProviderError> {
+        Ok(self.disk_limits()?.into_iter().max().unwrap_or(0))
+    }
+
+    /// Lets the nodes' role create disks of up to this size, and attach, detach and delete the cluster's disks. 0 removes the permissions.
+    ///
+    /// # Errors
+    /// A request to AWS failed. Call this again to continue.
+    pub fn set_disk_limit(&self, gib: u32) -> Result<(), ProviderError> {
+        let (role, wrong) = (self.name(), |error| aws_error("set the permissions of the nodes' role", error));
+        // Add the new policy first, so that existing disks can move at any moment.
+        if gib > 0 {
+            self.client.put_role_policy(&role, &format!("{PREFIX}{gib}"), &self.disk_policy(gib)).map_err(wrong)?;
+        }
+        let mut others = self.disk_limits()?.into_iter().filter(|other| *other != gib);
+        others.try_for_each(|other| self.client.delete_role_policy(&role, &format!("{PREFIX}{other}")).map_err(wrong))
+    }
+
+    /// The limit of each policy for disks. An interrupted change leaves two of them.
+    fn disk_limits(&self) -> Result<Vec<u32>, ProviderError> {
+        let names = match self.client.role_policies(&self.name()) {
+            Err(error) if error.is_not_found() => Vec::new(),
+            names => names.map_err(|error| aws_error("read the permissions of the nodes' role", error))?,
+        };
+        Ok(names.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect())
+    }
+
+    /// A node may create only empty gp3 disks with the cluster's tags, in the cluster's region. IAM cannot limit their number.
+    fn disk_policy(&self, gib: u32) -> String {
+        let (partition, region, cluster) = (self.client.partition(), self.client.region(), self.cluster.to_string());
+        let [volumes, instances] = ["volume", "instance"].map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*"));
+        let [requested, existing] = ["Request", "Resource"].map(|of| move |tag: &str| format!("aws:{of}Tag/{tag}"));
+        let policy = serde_json::json!({
+            "Version": "2012-10-17",
+            "Statement": [
+                // The main policy of an earlier release lacks this permission, and a takeover keeps that policy.
+                { "Effect": "Allow", "Action": "ec2:DescribeVolumes", "Resource": "*" },
+                {
+                    "Effect": "Allow",
+                    "Action": "ec2:CreateVolume",
+                    "Resource": volumes,
+                    "Condition": {
+                        "StringEquals": { requested(tags::CLUSTER): cluster, "ec2:VolumeType": "gp3" },
+                        "Null": { requested(tags::VOLUME): "false", "ec2:ParentSnapshot": "true" },
+                        "NumericLessThanEquals": { "ec2:VolumeSize": gib.to_string() },
+                        "NumericLessThanEqualsIfExists": included_speed(),
+                    },
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": "ec2:CreateTags",
+                    "Resource": volumes,
+                    "Condition": { "StringEquals": { "ec2:CreateAction": "CreateVolume" } },
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": ["ec2:AttachVolume", "ec2:DetachVolume", "ec2:DeleteVolume"],
+                    "Resource": volumes,
+                    "Condition": { "StringEquals": { existing(tags::CLUSTER): cluster }, "Null": { existing(tags::VOLUME): "false" } },
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": ["ec2:AttachVolume", "ec2:DetachVolume"],
+                    "Resource": instances,
+                    "Condition": { "StringEquals": { existing(tags::CLUSTER): cluster } },
+                },
+            ],
+        });
+        policy.to_string()
+    }
+}

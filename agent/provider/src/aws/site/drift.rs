@@ -1,0 +1,110 @@
+//! Finds and repairs drift: changes that were made to the cluster's AWS resources outside of Disco.
+
+use super::{
+    super::{AwsProvider, error::aws_error, parameter, tags},
+    network::{SSH, is_for_everybody, service_port},
+};
+use crate::{Drift, ProviderError};
+use disco_model::{instance::parameter::ADDRESS, node::PORT};
+use sigv4_ec2::{Peer, Rule};
+use std::collections::BTreeMap;
+
+/// One way in which a resource has changed since it was created, and how to repair it.
+struct Change {
+    drift: Drift,
+    repair: Repair,
+}
+
+enum Repair {
+    /// This code does not repair the difference.
+    None,
+    OpenBetweenNodes(String),
+    Close(String, Rule),
+    Tag(String, String),
+}
+
+/// Lists how the cluster's resources differ from these parameters.
+pub fn drift(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {
+    Ok(changes(provider, parameters)?.into_iter().map(|change| change.drift).collect())
+}
+
+/// Repairs what can be repaired, and returns the differences that it has repaired.
+pub fn repair(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {
+    let mut repaired = Vec::new();
+    for Change { drift, repair } in changes(provider, parameters)? {
+        let wrong = |error| aws_error("repair the changes that others have made", error);
+        match repair {
+            Repair::None => continue,
+            Repair::OpenBetweenNodes(group) => {
+                let rule = Rule::tcp(PORT, Peer::Group(group.clone()));
+                provider.client.authorize_ingress(&group, &[rule]).map_err(wrong)?;
+            }
+            Repair::Close(group, rule) => provider.client.revoke_ingress(&group, &[rule]).map_err(wrong)?,
+            Repair::Tag(resource, name) => {
+                let tags = [(tags::NAME.to_owned(), name)].into();
+                provider.client.create_tags(&[resource], &tags).map_err(wrong)?;
+            }
+        }
+        repaired.push(drift);
+    }
+    Ok(repaired)
+}
+
+fn changes(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Result<Vec<Change>, ProviderError> {
+    let value_of = |name: &str| parameters.get(name).map(String::as_str).unwrap_or_default();
+    let mut found = Vec::new();
+    let mut add = |what: String, detail: String, repair| found.push(Change { drift: Drift { what, detail }, repair });
+    let group = provider.group()?;
+    match &group {
+        None => add(format!("security group {}", value_of(parameter::GROUP)), "does not exist any more".into(), Repair::None),
+        Some(group) => {
+            let what = || format!("security group {}", group.id);
+            let between = Rule::tcp(PORT, Peer::Group(group.id.clone()));
+            if !group.ingress.contains(&between) {
+                add(what(), format!("does not let nodes reach each other at port {PORT}"), Repair::OpenBetweenNodes(group.id.clone()));
+            }
+            // Three kinds of rule are accepted. The first kind opens ports other than SSH to specific addresses. The second kind opens the
+            // nodes' port to any address. The third kind opens a single port to all addresses, as services need. `change_ports` manages
+            // this third kind, and closes the port if no service needs it.
+            let is_fine = |rule: &Rule| {
+                let is_chosen = !is_for_everybody(rule) && !rule.lets_in_tcp(SSH);
+                is_chosen || *rule == Rule::tcp(PORT, rule.peer.clone()) || service_port(rule).is_some()
+            };
+            for rule in group.ingress.iter().filter(|rule| !is_fine(rule)) {
+                let detail =
+                    if rule.lets_in_tcp(SSH) { format!("has port {SSH} open") } else { "has an open port that no node needs".into() };
+                add(what(), detail, Repair::Close(group.id.clone(), rule.clone()));
+            }
+        }
+    }
+    let address = value_of(ADDRESS);
+    if !address.is_empty() {
+        match provider.addresses()?.iter().find(|found| found.allocation == address) {
+            None => add(format!("public address {address}"), "does not exist any more".into(), Repair::None),
+            Some(found) if found.instance.is_none() => {
+                add(
+                    format!("public address {}", found.public),
+                    "points to no instance; the leader will attach it again".into(),
+                    Repair::None,
+                );
+            }
+            Some(_) => {}
+        }
+    }
+    let living = provider.client.describe_instances(&[], &[provider.cluster_filter()]).map_err(|e| aws_error("list the instances", e))?;
+    for instance in living.iter().filter(|instance| !instance.state.is_gone()) {
+        let what = || format!("instance {}", instance.id);
+        if !value_of(parameter::GROUP).is_empty() && !instance.security_groups.iter().any(|id| id == value_of(parameter::GROUP)) {
+            add(what(), format!("is not in security group {}", value_of(parameter::GROUP)), Repair::None);
+        }
+        if !instance.needs_metadata_token {
+            add(what(), "answers metadata requests without a token (IMDSv1)".into(), Repair::None);
+        }
+        if !instance.tags.contains_key(tags::NAME) {
+            let ordinal = tags::ordinal_of(&instance.tags).unwrap_or_default();
+            let name = tags::shown(&format!("{} n{ordinal}", provider.cluster_name));
+            add(what(), "has lost its Name tag".into(), Repair::Tag(instance.id.clone(), name));
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,195 @@
+//! Manages the SSH key pair for logging in to the first machine, and the IAM role that defines what the machines may do in AWS.
+
+use super::{
+    super::{AwsProvider, error::aws_error, parameter, tags},
+    disk_policy::included_speed,
+    young::{until_known, until_listed},
+};
+use crate::ProviderError;
+use sigv4_ec2::{Error, InstanceProfile, PublicKey};
+use std::collections::BTreeMap;
+
+const POLICY: &str = "disco";
+
+impl AwsProvider {
+    /// Imports the public key (a line of OpenSSH's format) into EC2, under the cluster's name. If a key pair with that name exists already,
+    /// checks that it has the same key.
+    ///
+    /// # Errors
+    /// The text is not a key, or a different key already has that name.
+    pub fn ensure_key_pair(&self, public: &str) -> Result<String, ProviderError> {
+        let key = PublicKey::parse(public).map_err(|error| ProviderError::Answer { what: error.to_string() })?;
+        let name = self.name();
+        if let Some(known) = self.key_pair()? {
+            if key.has_fingerprint(&known.fingerprint) {
+                return Ok(name);
+            }
+            let what = format!("key pair `{name}` has fingerprint {}, but the given key has {}", known.fingerprint, key.fingerprint());
+            return Err(ProviderError::Answer { what });
+        }
+        match self.client.import_key_pair(&name, &key, &self.own_tags()) {
+            Err(error) if error.is_duplicate() => match until_listed(|| self.key_pair(), Option::is_some)? {
+                Some(known) if key.has_fingerprint(&known.fingerprint) => Ok(name),
+                _ => Err(aws_error("import the key pair", error)),
+            },
+            imported => imported.map(|_| name).map_err(|e| aws_error("import the key pair", e)),
+        }
+    }
+
+    /// The cluster's key pair, if it exists. Searches with a filter, because a lookup by name fails if the name does not exist.
+    pub(super) fn key_pair(&self) -> Result<Option<sigv4_ec2::KeyPair>, ProviderError> {
+        let named = sigv4_ec2::Filter::new("key-name", [self.name()]);
+        let found = self.client.describe_key_pairs(&[], &[named]).map_err(|e| aws_error("look for the key pair", e))?;
+        Ok(found.into_iter().next())
+    }
+
+    /// Creates the instance profile that a node needs when it is the leader. The profile allows launching machines with these parameters.
+    /// It also allows starting, stopping and terminating this cluster's machines, and moving the cluster's public address. Its other
+    /// permissions are read-only.
+    pub fn ensure_profile(&self, launch: &BTreeMap<String, String>) -> Result<String, ProviderError> {
+        let name = self.name();
+        let wrong = |error| aws_error("create the nodes' role", error);
+        if self.client.role(&name).map_err(wrong)?.is_none() {
+            match self.client.create_role(&name, &self.own_tags()) {
+                Err(error) if error.is_duplicate() => {}
+                made => drop(made.map_err(wrong)?),
+            }
+        }
+        until_known(|| self.client.put_role_policy(&name, POLICY, &self.policy(launch))).map_err(wrong)?;
+        let profile = match self.client.instance_profile(&name).map_err(wrong)? {
+            Some(profile) => profile,
+            None => self.make_profile(&name).map_err(wrong)?,
+        };
+        if !profile.roles.contains(&name) {
+            until_known(|| self.add_role(&name)).map_err(wrong)?;
+        }
+        Ok(name)
+    }
+
+    /// Gives the nodes' role the permissions that it needs to launch machines with these parameters.
+    pub fn limit_role(&self, launch: &BTreeMap<String, String>) -> Result<(), ProviderError> {
+        let put = self.client.put_role_policy(&self.name(), POLICY, &self.policy(launch));
+        put.map_err(|error| aws_error("set the permissions of the nodes' role", error))
+    }
+
+    /// Creates the instance profile. A "duplicate" error means that this request was retried after its first answer was lost, so the
+    /// function returns the existing profile.
+    fn make_profile(&self, name: &str) -> Result<InstanceProfile, Error> {
+        match self.client.create_instance_profile(name, &self.own_tags()) {
+            Err(error) if error.is_duplicate() => until_listed(|| self.client.instance_profile(name), Option::is_some)?.ok_or(error),
+            made => made,
+        }
+    }
+
+    /// Adds the role to the profile. A profile holds only one role, so AWS refuses this request if it arrives twice. A refusal therefore
+    /// counts as success if the profile already holds the role.
+    fn add_role(&self, name: &str) -> Result<(), Error> {
+        let Err(error) = self.client.add_role_to_instance_profile(name, name) else { return Ok(()) };
+        match self.client.instance_profile(name)? {
+            Some(profile) if error.code().is_some() && profile.roles.iter().any(|role| role == name) => Ok(()),
+            _ => Err(error),
+        }
+    }
+
+    pub(super) fn remove_profile(&self) -> Result<bool, ProviderError> {
+        let name = self.name();
+        let wrong = |error| aws_error("remove the nodes' role", error);
+        let profile = self.client.instance_profile(&name).map_err(wrong)?;
+        let role = self.client.role(&name).map_err(wrong)?;
+        if let Some(profile) = &profile {
+            for role in &profile.roles {
+                self.client.remove_role_from_instance_profile(&name, role).map_err(wrong)?;
+            }
+            self.client.delete_instance_profile(&name).map_err(wrong)?;
+        }
+        if role.is_some() {
+            for policy in self.client.role_policies(&name).map_err(wrong)? {
+                self.client.delete_role_policy(&name, &policy).map_err(wrong)?;
+            }
+            self.client.delete_role(&name).map_err(wrong)?;
+        }
+        Ok(profile.is_some() || role.is_some())
+    }
+
+    /// The policy of the nodes' role. A node must put the cluster's tag on the resources that it creates, and may change only resources
+    /// that have this tag (IAM User Guide, "Controlling access to AWS resources using tags"). A launch may use only the cluster's region,
+    /// and the image, type, disk size, key pair and security group that the parameters name. So a compromised node can launch more of the
+    /// same machines, up to the account's limits. IAM cannot keep it from adding disks to a launch, or from letting them outlive the
+    /// machine. But each has the cluster's tag, at most the root disk's size, and no speed that costs extra.
+    ///
+    /// The permissions for the disks of volumes are in a second policy (`disk_policy.rs`).
+    fn policy(&self, launch: &BTreeMap<String, String>) -> String {
+        let (partition, region, cluster) = (self.client.partition(), self.client.region(), self.cluster.to_string());
+        let tag = tags::CLUSTER;
+        let ec2 = |kinds: &[&str]| kinds.iter().map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*")).collect::<Vec<_>>();
+        let value_of = |name: &str| launch.get(name).map(String::as_str).filter(|value| !value.is_empty()).unwrap_or("*");
+        let made_from = [
+            format!("arn:{partition}:ec2:*::image/{}", value_of(parameter::IMAGE)),
+            format!("arn:{partition}:ec2:*:*:security-group/{}", value_of(parameter::GROUP)),
+            format!("arn:{partition}:ec2:*:*:subnet/{}", value_of(parameter::SUBNET)),
+            format!("arn:{partition}:ec2:*:*:key-pair/{}", self.name()),
+            format!("arn:{partition}:ec2:*:*:network-interface/*"),
+        ];
+        let mut instance = serde_json::json!({ "StringEquals": { format!("aws:RequestTag/{tag}"): cluster } });
+        let mut volume = instance.clone();
+        // Do not require gp3: the image may add disks of other types. Both operators hold if EC2 gives no value for the key (IAM User
+        // Guide, "Condition operators").
+        volume["StringNotEquals"] = serde_json::json!({ "ec2:VolumeType": ["io1", "io2"] });
+        volume["NumericLessThanEqualsIfExists"] = included_speed();
+        if let Some(kind) = launch.get(parameter::INSTANCE_TYPE) {
+            instance["StringEquals"]["ec2:InstanceType"] = kind.as_str().into();
+        }
+        if let Some(size) = launch.get(parameter::DISK) {
+            volume["NumericLessThanEquals"] = serde_json::json!({ "ec2:VolumeSize": size });
+        }
+        let policy = serde_json::json!({
+            "Version": "2012-10-17",
+            "Statement": [
+                {
+                    "Effect": "Allow",
+                    "Action": [
+                        "ec2:DescribeInstances", "ec2:DescribeInstanceTypes", "ec2:DescribeAddresses", "ec2:DescribeSecurityGroups",
+                        "ec2:DescribeKeyPairs", "ec2:DescribeVolumes",
+                    ],
+                    "Resource": "*",
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": "ec2:RunInstances",
+                    "Resource": ec2(&["instance"]),
+                    "Condition": instance,
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": "ec2:RunInstances",
+                    "Resource": ec2(&["volume"]),
+                    "Condition": volume,
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": "ec2:RunInstances",
+                    "Resource": made_from,
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": "ec2:CreateTags",
+                    "Resource": ec2(&["instance", "volume"]),
+                    "Condition": { "StringEquals": { "ec2:CreateAction": "RunInstances" } },
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": ["ec2:StartInstances", "ec2:StopInstances", "ec2:TerminateInstances", "ec2:AssociateAddress"],
+                    "Resource": "*",
+                    "Condition": { "StringEquals": { format!("aws:ResourceTag/{tag}"): cluster } },
+                },
+                {
+                    "Effect": "Allow",
+                    "Action": "iam:PassRole",
+                    "Resource": format!("arn:{partition}:iam::*:role/{}", self.name()),
+                    "Condition": { "StringLike": { "iam:PassedToService": "ec2.amazonaws.com*" } },
+                },
+            ],
+        });
+        policy.to_string()
+    }
+}

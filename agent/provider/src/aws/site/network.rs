@@ -1,0 +1,224 @@
+//! The security group and the public address.
+
+use super::{
+    super::{AwsProvider, error::aws_error, tags},
+    young::{until_known, until_listed},
+};
+use crate::ProviderError;
+use disco_model::{node::PORT, open_port::OpenPort};
+use sigv4_ec2::{Address, Peer, Rule, SecurityGroup};
+use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
+
+pub(super) const SSH: u16 = 22;
+/// An Amazon service that returns the caller's IP address.
+const CALLER: &str = "https://checkip.amazonaws.com/";
+const ASK_MAX: Duration = Duration::from_secs(10);
+
+/// The cluster's public address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PublicAddress {
+    /// EC2's id of the address.
+    pub allocation: String,
+    pub ip: Ipv4Addr,
+    /// The instance that it points to, if any.
+    pub instance: Option<String>,
+}
+
+/// The ports to open to everybody, and those to close.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PortChanges {
+    pub open: BTreeSet<OpenPort>,
+    pub close: BTreeSet<OpenPort>,
+}
+
+impl PortChanges {
+    fn new(group: &SecurityGroup, wanted: &BTreeSet<OpenPort>) -> PortChanges {
+        let is_open = |port: &&OpenPort| for_everybody(**port).iter().all(|rule| group.ingress.contains(rule));
+        let open = wanted.iter().filter(|port| is_for_services(port) && !is_open(port)).copied().collect();
+        let close = group.ingress.iter().filter_map(service_port).filter(|port| !wanted.contains(port)).collect();
+        PortChanges { open, close }
+    }
+}
+
+impl AwsProvider {
+    /// The cluster's security group, if there is one. Several groups with different names may have our tag. In that case, this function
+    /// takes the group with the smallest id, so that every caller finds the same group.
+    pub(in super::super) fn group(&self) -> Result<Option<SecurityGroup>, ProviderError> {
+        let found =
+            self.client.describe_security_groups(&[], &[self.cluster_filter()]).map_err(|e| aws_error("look for the security group", e))?;
+        Ok(found.into_iter().min_by(|a, b| a.id.cmp(&b.id)))
+    }
+
+    /// Returns the cluster's security group, creating it if needed, and lets the nodes reach each other at the nodes' port. A new group
+    /// allows no other inbound traffic.
+    ///
+    /// `vpc`: the network for a new group; `None`: the account's default network.
+    ///
+    /// # Errors
+    /// The name is taken by a group that is not ours, or EC2 fails.
+    pub fn ensure_group(&self, vpc: Option<&str>) -> Result<String, ProviderError> {
+        let id = match self.group()? {
+            Some(group) => group.id,
+            None => self.make_group(vpc)?,
+        };
+        let among_themselves = Rule::tcp(PORT, Peer::Group(id.clone()));
+        self.authorize(&id, &[among_themselves], "open the port between nodes")?;
+        Ok(id)
+    }
+
+    fn authorize(&self, group: &str, rules: &[Rule], what: &str) -> Result<(), ProviderError> {
+        until_known(|| self.client.authorize_ingress(group, rules)).map_err(|e| aws_error(what, e))
+    }
+
+    fn make_group(&self, vpc: Option<&str>) -> Result<String, ProviderError> {
+        let name = self.name();
+        match self.client.create_security_group(&name, "Nodes of a Disco cluster", vpc, &self.own_tags()) {
+            Ok(id) => Ok(id),
+            // The group was created by an earlier delivery of this same request, or by an earlier run that crashed.
+            Err(error) if error.is_duplicate() => {
+                let named = [sigv4_ec2::Filter::new("group-name", [name.clone()])];
+                let found = until_listed(|| self.client.describe_security_groups(&[], &named), |found| !found.is_empty());
+                let found = found.map_err(|e| aws_error("look for the security group", e))?;
+                let own_group = found.into_iter().find(|group| tags::cluster_of(&group.tags) == Some(self.cluster));
+                own_group.map(|group| group.id).ok_or_else(|| ProviderError::Answer {
+                    what: format!("there is another security group `{name}`, which this cluster did not create"),
+                })
+            }
+            Err(error) => Err(aws_error("create the security group", error)),
+        }
+    }
+
+    /// Lets these addresses reach the nodes' port.
+    pub fn open_port(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
+        let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(PORT, peer(range))).collect();
+        self.authorize(group, &rules, "open the nodes' port")
+    }
+
+    /// Returns the changes that are needed so that exactly these ports are open to all addresses.
+    pub fn port_changes(&self, wanted: &BTreeSet<OpenPort>) -> Result<PortChanges, ProviderError> {
+        Ok(self.group()?.map(|group| PortChanges::new(&group, wanted)).unwrap_or_default())
+    }
+
+    /// Opens exactly these ports to everybody, and returns what has changed.
+    pub fn change_ports(&self, wanted: &BTreeSet<OpenPort>) -> Result<PortChanges, ProviderError> {
+        let Some(group) = self.group()? else { return Ok(PortChanges::default()) };
+        let changes = PortChanges::new(&group, wanted);
+        let rules = |ports: &BTreeSet<OpenPort>| ports.iter().copied().flat_map(for_everybody).collect::<Vec<_>>();
+        self.client.authorize_ingress(&group.id, &rules(&changes.open)).map_err(|e| aws_error("open the ports for visitors", e))?;
+        self.client.revoke_ingress(&group.id, &rules(&changes.close)).map_err(|e| aws_error("close the ports for visitors", e))?;
+        Ok(changes)
+    }
+
+    /// Lets these addresses reach port 22. This is needed only to install the first node, and to take over an existing cluster.
+    pub fn open_ssh(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
+        let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect();
+        self.authorize(group, &rules, "open port 22")
+    }
+
+    /// The address from which this machine reaches Amazon, as a range that contains only this address.
+    ///
+    /// # Errors
+    /// The service does not answer, or its answer is not an address.
+    pub fn own_address(&self) -> Result<String, ProviderError> {
+        let is_local = self.endpoint.as_deref().is_some_and(|endpoint| endpoint.contains("://127.") || endpoint.contains("://localhost"));
+        if is_local {
+            return Ok("127.0.0.1/32".into());
+        }
+        let config = ureq::Agent::config_builder().https_only(true).timeout_global(Some(ASK_MAX)).user_agent("disco").build();
+        let answer =
+            config.new_agent().get(CALLER).call().and_then(|mut answer| answer.body_mut().with_config().limit(64).read_to_string());
+        let answer = answer
+            .map_err(|error| ProviderError::Answer { what: format!("cannot get this machine's public address from {CALLER}: {error}") })?;
+        let address: Ipv4Addr =
+            answer.trim().parse().map_err(|_| ProviderError::Answer { what: format!("{CALLER} did not return an address") })?;
+        Ok(format!("{address}/32"))
+    }
+
+    /// Closes port 22 for all addresses.
+    pub fn close_ssh(&self, group: &str) -> Result<(), ProviderError> {
+        let found = until_known(|| self.client.describe_security_groups(&[group.to_owned()], &[]));
+        let found = found.map_err(|e| aws_error("look for the security group", e))?;
+        let open: Vec<Rule> = found.into_iter().flat_map(|group| group.ingress).filter(|rule| rule.lets_in_tcp(SSH)).collect();
+        until_known(|| self.client.revoke_ingress(group, &open)).map_err(|e| aws_error("close port 22", e))
+    }
+
+    /// Returns the cluster's public address, allocating one if needed. `known` is the allocation that an earlier call has returned; it is
+    /// replaced only if EC2 does not list it within a minute. If an answer from EC2 was lost, several addresses may have been allocated.
+    /// This function releases the extra ones unless they are in use.
+    pub fn ensure_address(&self, known: Option<&str>) -> Result<PublicAddress, ProviderError> {
+        let mut found = match known {
+            Some(allocation) => self.addresses_with(allocation)?,
+            None => self.addresses()?,
+        };
+        if found.is_empty() {
+            found = self.allocate()?;
+        }
+        found.sort_by_key(|address| (address.instance.is_none(), Some(address.allocation.as_str()) != known, address.allocation.clone()));
+        for extra in found.drain(1..).filter(|address| address.instance.is_none()) {
+            self.client.release_address(&extra.allocation).map_err(|e| aws_error("release a public address", e))?;
+        }
+        let kept = found.remove(0);
+        Ok(PublicAddress { allocation: kept.allocation, ip: kept.public, instance: kept.instance })
+    }
+
+    /// Allocates an address, and returns all addresses of the cluster: at least one. Waits until EC2 lists the new address, because the
+    /// next search would otherwise allocate another one.
+    fn allocate(&self) -> Result<Vec<Address>, ProviderError> {
+        match self.client.allocate_address(&self.own_tags()) {
+            Ok(address) => {
+                let found = self.addresses_with(&address.allocation)?;
+                Ok(if found.is_empty() { vec![address] } else { found })
+            }
+            Err(error) if error.is_ambiguous() => {
+                let found = until_listed(|| self.addresses(), |found| !found.is_empty())?;
+                if found.is_empty() { Err(aws_error("get a public address", error)) } else { Ok(found) }
+            }
+            Err(error) => Err(aws_error("get a public address", error)),
+        }
+    }
+
+    /// Points the address to an instance; both may be new. Waits until EC2 lists the change, because the list decides at which address
+    /// `disco` logs in.
+    pub fn point_address(&self, allocation: &str, instance: &str) -> Result<(), ProviderError> {
+        until_known(|| self.client.associate_address(allocation, instance)).map_err(|e| aws_error("attach the public address", e))?;
+        let is_attached = |address: &Address| address.allocation == allocation && address.instance.is_some();
+        until_listed(|| self.addresses(), |found| found.iter().any(is_attached)).map(drop)
+    }
+
+    /// The cluster's addresses, as soon as this one is among them.
+    fn addresses_with(&self, allocation: &str) -> Result<Vec<Address>, ProviderError> {
+        until_listed(|| self.addresses(), |found| found.iter().any(|address| address.allocation == allocation))
+    }
+
+    pub(super) fn addresses(&self) -> Result<Vec<Address>, ProviderError> {
+        self.client.describe_addresses(&[self.cluster_filter()]).map_err(|e| aws_error("look for the public address", e))
+    }
+}
+
+const EVERYBODY: [&str; 2] = ["0.0.0.0/0", "::/0"];
+
+/// The rules that let everybody reach a port, by IPv4 and IPv6.
+fn for_everybody(OpenPort { port, udp }: OpenPort) -> [Rule; 2] {
+    let protocol = if udp { "udp" } else { "tcp" };
+    EVERYBODY.map(|everybody| Rule { protocol: protocol.into(), ..Rule::tcp(port, peer(everybody)) })
+}
+
+pub(super) fn is_for_everybody(rule: &Rule) -> bool {
+    EVERYBODY.iter().any(|everybody| rule.peer == peer(everybody))
+}
+
+/// The port that this rule opens to everybody for a service. `None`: this is not the kind of rule that is created for services.
+pub(super) fn service_port(rule: &Rule) -> Option<OpenPort> {
+    let (port, last) = rule.ports?;
+    let port = OpenPort { port: u16::try_from(port).ok().filter(|_| port == last)?, udp: rule.protocol == "udp" };
+    (is_for_services(&port) && for_everybody(port).contains(rule)).then_some(port)
+}
+
+/// Whether a service may use this port. The nodes' port and the SSH port are reserved for the machines themselves.
+fn is_for_services(open: &OpenPort) -> bool {
+    ![PORT, SSH].contains(&open.port)
+}
+
+pub(super) fn peer(range: &str) -> Peer {
+    if range.contains(':') { Peer::Ipv6(range.to_owned()) } else { Peer::Ipv4(range.to_owned()) }
+}

@@ -1,0 +1,315 @@
+//! Manages the folder of each instance of the provider `local`. When an instance is terminated, its folder is replaced by a tombstone, a
+//! small file that prevents the same launch from being repeated. An instance's ordinal is its number, and its operation is the unique id of
+//! its launch.
+//!
+//! ```text
+//! instances/i-2/instance.json   which launch made it; written first
+//!               discod          its own copy of the program
+//!               disco.toml      its configuration (0600: it holds the join token)
+//!               data/           discod's data dir
+//!               discod.log      what it prints, for all its starts
+//!               pid             its process, if it runs (`ProcessRecord`)
+//! instances/i-2.terminated      the operation that must not be launched again
+//! instances/.i-2.new, .i-2.old  half created, half removed: nothing reads them
+//! ```
+//!
+//! A folder is created under a temporary name and renamed when it is complete. To remove a folder, we first rename it and then delete its
+//! content. So a folder with a regular name is always complete.
+
+use super::{ProviderError, file};
+use disco_model::ids::{ClusterId, OperationId};
+use disco_os::{folder, process};
+use serde::{Deserialize, Serialize};
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
+    os::unix::fs::{DirBuilderExt, MetadataExt},
+    path::{Path, PathBuf},
+};
+
+/// How many tombstones are kept. Those with the lowest ordinals are removed first.
+const TOMBSTONES_KEPT: usize = 64;
+/// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes are kept.
+const LOG_BYTES_MAX: u64 = 1024 * 1024;
+/// Size of one write when a program is copied.
+const COPY_BYTES: usize = 16 * 1024;
+
+/// `instance.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceFile {
+    /// `OperationId` as text.
+    pub operation: String,
+    pub ordinal: u32,
+    pub address: String,
+    pub cluster: String,
+}
+
+impl InstanceFile {
+    pub fn operation(&self) -> Option<OperationId> {
+        self.operation.parse().ok()
+    }
+}
+
+/// What a new folder contains.
+pub struct Contents<'a> {
+    pub instance_file: InstanceFile,
+    pub program: &'a Path,
+    pub config: String,
+}
+
+/// All instances of a project: `.disco/instances`.
+#[derive(Debug, Clone)]
+pub struct Instances {
+    path: PathBuf,
+}
+
+/// One instance's folder. This value holds a lock on the folder, so that starts, stops and terminations happen one after the other.
+#[derive(Debug)]
+pub struct Folder {
+    pub id: String,
+    path: PathBuf,
+    pub instance_file: InstanceFile,
+    _lock: File,
+}
+
+/// `i-<ordinal>`.
+pub fn id_of(ordinal: u32) -> String {
+    format!("i-{ordinal}")
+}
+
+fn ordinal_of(id: &str) -> Option<u32> {
+    let ordinal = id.strip_prefix("i-")?.parse().ok()?;
+    (id_of(ordinal) == id).then_some(ordinal)
+}
+
+impl Instances {
+    pub fn in_project(root: &Path) -> Instances {
+        Instances { path: root.join("instances") }
+    }
+
+    /// Creates the folder of an instance if it does not exist. If it exists, checks that it belongs to the operation in `contents`.
+    pub fn make(&self, contents: &Contents) -> Result<(), ProviderError> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path).map_err(file("create", &self.path))?;
+        let _lock = lock(&self.path)?;
+        let instance_file = &contents.instance_file;
+        let id = id_of(instance_file.ordinal);
+        if let Some(operation) = self.tombstone(&id)? {
+            // An ordinal is never used for a second launch, and the instance with this ordinal was terminated. So refuse the launch.
+            return Err(ProviderError::Terminated { operation });
+        }
+        let path = self.path.join(&id);
+        if let Some(found) = read_about(&path)? {
+            return if found.operation == instance_file.operation {
+                Ok(())
+            } else {
+                Err(ProviderError::Taken { id, operation: found.operation })
+            };
+        }
+        let unfinished = self.path.join(format!(".{id}.new"));
+        remove_all(&unfinished)?;
+        fs::DirBuilder::new().mode(0o700).create(&unfinished).map_err(file("create", &unfinished))?;
+        let json = serde_json::to_vec_pretty(instance_file).expect("strings and a number can always be serialized");
+        for (name, bytes, mode) in [("instance.json", json.as_slice(), 0o644), ("disco.toml", contents.config.as_bytes(), 0o600)] {
+            let path = unfinished.join(name);
+            process::replace(&path, bytes, mode).map_err(file("write", &path))?;
+        }
+        let program = unfinished.join("discod");
+        copy_program(contents.program, &program).map_err(file("copy", contents.program))?;
+        let data = unfinished.join("data");
+        fs::DirBuilder::new().mode(0o700).create(&data).map_err(file("create", &data))?;
+        fs::rename(&unfinished, &path).map_err(file("rename to", &path))?;
+        sync(&self.path)
+    }
+
+    /// All instances, ordered by ordinal. Takes no lock.
+    pub fn list(&self) -> Result<Vec<(String, InstanceFile)>, ProviderError> {
+        let mut found = Vec::new();
+        for ordinal in self.ordinals("")? {
+            let id = id_of(ordinal);
+            if let Some(instance_file) = read_about(&self.path.join(&id))? {
+                found.push((id, instance_file));
+            }
+        }
+        Ok(found)
+    }
+
+    /// The ordinals of all entries named `i-<ordinal><suffix>`, ascending.
+    fn ordinals(&self, suffix: &str) -> Result<Vec<u32>, ProviderError> {
+        let entries = match fs::read_dir(&self.path) {
+            Ok(entries) => entries,
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(e) => return Err(file("read", &self.path)(e)),
+        };
+        let mut ordinals = Vec::new();
+        for entry in entries {
+            let name = entry.map_err(file("read", &self.path))?.file_name();
+            ordinals.extend(name.to_str().and_then(|name| ordinal_of(name.strip_suffix(suffix)?)));
+        }
+        ordinals.sort_unstable();
+        Ok(ordinals)
+    }
+
+    pub fn path_of(&self, id: &str) -> PathBuf {
+        self.path.join(id)
+    }
+
+    /// Waits for the folder's lock. `None`: there is no such instance (any more).
+    pub fn open(&self, id: &str) -> Result<Option<Folder>, ProviderError> {
+        if ordinal_of(id).is_none() {
+            return Err(ProviderError::BadName { id: id.into() });
+        }
+        let path = self.path.join(id);
+        loop {
+            let locked = match lock(&path) {
+                Ok(locked) => locked,
+                Err(ProviderError::File { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(None),
+                Err(e) => return Err(e),
+            };
+            let held_inode = locked.metadata().map_err(file("look at", &path))?.ino();
+            match fs::metadata(&path) {
+                // While we waited, the folder was removed, and perhaps created again: try again.
+                Ok(now) if now.ino() != held_inode => {}
+                Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+                Err(e) => return Err(file("look at", &path)(e)),
+                Ok(_) => {
+                    let instance_file = read_about(&path)?
+                        .ok_or_else(|| ProviderError::Damaged { path: path.clone(), what: "it has no instance.json".into() })?;
+                    return Ok(Some(Folder { id: id.into(), path, instance_file, _lock: locked }));
+                }
+            }
+        }
+    }
+
+    /// Reads the tombstone of an instance. Returns the instance's operation if the instance was terminated.
+    pub fn tombstone(&self, id: &str) -> Result<Option<String>, ProviderError> {
+        let path = self.path.join(format!("{id}.terminated"));
+        match fs::read_to_string(&path) {
+            Ok(operation) => Ok(Some(operation.trim().to_owned())),
+            Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+            Err(e) => Err(file("read", path)(e)),
+        }
+    }
+
+    /// Writes the tombstone: from now on the folder's operation is not launched again.
+    pub fn mark_terminated(&self, folder: &Folder) -> Result<(), ProviderError> {
+        let path = self.path.join(format!("{}.terminated", folder.id));
+        process::replace(&path, folder.instance_file.operation.as_bytes(), 0o644).map_err(file("write", &path))?;
+        sync(&self.path)?;
+        let buried = self.ordinals(".terminated")?;
+        for ordinal in buried.iter().take(buried.len().saturating_sub(TOMBSTONES_KEPT)) {
+            let path = self.path.join(format!("{}.terminated", id_of(*ordinal)));
+            fs::remove_file(&path).map_err(file("remove", &path))?;
+        }
+        Ok(())
+    }
+
+    /// Removes the folder of an instance that has a tombstone and no process.
+    pub fn remove(&self, folder: &Folder) -> Result<(), ProviderError> {
+        let old = self.path.join(format!(".{}.old", folder.id));
+        remove_all(&old)?;
+        fs::rename(&folder.path, &old).map_err(file("rename", &folder.path))?;
+        sync(&self.path)?;
+        remove_all(&old)
+    }
+
+    /// Deletes the leftovers of an interrupted removal or launch of this instance.
+    pub fn sweep(&self, id: &str) -> Result<(), ProviderError> {
+        remove_all(&self.path.join(format!(".{id}.old")))?;
+        remove_all(&self.path.join(format!(".{id}.new")))
+    }
+}
+
+impl Folder {
+    pub fn program(&self) -> PathBuf {
+        self.path.join("discod")
+    }
+
+    pub fn config(&self) -> PathBuf {
+        self.path.join("disco.toml")
+    }
+
+    /// The folder with the records of the instance's tasks.
+    pub fn tasks(&self) -> PathBuf {
+        self.path.join("data/tasks")
+    }
+
+    pub fn pid(&self) -> PathBuf {
+        self.path.join("pid")
+    }
+
+    /// Opens the log for appending. Shortens it first if it has grown too large.
+    pub fn log(&self) -> Result<File, ProviderError> {
+        let path = self.path.join("discod.log");
+        let open = || OpenOptions::new().append(true).create(true).open(&path);
+        let log = open().map_err(file("open", &path))?;
+        if log.metadata().map_err(file("look at", &path))?.len() <= LOG_BYTES_MAX {
+            return Ok(log);
+        }
+        newest_half(&path)
+            .and_then(|partial| process::replace(&path, &partial, 0o644))
+            .and_then(|()| open())
+            .map_err(file("shorten", &path))
+    }
+}
+
+/// The newest `LOG_BYTES_MAX / 2` bytes of a log, from the start of a line.
+fn newest_half(path: &Path) -> io::Result<Vec<u8>> {
+    let mut log = File::open(path)?;
+    log.seek(SeekFrom::End(-((LOG_BYTES_MAX / 2) as i64)))?;
+    let mut partial = Vec::new();
+    log.take(LOG_BYTES_MAX / 2).read_to_end(&mut partial)?;
+    let line = partial.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+    partial.drain(..line);
+    Ok(partial)
+}
+
+/// `None`: there is no such folder.
+fn read_about(folder: &Path) -> Result<Option<InstanceFile>, ProviderError> {
+    let path = folder.join("instance.json");
+    match fs::read(&path) {
+        Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(|e| ProviderError::Damaged { path, what: e.to_string() }),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(file("read", path)(e)),
+    }
+}
+
+fn lock(folder: &Path) -> Result<File, ProviderError> {
+    let handle = File::open(folder).map_err(file("open", folder))?;
+    handle.lock().map_err(file("lock", folder))?;
+    Ok(handle)
+}
+
+fn sync(folder: &Path) -> Result<(), ProviderError> {
+    File::open(folder).and_then(|f| f.sync_all()).map_err(file("sync", folder))
+}
+
+fn remove_all(folder: &Path) -> Result<(), ProviderError> {
+    // The images and volumes of containers may belong to other users.
+    folder::delete(folder).map_err(file("remove", folder))
+}
+
+/// Whether the instance belongs to this cluster. Normally it does, but two clusters may share a folder by mistake.
+pub fn is_of(instance_file: &InstanceFile, cluster: ClusterId) -> bool {
+    instance_file.cluster == cluster.to_string()
+}
+
+/// Copies an executable in small writes.
+///
+/// The kernel caches the data of one write in one block of memory (a folio), which can be up to 2 MiB on ext4 since Linux 6.16. A process
+/// that touches one byte of such a block maps the whole block. So large writes increase the program's resident memory: an idle daemon used
+/// 0.6 MB more when its file was copied with `fs::copy`.
+fn copy_program(from: &Path, to: &Path) -> io::Result<()> {
+    let mut source = File::open(from)?;
+    let mut target = File::create_new(to)?;
+    let mut block = [0; COPY_BYTES];
+    loop {
+        match source.read(&mut block) {
+            Ok(0) => break,
+            Ok(length) => target.write_all(&block[..length])?,
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    target.set_permissions(source.metadata()?.permissions())?;
+    target.sync_all()
+}

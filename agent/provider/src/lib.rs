@@ -1,0 +1,228 @@
+//! Where a cluster's machines come from: processes on this machine (`local`), EC2 (`aws`), or machines that exist already (`hosts`).
+//!
+//! Every provider follows these rules, so that the leader can repeat a call without its effect happening twice. Each launch has a unique
+//! id, called its operation, and creates at most one instance. After that instance is terminated, a repeated launch with the same operation
+//! fails. Starting, stopping or terminating an instance that is already in that state succeeds. `tests/providers` checks each provider.
+//! [`Capabilities`] says what a provider cannot do at all.
+
+pub mod aws;
+mod folder;
+mod hosts;
+mod local;
+pub mod unit;
+
+pub use aws::{AwsConfig, AwsProvider};
+pub use hosts::{Host, HostsProvider};
+pub use local::{LocalProvider, address_of};
+
+use disco_model::{
+    disk::{DiskAnswer, DiskCall},
+    ids::{ClusterId, OperationId},
+    instance::{Attached, InstanceSeen, InstanceState},
+    io::{Provided, ProviderCall},
+    query::LaunchRequest,
+};
+use std::{collections::BTreeMap, io, path::PathBuf};
+
+/// Creates, starts and ends the instances of one cluster. All calls block: they start processes or wait for an answer.
+pub trait Provider: Send + Sync {
+    /// `local`, `aws` or `hosts`.
+    fn kind(&self) -> &'static str;
+
+    fn capabilities(&self) -> Capabilities;
+
+    /// Launches the instance that originates the cluster: ordinal 1, operation 0 of epoch 0. Only `disco` calls this.
+    ///
+    /// # Errors
+    /// As [`Provider::launch`].
+    fn launch_first(&self, first: &FirstLaunch) -> Result<Launched, ProviderError>;
+
+    /// Creates and starts an instance, once per operation. A repeated call continues where the last one stopped, or has nothing left to do.
+    ///
+    /// # Errors
+    /// The operation's instance was terminated, another launch has this ordinal, or the provider fails.
+    fn launch(&self, request: &LaunchRequest) -> Result<Launched, ProviderError>;
+
+    /// All instances of this cluster, by ordinal, running or not. A new instance may be missing for a while.
+    ///
+    /// # Errors
+    /// The provider does not answer.
+    fn describe(&self) -> Result<Vec<InstanceSeen>, ProviderError>;
+
+    /// Whether an instance's daemon accepts connections but does not answer. The check takes some seconds.
+    fn hangs(&self, _id: &str) -> bool {
+        false
+    }
+
+    /// Starts an instance that is stopped or hung. Two concurrent calls start only one process.
+    ///
+    /// # Errors
+    /// There is no such instance, it was terminated, or it does not start.
+    fn start(&self, id: &str) -> Result<(), ProviderError>;
+
+    /// Ends an instance's processes. Its disk stays as it is.
+    ///
+    /// # Errors
+    /// There is no such instance, or it does not stop.
+    fn stop(&self, id: &str) -> Result<(), ProviderError>;
+
+    /// Ends an instance for good. An instance that does not exist counts as ended.
+    ///
+    /// # Errors
+    /// The instance does not end.
+    fn terminate(&self, id: &str) -> Result<(), ProviderError>;
+
+    /// Moves the cluster's public address to the first of these instances, unless one of them already has the address.
+    ///
+    /// # Errors
+    /// There is no such address or instance, or the provider cannot move addresses.
+    fn attach(&self, ids: &[String], address: &str) -> Result<Attached, ProviderError>;
+
+    /// Carries out one step for the disk of a volume, as far as that is possible without waiting. A call may be repeated.
+    ///
+    /// # Errors
+    /// The provider has no disks, refuses the change, or does not answer.
+    fn disk(&self, _call: &DiskCall) -> Result<DiskAnswer, ProviderError> {
+        Err(ProviderError::Unsupported { kind: self.kind(), what: "create disks" })
+    }
+
+    /// Lists the changes that were made outside of Disco to the resources that the launch `parameters` name.
+    ///
+    /// # Errors
+    /// The provider does not answer.
+    fn drift(&self, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError>;
+}
+
+/// The operations that a provider supports. Everything else fails with [`ProviderError::Unsupported`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Capabilities {
+    /// It can create machines, and end them for good.
+    pub launches: bool,
+    /// It can stop a machine and start it again.
+    pub stops: bool,
+    /// It has an address that can be moved from one machine to another.
+    pub attaches: bool,
+}
+
+/// How the first instance is launched.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FirstLaunch {
+    /// The same parameters as for later launches.
+    pub parameters: BTreeMap<String, String>,
+    /// The script that the machine runs when it starts; empty if it needs none.
+    pub user_data: String,
+}
+
+/// The instance that a launch has created.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Launched {
+    pub operation: OperationId,
+    pub id: String,
+    /// `host:port`, where other nodes reach it.
+    pub address: String,
+}
+
+/// A resource that has changed since it was created.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Drift {
+    /// `security group sg-1`, `instance i-2`.
+    pub what: String,
+    /// What is wrong with it, as a message for the user.
+    pub detail: String,
+}
+
+/// The operation (launch id) of the first instance. It differs from every other operation, because no log entry has index 0.
+pub fn first_operation(cluster: ClusterId) -> OperationId {
+    OperationId { cluster, epoch: 0, index: 0 }
+}
+
+/// Carries out a call from the leader's plan.
+pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
+    let done = |result: Result<(), ProviderError>| result.map(|()| Provided::Done);
+    let outcome = match call {
+        ProviderCall::Launch(request) => {
+            provider.launch(request).map(|l| Provided::Launched { operation: l.operation, id: l.id, address: l.address })
+        }
+        ProviderCall::Describe { silent } => provider.describe().map(|mut seen| {
+            let hangs =
+                |seen: &&mut InstanceSeen| seen.state == InstanceState::Running && silent.contains(&seen.id) && provider.hangs(&seen.id);
+            seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
+            Provided::Described(seen)
+        }),
+        ProviderCall::Start { id } => done(provider.start(id)),
+        ProviderCall::Stop { id } => done(provider.stop(id)),
+        ProviderCall::Terminate { id } => done(provider.terminate(id)),
+        ProviderCall::Attach { ids, address } => provider.attach(ids, address).map(Provided::Attached),
+        ProviderCall::Disk(call) => provider.disk(call).map(Provided::Disk),
+    };
+    outcome.unwrap_or_else(|e| Provided::Failed { final_: e.is_final(), why: e.remedy().unwrap_or_else(|| with_causes(&e)) })
+}
+
+fn with_causes(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |e| e.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ProviderError {
+    #[error("the instance of launch {operation} was terminated, so the launch is not repeated")]
+    Terminated { operation: String },
+    #[error("instance `{id}` was terminated, and cannot be started again")]
+    Ended { id: String },
+    #[error("instance `{id}` belongs to another launch ({operation})")]
+    Taken { id: String, operation: String },
+    #[error("there is no instance `{id}`")]
+    Unknown { id: String },
+    #[error("`{id}` is not an instance id: an id begins with `i-`")]
+    BadName { id: String },
+    #[error("the {kind} provider cannot {what}")]
+    Unsupported { kind: &'static str, what: &'static str },
+    #[error("invalid launch parameter: `{name}` is `{value}`")]
+    Parameter { name: &'static str, value: String },
+    #[error("cannot {what}")]
+    Cloud { what: String, is_final: bool, source: Box<sigv4_ec2::Error> },
+    #[error("{what}")]
+    Answer { what: String },
+    #[error("cannot {operation} {}", path.display())]
+    File { operation: &'static str, path: PathBuf, source: io::Error },
+    #[error("{} is damaged: {what}", path.display())]
+    Damaged { path: PathBuf, what: String },
+    #[error("cannot start {}", path.display())]
+    Start { path: PathBuf, source: io::Error },
+    #[error("cannot end process {pid} of instance `{id}`")]
+    End { id: String, pid: u32, source: io::Error },
+}
+
+impl ProviderError {
+    /// Returns one sentence of advice for the user, for errors whose original message gives no advice.
+    fn remedy(&self) -> Option<String> {
+        match self {
+            ProviderError::Cloud { what, source, .. } if aws::is_launch(what) => aws::remedy(source),
+            ProviderError::Cloud { what, .. } if aws::is_about_disks(what) && aws::is_denied(self) => Some(format!(
+                "the nodes' role may not {what}: run `disco apply` in the folder with client.js; if that names a role, see docs/aws.md"
+            )),
+            _ => None,
+        }
+    }
+
+    /// Whether the error is permanent, so that repeating the same call is pointless.
+    pub fn is_final(&self) -> bool {
+        matches!(
+            self,
+            ProviderError::Terminated { .. }
+                | ProviderError::Ended { .. }
+                | ProviderError::Taken { .. }
+                | ProviderError::Unknown { .. }
+                | ProviderError::BadName { .. }
+                | ProviderError::Unsupported { .. }
+                | ProviderError::Parameter { .. }
+                | ProviderError::Cloud { is_final: true, .. }
+        )
+    }
+}
+
+/// For `map_err`: the operation that failed, and on which path.
+fn file(operation: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> ProviderError {
+    let path = path.into();
+    move |source| ProviderError::File { operation, path, source }
+}

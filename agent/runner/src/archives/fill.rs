@@ -1,0 +1,92 @@
+//! The hidden command `discod __fill`: reads a tar archive from standard input and unpacks it into a new volume.
+//!
+//! A second process with few privileges reads the archive, in the same way that image layers are unpacked. The files go into a temporary
+//! folder, which is renamed to the volume's path when all files are on the disk.
+
+use super::{
+    tree::Tree,
+    unpack::{Limited, Unfinished, enter},
+};
+use crate::{
+    storage,
+    storage::{COPY_LOCK, beside, sized},
+};
+use disco_model::runner::VolumeAnswer;
+use disco_os::{
+    folder,
+    frame::blocking::{receive, send},
+    syscall,
+    syscall::Fork,
+};
+use std::{
+    ffi::OsString,
+    fs::{self, File},
+    io::{self, BufReader, PipeWriter},
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::net::UnixStream,
+    },
+    path::{Path, PathBuf},
+    process::{ExitCode, exit},
+};
+
+/// `arguments` are the path of the new volume and, optionally, its size limit in bytes. The parent folder must exist.
+pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    syscall::tune_memory();
+    let (Ok(mut daemon), Some(path)) =
+        (io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from), arguments.next().map(PathBuf::from))
+    else {
+        return ExitCode::FAILURE;
+    };
+    let size = arguments.next().and_then(|bytes| bytes.to_str()?.parse().ok());
+    let answer = match fill(&path, size, &daemon).and_then(|()| storage::look(&path)) {
+        Ok(data) => VolumeAnswer::Data(data),
+        Err(error) => VolumeAnswer::Refused(sized::with_size(error.to_string(), size)),
+    };
+    if send(&mut daemon, &answer).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
+    // The child needs a descriptor on the node's disk to check the free space. Give it a plain file, because the descriptor of a folder
+    // would give the child access to the other volumes.
+    let disk = File::create(beside(volume, COPY_LOCK)).and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
+    let path = &sized::enter(volume, size)?;
+    let new = beside(path, "new");
+    folder::delete(&new)?;
+    fs::create_dir(&new)?;
+    let unfinished = Unfinished { folder: File::open(&new)?, path: new.clone() };
+    let (mut messages, sender) = io::pipe()?;
+    let child = match syscall::fork()? {
+        Fork::Parent { child } => child,
+        Fork::Child => {
+            drop(messages);
+            exit(read_archive(unfinished, from, disk, sender).map_or(1, |()| 0))
+        }
+    };
+    drop(sender);
+    let message = receive::<Option<String>>(&mut messages);
+    let status = syscall::wait_for(child);
+    let filled = match message? {
+        Some(None) => {
+            rustix::fs::syncfs(&unfinished.folder).map_err(io::Error::from).and_then(|()| fs::rename(&new, path)).and_then(|()| {
+                // Make the volume's name durable, so that it survives a power cut.
+                File::open(path.parent().unwrap_or(path))?.sync_all()
+            })
+        }
+        Some(Some(why)) => Err(io::Error::other(why)),
+        None => Err(io::Error::other(format!("the process that reads the data ended early ({status:?})"))),
+    };
+    if filled.is_err() {
+        folder::delete(&new)?;
+    }
+    filled
+}
+
+/// The work of the child process. Sends one message to the parent process: the reason for a failure, or `None` on success.
+fn read_archive(unfinished: Unfinished, from: &UnixStream, disk: File, mut sender: PipeWriter) -> io::Result<()> {
+    let filled = enter(unfinished).and_then(|root| {
+        let archive = BufReader::with_capacity(64 * 1024, Limited::new(from, disk, u64::MAX));
+        Tree::of_volume(OwnedFd::from(root), &mut |_| Ok(())).fill(archive)
+    });
+    send(&mut sender, &filled.err().map(|error| error.to_string()))
+}

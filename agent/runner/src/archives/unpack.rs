@@ -1,0 +1,353 @@
+//! The hidden command `discod __unpack`: unpacks one layer that arrives on its standard input.
+//!
+//! The command consists of two processes. The first process has the runner's rights and never looks at the archive. It makes the folder,
+//! starts the second process, and gives the folder its final name when the layer is complete. The second process reads the archive. If the
+//! runner is root, the second process sees only the files of this layer, has no network, and has only the capabilities that it needs to set
+//! owners and modes.
+
+use super::{
+    inflate::inflate,
+    tree::{Mark, Tree, open_inside},
+};
+use crate::{
+    layers,
+    layers::{TooLittle, Unsynced},
+};
+use disco_model::{digest::Digest, limits::LAYER_BYTES_MAX, runner::LayerAnswer};
+use disco_os::{
+    digest::Hashing,
+    folder,
+    frame::blocking::{receive, send},
+    room, syscall,
+    syscall::{Fork, Resource},
+    user_namespace,
+};
+use minicbor::{Decode, Encode};
+use rustix::{
+    fs::{self as files, Gid, Mode, OFlags, Uid, XattrFlags},
+    io::Errno,
+    mount::{MountPropagationFlags, mount_bind, mount_change, mount_move},
+    thread::{CapabilitySet, CapabilitySets, set_capabilities, set_no_new_privs},
+};
+use std::{
+    env,
+    ffi::OsString,
+    fs::{self, DirBuilder, File},
+    io::{self, BufReader, ErrorKind, PipeReader, PipeWriter, Read},
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::{
+            fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+            net::UnixStream,
+        },
+    },
+    path::{Path, PathBuf},
+    process::{ExitCode, exit},
+};
+
+/// The memory limit of the process that reads the archive. Of all formats, zstd needs the most memory.
+const MEMORY_BYTES_MAX: u64 = 192 * 1024 * 1024;
+/// The number of bytes to unpack between two checks of the free disk space.
+const CHECK_DISK_EVERY: u64 = 16 * 1024 * 1024;
+const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
+    .union(CapabilitySet::DAC_OVERRIDE)
+    .union(CapabilitySet::FOWNER)
+    .union(CapabilitySet::FSETID)
+    .union(CapabilitySet::SETFCAP);
+
+/// A message from the process that reads the archive.
+#[derive(Encode, Decode)]
+enum Message {
+    #[n(0)]
+    Mark(#[n(0)] Mark),
+    /// All files are written. The value is the digest of the unpacked layer.
+    #[n(1)]
+    Filled(#[n(0)] Digest),
+    #[n(2)]
+    Failed(#[n(0)] String),
+    /// The disk has no room for all files.
+    #[n(3)]
+    Full(#[n(0)] String),
+}
+
+/// `arguments`: the folder that holds all layers, the size of the archive, the digest of the unpacked layer, and the digests of the layers
+/// below it.
+pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    syscall::tune_memory();
+    let Ok(mut daemon) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
+    // Only root can change the owners of files, so an ordinary user becomes root in a user namespace.
+    let entered = if syscall::effective_uid() == 0 { Ok(()) } else { user_namespace::become_root() };
+    let (answer, unsynced) = match entered.and_then(|()| Layer::parse(arguments)?.unpack(&daemon)) {
+        Ok(unsynced) => (LayerAnswer::Unpacked, unsynced),
+        Err(error) if error.kind() == ErrorKind::StorageFull => (LayerAnswer::Full { why: error.to_string() }, None),
+        Err(error) => (LayerAnswer::Refused(error.to_string()), None),
+    };
+    let sent = send(&mut daemon, &answer);
+    // Sync only after the answer is sent: containers can use the layer before it is durable.
+    if let Some(unsynced) = unsynced
+        && let Err(error) = unsynced.sync()
+    {
+        eprintln!("disco: cannot sync a layer to the disk: {error}");
+    }
+    if sent.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+struct Layer {
+    folder: PathBuf,
+    bytes: u64,
+    digest: Digest,
+    below: Vec<Digest>,
+}
+
+impl Layer {
+    fn parse(mut arguments: impl Iterator<Item = OsString>) -> io::Result<Layer> {
+        let folder = arguments.next().map(PathBuf::from);
+        let texts: Vec<String> = arguments.filter_map(|argument| argument.into_string().ok()).collect();
+        let digests: Result<Vec<Digest>, String> = texts.iter().skip(1).map(|text| text.parse()).collect();
+        match (folder, texts.first().and_then(|bytes| bytes.parse().ok()), digests) {
+            (Some(folder), Some(bytes), Ok(digests)) if !digests.is_empty() => {
+                Ok(Layer { folder, bytes, digest: digests[0], below: digests[1..].to_vec() })
+            }
+            _ => Err(io::Error::new(ErrorKind::InvalidInput, "`discod __unpack` is for `discod runner` only")),
+        }
+    }
+
+    /// Unpacks the layer. Returns `None` if the layer was already unpacked.
+    ///
+    /// # Errors
+    /// The layer could not be unpacked. The error is a message for the user.
+    fn unpack(&self, from: &UnixStream) -> io::Result<Option<Unsynced>> {
+        let Some(unfinished) = self.claim()? else { return Ok(None) };
+        let too_little = TooLittle::of(&self.folder, &self.digest);
+        let room = room::left(&unfinished.folder)?;
+        if too_little.was(room) {
+            folder::delete(&unfinished.path)?;
+            let why = format!("it needs more than the {} MiB that are left for images on this node's disk", room >> 20);
+            return Err(io::Error::new(ErrorKind::StorageFull, why));
+        }
+        let (messages, sender) = io::pipe()?;
+        let child = match syscall::fork()? {
+            Fork::Parent { child } => child,
+            Fork::Child => {
+                drop(messages);
+                exit(self.read_archive(unfinished, from, sender).map_or(1, |()| 0))
+            }
+        };
+        drop(sender);
+        let unpacked = self.follow(&unfinished, messages, child).and_then(|()| {
+            let unsynced = Unsynced::note(&self.folder, &self.digest)?;
+            fs::rename(&unfinished.path, layers::path(&self.folder, &self.digest))?;
+            Ok(Some(unsynced))
+        });
+        match &unpacked {
+            Ok(_) => too_little.forget(),
+            Err(error) => {
+                folder::delete(&unfinished.path)?;
+                if error.kind() == ErrorKind::StorageFull {
+                    too_little.note(room)?;
+                }
+            }
+        }
+        unpacked
+    }
+
+    /// Makes an empty folder for the layer and locks it. `None`: another process has unpacked the layer meanwhile.
+    fn claim(&self) -> io::Result<Option<Unfinished>> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+        let path = layers::path(&self.folder, &self.digest).with_extension(layers::NEW);
+        loop {
+            if layers::path(&self.folder, &self.digest).exists() {
+                return Ok(None);
+            }
+            match fs::create_dir(&path) {
+                Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+                _ => {}
+            }
+            let Ok(folder) = File::open(&path) else { continue };
+            folder.lock()?;
+            // The process that previously held the lock may have renamed or deleted this folder.
+            if !fs::metadata(&path).is_ok_and(|about| folder.metadata().is_ok_and(|ours| ours.ino() == about.ino())) {
+                continue;
+            }
+            if fs::read_dir(&path)?.next().is_none() {
+                fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
+                return Ok(Some(Unfinished { path, folder }));
+            }
+            // The folder is not empty, so an earlier process was killed while unpacking the layer. Start over.
+            folder::delete(&path)?;
+        }
+    }
+
+    /// Handles the messages of the process that reads the archive, until that process has ended.
+    fn follow(&self, unfinished: &Unfinished, mut messages: PipeReader, child: u32) -> io::Result<()> {
+        let mut last = None;
+        let marked = loop {
+            match receive(&mut messages) {
+                Ok(Some(Message::Mark(mark))) => {
+                    if let Err(error) = self.mark(unfinished, mark) {
+                        break Err(error);
+                    }
+                }
+                Ok(Some(other)) => last = Some(other),
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error),
+            }
+        };
+        // Close the pipe before waiting. If the loop above ended early, the child then gets a write error and exits.
+        drop(messages);
+        let status = syscall::wait_for(child);
+        marked?;
+        match last {
+            Some(Message::Filled(digest)) if digest == self.digest => Ok(()),
+            Some(Message::Filled(digest)) => {
+                Err(io::Error::new(ErrorKind::InvalidData, format!("the layer's content has the digest {digest}, and not {}", self.digest)))
+            }
+            Some(Message::Failed(why)) => Err(io::Error::other(why)),
+            Some(Message::Full(why)) => Err(io::Error::new(ErrorKind::StorageFull, why)),
+            _ => Err(io::Error::other(format!("the process that unpacks the layer ended early ({status:?})"))),
+        }
+    }
+
+    /// Finishes a folder on behalf of the second process, which lacks the privileges to do so and cannot see the lower layers.
+    fn mark(&self, unfinished: &Unfinished, mark: Mark) -> io::Result<()> {
+        let open = |root: &File, path: &[u8]| open_inside(root, path, OFlags::RDONLY | OFlags::DIRECTORY);
+        match mark {
+            Mark::Opaque(path) => set_opaque(&open(&unfinished.folder, &path)?),
+            Mark::Undescribed(path) => {
+                let above = self.below.iter().rev().filter_map(|digest| File::open(layers::path(&self.folder, digest)).ok());
+                let Some(like) = above.filter_map(|layer| open(&layer, &path).ok()).next() else { return Ok(()) };
+                let (about, folder) = (files::fstat(&like)?, open(&unfinished.folder, &path)?);
+                if syscall::effective_uid() == 0 {
+                    files::fchown(&folder, Some(Uid::from_raw(about.st_uid)), Some(Gid::from_raw(about.st_gid)))?;
+                }
+                Ok(files::fchmod(&folder, Mode::from_raw_mode(about.st_mode))?)
+            }
+        }
+    }
+
+    /// The work of the second process.
+    fn read_archive(&self, unfinished: Unfinished, from: &UnixStream, mut sender: PipeWriter) -> io::Result<()> {
+        let filled = enter(unfinished).and_then(|root| self.fill(root, from, &mut |mark| send(&mut sender, &Message::Mark(mark))));
+        let message = match filled {
+            Ok(digest) => Message::Filled(digest),
+            Err(error) if error.kind() == ErrorKind::StorageFull => Message::Full(error.to_string()),
+            Err(error) => Message::Failed(error.to_string()),
+        };
+        send(&mut sender, &message)
+    }
+
+    /// Returns the digest of the unpacked layer.
+    fn fill(&self, root: File, from: &UnixStream, report: &mut dyn FnMut(Mark) -> io::Result<()>) -> io::Result<Digest> {
+        let archive = BufReader::with_capacity(64 * 1024, Exactly { from, left: self.bytes });
+        let disk = root.try_clone()?;
+        let mut unpacked = Hashing::new(Limited::new(inflate(archive)?, disk, LAYER_BYTES_MAX));
+        Tree::new(OwnedFd::from(root), report).fill(&mut unpacked)?;
+        Ok(unpacked.finish())
+    }
+}
+
+/// The folder of a layer or volume that is not complete yet.
+pub(super) struct Unfinished {
+    pub path: PathBuf,
+    /// The folder of a layer stays locked as long as this file is open.
+    pub folder: File,
+}
+
+/// Limits the memory of this process. If the process runs as root, also confines it to the folder and drops most of its privileges. Returns
+/// the folder that the process must fill.
+pub(super) fn enter(unfinished: Unfinished) -> io::Result<File> {
+    syscall::set_soft_limit(Resource::Data, Some(MEMORY_BYTES_MAX))?;
+    syscall::set_soft_limit(Resource::Core, Some(0))?;
+    if syscall::effective_uid() != 0 {
+        return Ok(unfinished.folder);
+    }
+    confine(&unfinished.path).map_err(|error| io::Error::other(format!("cannot give up rights: {error}")))?;
+    // Open the folder again, as the new root. The old descriptor in `unfinished` must not stay open, because it gives access to the parent
+    // folders. It is closed when this function returns.
+    File::open("/")
+}
+
+/// Makes `folder` the root of this process's file system, and drops all capabilities that the process does not need.
+fn confine(folder: &Path) -> io::Result<()> {
+    syscall::leave_namespaces()?;
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    mount_bind(folder, folder)?;
+    env::set_current_dir(folder)?;
+    // We do not use pivot_root(2), because it fails if the system runs from an initramfs.
+    mount_move(".", "/")?;
+    rustix::process::chroot(".")?;
+    set_no_new_privs(true)?;
+    let rights = CapabilitySets { effective: CAPABILITIES, permitted: CAPABILITIES, inheritable: CapabilitySet::empty() };
+    Ok(set_capabilities(None, rights)?)
+}
+
+/// Marks a folder as opaque, which makes overlayfs hide the lower layers' files in it. Only root can set the attribute
+/// `trusted.overlay.opaque`. Other users set `user.overlay.opaque`, which overlayfs reads if it is mounted with the option `userxattr`.
+fn set_opaque(folder: &OwnedFd) -> io::Result<()> {
+    let set = |name: &str| files::fsetxattr(folder, name, b"y", XattrFlags::empty());
+    match set("trusted.overlay.opaque") {
+        Err(Errno::PERM) => {}
+        set => return Ok(set?),
+    }
+    let mode = Mode::from_raw_mode(files::fstat(folder)?.st_mode);
+    // Setting this attribute needs write permission, which even the folder's owner may lack. So add the permission temporarily.
+    files::fchmod(folder, mode | Mode::WUSR)?;
+    set("user.overlay.opaque")?;
+    Ok(files::fchmod(folder, mode)?)
+}
+
+/// A reader that returns exactly `left` bytes from the socket, and fails if the socket closes before then.
+struct Exactly<'a> {
+    from: &'a UnixStream,
+    left: u64,
+}
+
+impl Read for Exactly<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let room = into.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
+        if room == 0 {
+            // Return at once: a read from the socket would wait for more data, even with an empty buffer.
+            return Ok(0);
+        }
+        match self.from.read(&mut into[..room])? {
+            0 => Err(io::Error::new(ErrorKind::UnexpectedEof, "the layer ends early")),
+            read => {
+                self.left -= read as u64;
+                Ok(read)
+            }
+        }
+    }
+}
+
+/// Limits the unpacked size of an archive, because a small archive can expand to a huge amount of data.
+pub(super) struct Limited<R> {
+    from: R,
+    bytes: u64,
+    most: u64,
+    /// An arbitrary open file on the destination disk. It is used to query the free space.
+    disk: File,
+    checked: u64,
+}
+
+impl<R> Limited<R> {
+    pub fn new(from: R, disk: File, most: u64) -> Limited<R> {
+        Limited { from, bytes: 0, most, disk, checked: 0 }
+    }
+}
+
+impl<R: Read> Read for Limited<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let read = self.from.read(into)?;
+        self.bytes += read as u64;
+        if self.bytes > self.most {
+            return Err(io::Error::new(ErrorKind::FileTooLarge, format!("it unpacks to more than {} GiB", self.most >> 30)));
+        }
+        if self.bytes >= self.checked {
+            self.checked = self.bytes + CHECK_DISK_EVERY;
+            if room::left(&self.disk)? == 0 {
+                return Err(io::Error::new(ErrorKind::StorageFull, "this node's disk has no room for it"));
+            }
+        }
+        Ok(read)
+    }
+}

@@ -1,0 +1,187 @@
+//! Runs the periodic health checks of a task.
+//!
+//! The runner only carries out the checks. The daemon decides when a task is unhealthy, because the daemon is also the one that restarts
+//! the task. So no checks run while no daemon is connected. A paused task is not checked either.
+
+use super::{
+    exec,
+    exec::Beside,
+    listening,
+    message::Message,
+    probe,
+    record::{TaskFile, Tasks},
+};
+use async_channel::Sender;
+use disco_model::{
+    health::{Check, HealthLimits, HealthPlan},
+    runner::ExecOrder,
+    secret::TaskSecrets,
+    task::{Exit, TaskEvent, TaskNumber},
+};
+use disco_os::helpers;
+use smol::Executor;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// While a task starts, the pause between its checks grows from `FIRST_PAUSE` to `STARTING_PAUSE_MAX`. Slow checks get longer pauses.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const STARTING_PAUSE_MAX: Duration = Duration::from_millis(900);
+/// While a task starts, the pause after a check is at least this many times the check's duration, so that expensive checks do not take too
+/// much processor time from the starting task.
+const REST: u32 = 2;
+/// How many bytes are kept from the end of a program's output.
+const OUTPUT_BYTES: usize = 200;
+
+/// The checks of one running task.
+pub(super) struct Checks {
+    plan: HealthPlan,
+    /// The task's secrets, which a check command needs. `None` if an earlier runner started the task. The daemon must then send the secrets
+    /// again.
+    secrets: Option<TaskSecrets>,
+    /// Whether a check has passed since the task started.
+    pub passed: bool,
+    /// The async task that runs the checks, or `None` while checks are suspended. Dropping it also cancels the current check.
+    going_on: Option<smol::Task<()>>,
+    task: TaskNumber,
+    /// One of the task's processes, if the task has a network of its own.
+    pid: Option<u32>,
+    messages: Sender<Message>,
+    spawner: Arc<Executor<'static>>,
+}
+
+impl Checks {
+    /// `None`: neither the service nor the image has a check.
+    pub fn of(
+        task: &TaskFile,
+        secrets: Option<TaskSecrets>,
+        passed: bool,
+        messages: &Sender<Message>,
+        spawner: &Arc<Executor<'static>>,
+    ) -> Option<Checks> {
+        let plan = HealthPlan::of(task.order.spec.health.as_ref(), task.image.as_ref().and_then(|image| image.health.as_ref()))?;
+        let needs_none = !matches!(plan.check, Check::Command(_)) || task.order.spec.secrets().next().is_none();
+        let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
+        let (messages, spawner) = (messages.clone(), spawner.clone());
+        let pid = (task.network.is_some() || task.is_relayed()).then_some(task.pid);
+        Some(Checks { plan, secrets, passed, going_on: None, task: task.number(), pid, messages, spawner })
+    }
+
+    /// Takes the result of a check. The first pass is recorded on the disk.
+    pub async fn note(&mut self, number: TaskNumber, passed: bool, tasks: &Tasks) {
+        if passed && !std::mem::replace(&mut self.passed, true) {
+            let tasks = tasks.clone();
+            if let Err(error) = helpers::unblock(move || tasks.set_passed(number, true)).await {
+                log::warn!("cannot record that task {} is healthy: {error}", number.0);
+            }
+        }
+    }
+
+    pub fn limits(&self) -> HealthLimits {
+        self.plan.limits
+    }
+
+    /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. If a check has passed, that result is sent
+    /// again, because it may have been lost with the previous connection.
+    pub fn summary(&self) -> impl Iterator<Item = TaskEvent> {
+        let passed = self.passed.then_some(TaskEvent::Checked { failure: None });
+        passed.into_iter().chain(self.secrets.is_none().then_some(TaskEvent::LacksSecrets))
+    }
+
+    pub fn take_secrets(&mut self, secrets: TaskSecrets) {
+        self.secrets.get_or_insert(secrets);
+    }
+
+    pub fn rest(&mut self) {
+        self.going_on = None;
+    }
+
+    /// Starts the checks, unless they are already running.
+    pub fn go_on(&mut self) {
+        let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else { return };
+        let checking = keep_checking(self.plan.clone(), (self.task, self.pid), secrets, self.passed, self.messages.clone());
+        self.going_on = Some(self.spawner.spawn(checking));
+    }
+}
+
+/// Reports every failed check. Reports a passed check only if it is the first success since a failure or since the task started.
+async fn keep_checking(
+    plan: HealthPlan,
+    (task, pid): (TaskNumber, Option<u32>),
+    secrets: TaskSecrets,
+    mut passed: bool,
+    messages: Sender<Message>,
+) {
+    let every = Duration::from_millis(plan.every_ms);
+    let (mut pause, mut fails) = (FIRST_PAUSE, !passed);
+    loop {
+        async_io::Timer::after(pause.min(every)).await;
+        let began = Instant::now();
+        if let Some(result) = check(&plan, task, &secrets, &messages).await {
+            let works = result.is_ok();
+            // Report the task's ports before reporting that it is healthy. Services that wait for this task connect as soon as it is
+            // healthy, and their connections are forwarded only to ports that have been reported.
+            if fails
+                && works
+                && let Some(pid) = pid
+                && let Ok(ports) = helpers::unblock(move || listening::ports_of(pid)).await
+            {
+                let _ = messages.send(Message::Listening(task, ports)).await;
+            }
+            if fails || !works {
+                let _ = messages.send(Message::Checked(task, result.err())).await;
+            }
+            (passed, fails) = (passed || works, !works);
+        }
+        pause = if passed { every } else { (pause * 2).min(STARTING_PAUSE_MAX).max(began.elapsed() * REST) };
+    }
+}
+
+/// Runs one check. Returns `None` if no check can run now.
+async fn check(plan: &HealthPlan, task: TaskNumber, secrets: &TaskSecrets, messages: &Sender<Message>) -> Option<Result<(), String>> {
+    let (answer, beside) = async_channel::bounded(1);
+    messages.send(Message::Exec { task, answer }).await.ok()?;
+    let _over = ExecOver(messages);
+    let beside = beside.recv().await.ok()?.ok()?;
+    let patience = Duration::from_millis(plan.timeout_ms);
+    match &plan.check {
+        Check::Off => None,
+        Check::Command(command) => {
+            let order =
+                ExecOrder { task, command: command.clone(), terminal: None, terminal_kind: String::new(), secrets: secrets.clone() };
+            run(beside, order, patience).await
+        }
+        Check::Tcp(port) => probe::tcp(beside, *port, patience).await,
+        Check::Http(request) => probe::http(beside, request, patience).await,
+    }
+}
+
+/// Tells the supervisor that the check is over, even if the check is cancelled.
+struct ExecOver<'a>(&'a Sender<Message>);
+
+impl Drop for ExecOver<'_> {
+    fn drop(&mut self) {
+        // The channel is unbounded. If the supervisor is gone, the runner is ending.
+        let _ = self.0.try_send(Message::ExecOver);
+    }
+}
+
+/// Runs a program in the environment of the task. When this returns, none of its processes is left.
+async fn run(beside: Beside, order: ExecOrder, patience: Duration) -> Option<Result<(), String>> {
+    let over = beside.over.clone();
+    let program = match helpers::unblock(move || exec::start(&beside, &order)).await {
+        Ok(program) => program,
+        Err(why) => return Some(Err(why)),
+    };
+    let (exit, output) = program.until_ended(patience, OUTPUT_BYTES, &over).await?;
+    let what = match exit {
+        Some(Exit::Code(0)) => return Some(Ok(())),
+        Some(Exit::Code(code)) => format!("exit code {code}"),
+        Some(Exit::Signal(signal)) => format!("ended by signal {signal}"),
+        Some(Exit::Unknown) => "ended".into(),
+        None => format!("no result within {} ms", patience.as_millis()),
+    };
+    let said = probe::readable(&output);
+    Some(Err(if said.is_empty() { what } else { format!("{what}: {said}") }))
+}

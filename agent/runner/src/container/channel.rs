@@ -1,0 +1,143 @@
+//! The messages from the runner to `discod __container`: four bytes with the length, then the message.
+//!
+//! `discod __container` is the runner's child process that builds or enters a container. The runner sends it one [`Errand`]. For a new
+//! container, the runner later sends one more byte, which lets the program start. It sends this byte once the task's record is on the disk
+//! and the task's links to other services are open. The child sends [`BUILT`] before that. If something fails, it sends an
+//! error message for the user instead. On success, the child executes the image's program, which closes its end of the connection.
+
+use super::plan::{Plan, Process};
+use async_io::Timer;
+use disco_model::codec;
+use futures_lite::{AsyncReadExt, FutureExt};
+use minicbor::{Decode, Encode};
+use smol::Async;
+use std::{
+    io::{self, ErrorKind, Read, Write},
+    os::unix::net::UnixStream,
+    time::Duration,
+};
+
+/// The child's answer is truncated to this length.
+const ANSWER_BYTES_MAX: u64 = 4096;
+/// How long the runner waits for the child's answer.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// The size limit of a message. The largest message is a plan, which is no larger than a service declaration plus an image's configuration.
+const ERRAND_BYTES_MAX: usize = 1 << 20;
+
+/// What the child has to do.
+#[derive(Debug, Encode, Decode)]
+pub enum Errand {
+    /// Build the container from the inside, and then execute the container's program.
+    #[n(0)]
+    Build(#[n(0)] Box<Plan>),
+    /// Enter the container of the process `first`, and execute a program there.
+    #[n(1)]
+    Enter {
+        #[n(0)]
+        first: u32,
+        #[n(1)]
+        process: Box<Process>,
+    },
+    /// As `Enter`, for a runner that is not root. `first` is the process id as the node sees it.
+    #[n(2)]
+    EnterAsUser {
+        #[n(0)]
+        first: u32,
+        #[n(1)]
+        process: Box<Process>,
+    },
+    /// Keep running outside the container and forward its connections.
+    #[n(3)]
+    Relay(#[n(0)] RelayOrder),
+    /// Test whether this folder can hold the files of running containers.
+    #[n(4)]
+    Try(#[n(0)] String),
+    /// Keep running outside the container and copy the output of its terminal.
+    #[n(5)]
+    Terminal,
+}
+
+/// What the relay of one container does.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct RelayOrder {
+    /// The first process of the container.
+    #[n(0)]
+    pub first: u32,
+    /// The node's address.
+    #[n(1)]
+    pub host: String,
+    #[n(2)]
+    pub ports: Vec<RelayPort>,
+}
+
+/// A port of the node that leads to a port of the container.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct RelayPort {
+    /// Address and port on the node.
+    #[n(0)]
+    pub at: String,
+    #[n(1)]
+    pub udp: bool,
+    #[n(2)]
+    pub inside: u16,
+}
+
+pub fn send(mut to: &UnixStream, errand: &Errand) -> io::Result<()> {
+    let bytes = codec::encode(errand);
+    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+    to.write_all(&[&length.to_ne_bytes()[..], &bytes].concat())
+}
+
+/// # Errors
+/// The runner is gone.
+pub fn receive(mut from: &UnixStream) -> io::Result<Errand> {
+    let mut length = [0; 4];
+    from.read_exact(&mut length)?;
+    let length = u32::from_ne_bytes(length) as usize;
+    if length > ERRAND_BYTES_MAX {
+        return Err(ErrorKind::InvalidData.into());
+    }
+    let mut bytes = vec![0; length];
+    from.read_exact(&mut bytes)?;
+    codec::decode(&bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
+}
+
+/// The child sends this byte when the container's files are complete. No error message begins with it.
+pub const BUILT: u8 = 0;
+
+/// Waits until the child has built the container. There is no time limit: filling a volume takes as long as its data needs.
+///
+/// # Errors
+/// The reason why the child has failed.
+pub async fn built(from: &Async<UnixStream>) -> Result<(), String> {
+    let mut text = vec![0];
+    if (&*from).read_exact(&mut text).await.is_err() {
+        return Err("the process that builds it has ended".into());
+    }
+    if text == [BUILT] {
+        return Ok(());
+    }
+    let _ = from.take(ANSWER_BYTES_MAX).read_to_end(&mut text).await;
+    Err(String::from_utf8_lossy(&text).into_owned())
+}
+
+/// Waits until the child has executed the program. If that takes very long, the program counts as started. The child then writes any
+/// later error to the task's log.
+///
+/// # Errors
+/// The reason why the child has failed.
+pub async fn answer(from: UnixStream) -> Result<(), String> {
+    let mut text = Vec::new();
+    if let Ok(from) = Async::new(from) {
+        let read = async {
+            // If the child exits before it has read everything that we sent, this read ends with an error. Ignore that error, because only
+            // the received text matters.
+            let _ = (&from).take(ANSWER_BYTES_MAX).read_to_end(&mut text).await;
+        };
+        let late = async {
+            Timer::after(PATIENCE).await;
+        };
+        read.or(late).await;
+    }
+    if text.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&text).into_owned()) }
+}

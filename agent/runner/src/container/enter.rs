@@ -1,0 +1,93 @@
+//! Runs an additional program in a container, for `disco exec`.
+
+use super::{
+    channel::{self, Errand},
+    helper,
+    plan::{Plan, single_command},
+    trouble::cannot,
+};
+use crate::{record::TaskFile, stage, stage::BESIDE};
+use disco_model::{
+    runner::{ExecOrder, NodeInfo},
+    service::single_of,
+};
+use disco_os::syscall::{effective_uid, wait_for};
+use futures_lite::future::block_on;
+use rustix::{
+    fs::{Mode, OFlags, ResolveFlags, openat2},
+    pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt},
+    thread::{ThreadNameSpaceType, move_into_thread_name_spaces},
+};
+use std::{
+    fs::File,
+    io,
+    os::fd::{AsFd, OwnedFd},
+    path::PathBuf,
+    thread,
+};
+
+/// Opens a terminal inside the container, so that programs there can find it by its name. Returns the runner's end and the program's end.
+///
+/// # Errors
+/// The container has ended, or has no terminals.
+pub fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
+    let root = File::open(format!("/proc/{}/root", task.pid))?;
+    // Resolve the path inside the container only. Otherwise the container's root user could replace a part of the path with a symbolic link
+    // to a file of the node.
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let ours = openat2(&root, "dev/pts/ptmx", flags, Mode::empty(), resolve)?;
+    unlockpt(&ours)?;
+    let theirs = ioctl_tiocgptpeer(&ours, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+    Ok((ours, theirs))
+}
+
+/// Starts an additional program in a container. The program gets the same user, working directory, environment and capabilities that the
+/// container's main program started with. Returns the new program's process id.
+pub fn start_beside(
+    node: &NodeInfo,
+    task: &TaskFile,
+    order: &ExecOrder,
+    terminal: Option<&str>,
+    stdio: [&File; 3],
+    group: &mut Option<PathBuf>,
+) -> Result<u32, String> {
+    let (Some(container), Some(image)) = (&task.order.spec.container, &task.image) else { return Err("it is not a container".into()) };
+    let process =
+        Plan::new(image, &task.order, &order.secrets, container, node, &rustix::system::uname().nodename().to_string_lossy())?.process;
+    let command = match single_of(&task.order.service) {
+        Some(_) => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
+        None => order.command.clone(),
+    };
+    let process = Box::new(process.beside(&command, terminal, BESIDE));
+    let first = task.process().hold().map_err(cannot("find it"))?.ok_or("it has ended")?;
+    let is_rootless = effective_uid() != 0;
+    let (program, control) = helper::program(0, terminal.is_some())?;
+    let child = thread::scope(|scope| {
+        let fork = || {
+            if !container.host_pids && !is_rootless {
+                // Entering a PID namespace affects only the future children of this temporary thread. So the program runs in the
+                // container's PID namespace, but is still a direct child of the runner.
+                move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::PROCESS_ID).map_err(cannot("enter the container"))?;
+            }
+            stage::fork(&program, stdio, group, false)
+        };
+        scope.spawn(fork).join().unwrap_or_else(|_| Err("cannot enter the container".into()))
+    })?;
+    let pid = child.pid;
+    stage::spare_nothing(pid);
+    let begun = child.release().map_err(|failure| format!("cannot enter the container: {}", failure.source));
+    drop(program);
+    begun?;
+    // In its own namespace, the first process of a container has pid 1.
+    let first = if container.host_pids || is_rootless { task.pid } else { 1 };
+    let errand = match is_rootless {
+        true => Errand::EnterAsUser { first, process },
+        false => Errand::Enter { first, process },
+    };
+    let sent = channel::send(&control, &errand);
+    let done = block_on(channel::answer(control)).and_then(|()| sent.map_err(|error| format!("it ended too early: {error}")));
+    done.map(|()| pid).inspect_err(|_| {
+        wait_for(pid);
+    })
+}

@@ -1,0 +1,77 @@
+//! Starts `discod __container`, a new process of this program that builds a container or enters one.
+
+use disco_os::{
+    syscall,
+    syscall::{Apart, Program, own_program},
+};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use std::{
+    fs::File,
+    io,
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::net::UnixStream,
+    },
+    sync::{Arc, OnceLock},
+};
+
+/// The hidden subcommand of `discod` that starts the helper process.
+const WORD: &std::ffi::CStr = c"__container";
+
+/// Returns the program, and the runner's end of the connection to it. `namespaces`: flags of clone(2).
+pub fn program(namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), String> {
+    start(if syscall::effective_uid() == 0 { mounted()? } else { copied()? }, namespaces, terminal)
+}
+
+/// Like [`program`], for a helper that stays outside the container. No program in the container can see such a helper, so its executable
+/// needs no protection.
+pub fn beside() -> Result<(Program, UnixStream), String> {
+    let file = File::open("/proc/self/exe").map_err(|error| format!("cannot open the program of this process: {error}"))?;
+    start(Arc::new(file.into()), 0, false)
+}
+
+fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), String> {
+    let (ours, theirs) = UnixStream::pair().map_err(|error| format!("cannot make a connection to it: {error}"))?;
+    let control = OwnedFd::from(theirs);
+    let number = std::ffi::CString::new(control.as_raw_fd().to_string()).expect("digits only");
+    let program = Program {
+        path: c"/".into(),
+        arguments: vec![c"discod".into(), WORD.into(), number],
+        environment: Vec::new(),
+        cwd: c"/".into(),
+        identity: None,
+        data_bytes_max: None,
+        nice: 0,
+        terminal,
+        apart: Some(Apart { file, control, namespaces }),
+    };
+    Ok((program, ours))
+}
+
+/// Returns a sealed in-memory copy of this program. A container can reach the helper's executable as `/proc/PID/exe`, and must not be able
+/// to overwrite it. A runner that is root prevents that with a read-only mount. An ordinary user cannot create such a mount, so the helper
+/// runs this copy instead. The copy is freed when the helper no longer runs it.
+fn copied() -> Result<Arc<OwnedFd>, String> {
+    let copy = || -> io::Result<OwnedFd> {
+        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+        // Older kernels do not know the flag EXEC (Linux 6.3), and newer ones may require it.
+        let mut copy = File::from(memfd_create("discod", flags | MemfdFlags::EXEC).or_else(|_| memfd_create("discod", flags))?);
+        io::copy(&mut File::open("/proc/self/exe")?, &mut copy)?;
+        fcntl_add_seals(&copy, SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
+        Ok(copy.into())
+    };
+    copy().map(Arc::new).map_err(|error| format!("cannot copy the program that builds it: {error}"))
+}
+
+fn mounted() -> Result<Arc<OwnedFd>, String> {
+    static FILE: OnceLock<Arc<OwnedFd>> = OnceLock::new();
+    if let Some(file) = FILE.get() {
+        return Ok(file.clone());
+    }
+    let opened = own_program().map_err(|error| match error.kind() {
+        io::ErrorKind::PermissionDenied => "containers need mounts, but even root is not allowed to mount on this node".to_owned(),
+        io::ErrorKind::Unsupported => "containers need Linux 5.12 or newer".to_owned(),
+        _ => format!("cannot open the program that builds it: {error}"),
+    })?;
+    Ok(FILE.get_or_init(|| Arc::new(opened)).clone())
+}

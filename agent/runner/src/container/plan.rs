@@ -1,0 +1,389 @@
+//! Computes the complete configuration of a container before the container is created: its program, its environment, its files and its
+//! rights.
+//!
+//! Images rely on Docker's rules for entrypoints, commands and variables, so this module follows the same rules.
+
+use super::{
+    capabilities,
+    planned_mounts::{Attached, Earlier, inside, mounts},
+};
+use crate::stage::{link_variables, marks};
+use disco_model::{
+    container::{ContainerSpec, Content, ImageConfig},
+    link::{link_address, link_address_on_node},
+    runner::NodeInfo,
+    secret,
+    secret::{SecretValue, TaskSecrets},
+    service::{ServiceSpec, single_of},
+    surroundings::{FileRights, Limit, Surroundings, check_sysctl},
+    task::TaskOrder,
+};
+use minicbor::{Decode, Encode};
+use std::{collections::BTreeMap, fmt, net::Ipv4Addr};
+
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Docker's default size of /dev/shm.
+const SHM_BYTES: u64 = 64 << 20;
+/// The default limit on open files. A much larger limit would slow down programs that close all descriptors one by one.
+const FILES_MAX: u64 = 1 << 19;
+/// The longest host name that the kernel accepts.
+const HOST_NAME_BYTES_MAX: usize = 64;
+/// Placeholders for the node's address in the declared `hosts`. `host-gateway` is the name that Docker uses.
+const NODE: [&str; 2] = ["node", "host-gateway"];
+
+/// Everything that the first process of a container needs to know.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Plan {
+    #[n(0)]
+    pub root: Root,
+    #[n(1)]
+    pub process: Process,
+}
+
+/// The files, the devices and the network of a container.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Root {
+    /// The names of the unpacked layers, the top one first.
+    #[n(0)]
+    pub layers: Vec<String>,
+    #[n(1)]
+    pub mounts: Vec<Attached>,
+    #[n(2)]
+    pub tmpfs: Vec<String>,
+    #[n(3)]
+    pub shm_bytes: u64,
+    #[n(4)]
+    pub devices: Vec<String>,
+    #[n(5)]
+    pub read_only: bool,
+    #[n(6)]
+    pub privileged: bool,
+    #[n(7)]
+    pub host_name: String,
+    /// Further lines of /etc/hosts: address and name.
+    #[n(8)]
+    pub hosts: Vec<(String, String)>,
+    #[n(9)]
+    pub network: Network,
+    /// The node's folders that the container is built from, and those that the container must not mount.
+    #[n(10)]
+    pub places: Places,
+    #[n(11)]
+    pub files: Vec<GivenFile>,
+    #[n(12)]
+    pub has_links: bool,
+    /// The runner is not root, and the container is in a user namespace.
+    #[n(13)]
+    pub is_rootless: bool,
+    #[n(14)]
+    pub surroundings: Surroundings,
+    #[n(15)]
+    pub before: Option<Earlier>,
+}
+
+/// A file whose content comes from the declaration.
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
+pub struct GivenFile {
+    #[n(0)]
+    pub path: String,
+    #[cbor(n(1), with = "minicbor::bytes")]
+    pub bytes: Vec<u8>,
+    #[n(2)]
+    pub rights: FileRights,
+}
+
+/// Leaves out the content, which may be a secret.
+impl fmt::Debug for GivenFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "GivenFile({})", self.path)
+    }
+}
+
+/// Folders on the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Places {
+    /// The runner's folder, with all layers.
+    #[n(0)]
+    pub runner: String,
+    /// The task's own folder.
+    #[n(1)]
+    pub task: String,
+    /// The folders that belong to Disco itself.
+    #[n(2)]
+    pub own: Vec<String>,
+    /// The folder with this cluster's volumes.
+    #[n(3)]
+    pub volumes: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Network {
+    /// The container shares the node's network.
+    #[n(0)]
+    Node,
+    /// A network namespace with its own address.
+    #[n(1)]
+    Own {
+        #[n(0)]
+        address: [u8; 4],
+        #[n(1)]
+        address_6: Option<[u8; 16]>,
+    },
+    /// A network namespace whose connections are forwarded by the `relay` process.
+    #[n(2)]
+    Relayed,
+}
+
+/// A program in a container, and its rights.
+#[derive(Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Process {
+    #[n(0)]
+    pub command: Vec<String>,
+    /// `NAME=value`.
+    #[n(1)]
+    pub environment: Vec<String>,
+    #[n(2)]
+    pub cwd: String,
+    /// `user`, `user:group`, or their numbers. Names are looked up in the image's /etc/passwd and /etc/group.
+    #[n(3)]
+    pub user: String,
+    #[n(4)]
+    pub capabilities: u64,
+    /// Whether its system calls are filtered.
+    #[n(5)]
+    pub is_filtered: bool,
+    /// By the names in `surroundings::LIMITS`.
+    #[n(6)]
+    pub limits: BTreeMap<String, Limit>,
+    /// RLIMIT_DATA, if no control group can limit the memory.
+    #[n(7)]
+    pub data_bytes_max: Option<u64>,
+    #[n(8)]
+    pub nice: i32,
+    /// Whether the process is the child of a small init process, which passes signals on to it and reaps orphaned processes.
+    #[n(9)]
+    pub init: bool,
+    /// There is no program: the process waits until it is killed.
+    #[n(10)]
+    pub waits: bool,
+    /// Further groups of the user: names or numbers.
+    #[n(11)]
+    pub groups: Vec<String>,
+    #[n(12)]
+    pub no_new_privileges: bool,
+}
+
+/// Leaves out the arguments and the values of the variables, because they may be secrets.
+impl fmt::Debug for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let variables: Vec<&str> = self.environment.iter().filter_map(|variable| variable.split('=').next()).collect();
+        f.debug_struct("Process").field("program", &self.command.first()).field("environment", &variables).finish_non_exhaustive()
+    }
+}
+
+impl Plan {
+    /// `host_name`: the name of the node's machine.
+    ///
+    /// # Errors
+    /// The declaration or the image cannot be used. The error is a message for the user.
+    pub fn new(
+        image: &ImageConfig,
+        order: &TaskOrder,
+        secrets: &TaskSecrets,
+        container: &ContainerSpec,
+        node: &NodeInfo,
+        host_name: &str,
+    ) -> Result<Plan, String> {
+        let spec = &order.spec;
+        let network = if container.host_network { Network::Node } else { Network::Own { address: [0; 4], address_6: None } };
+        let host_name = match &container.hostname {
+            Some(name) => name.clone(),
+            None if container.host_network => host_name.to_owned(),
+            None => host_name_of(order),
+        };
+        if host_name.len() > HOST_NAME_BYTES_MAX {
+            return Err(format!("`hostname` is longer than {HOST_NAME_BYTES_MAX} bytes"));
+        }
+        let waits = single_of(&order.service).is_some();
+        let mut surroundings = container.surroundings.as_deref().cloned().unwrap_or_default();
+        // The program of `disco run` gets the user's own terminal.
+        surroundings.tty &= !waits;
+        for name in surroundings.sysctls.keys() {
+            check_sysctl(name, container.host_network).map_err(|why| format!("cannot set {name}: {why}"))?;
+        }
+        let (mut limits, files) = (surroundings.limits.clone(), Some(container.files_max.unwrap_or(FILES_MAX)));
+        limits.entry("nofile".into()).or_insert(Limit { soft: files, hard: files });
+        let process = Process {
+            waits,
+            command: if waits { Vec::new() } else { command(image, &secret::command_of(spec, secrets), container)? },
+            environment: environment(image, order, secrets, node, &host_name),
+            cwd: absolute(spec.cwd.as_ref().unwrap_or(&image.cwd)),
+            user: spec.user.as_ref().unwrap_or(&image.user).clone(),
+            capabilities: match container.privileged {
+                true => capabilities::ALL,
+                false => capabilities::set(&container.capabilities_added, &container.capabilities_dropped)?,
+            },
+            is_filtered: !container.privileged && !surroundings.unconfined,
+            limits,
+            groups: surroundings.groups.clone(),
+            no_new_privileges: surroundings.no_new_privileges,
+            data_bytes_max: None,
+            nice: 0,
+            init: container.init,
+        };
+        let root = Root {
+            layers: image.layers.iter().rev().map(|layer| layer.hex()).collect(),
+            mounts: mounts(image, container, order)?,
+            tmpfs: container.tmpfs.iter().map(|path| inside(path)).collect::<Result<_, _>>()?,
+            shm_bytes: container.shm_bytes.unwrap_or(SHM_BYTES),
+            devices: container.devices.iter().map(|path| device(path)).collect::<Result<_, _>>()?,
+            read_only: container.read_only,
+            privileged: container.privileged,
+            host_name,
+            hosts: hosts(order, container),
+            network,
+            places: Places::default(),
+            has_links: spec.links.is_some(),
+            files: container.files.iter().map(|(path, content)| given(path, content, secrets, &surroundings)).collect::<Result<_, _>>()?,
+            is_rootless: false,
+            surroundings,
+            before: None,
+        };
+        if root.layers.is_empty() {
+            return Err("its image has no files".into());
+        }
+        Ok(Plan { root, process })
+    }
+
+    /// Adapts the plan to a node that does not run as root, where a relay passes on the connections. The links then use addresses of the
+    /// node.
+    pub fn relay(&mut self, order: &TaskOrder) {
+        self.root.network = Network::Relayed;
+        // `hosts` begins with one entry for each link, in the same order.
+        let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
+        for ((address, _), (_, index)) in self.root.hosts.iter_mut().zip(links) {
+            *address = link_address_on_node(order.number, index).to_string();
+        }
+    }
+
+    /// Replaces the placeholders for the node in `hosts` with `gateway`, the node's address as the container sees it.
+    pub fn name_node(&mut self, gateway: &str) {
+        for (address, _) in self.root.hosts.iter_mut().filter(|(address, _)| NODE.contains(&address.as_str())) {
+            *address = gateway.to_owned();
+        }
+    }
+}
+
+impl Process {
+    /// Describes an additional program in the same container. `terminal` is the value for the program's variable TERM.
+    pub fn beside(self, command: &[String], terminal: Option<&str>, mark: &str) -> Process {
+        let mut environment = self.environment;
+        environment.push(mark.to_owned());
+        if let Some(kind) = terminal {
+            environment.retain(|variable| !variable.starts_with("TERM="));
+            environment.push(format!("TERM={kind}"));
+        }
+        Process { command: command.to_vec(), environment, init: false, waits: false, ..self }
+    }
+}
+
+/// The command for a program of `disco run`: `given` takes the place of the service's command, as with `docker compose run`.
+pub fn single_command(
+    image: &ImageConfig,
+    spec: &ServiceSpec,
+    secrets: &TaskSecrets,
+    container: &ContainerSpec,
+    given: &[String],
+) -> Result<Vec<String>, String> {
+    let own = if given.is_empty() { secret::command_of(spec, secrets) } else { given.to_vec() };
+    command(image, &own, container)
+}
+
+/// Docker's rules: a declared command replaces the image's command and keeps its entrypoint. A declared entrypoint replaces both the
+/// image's entrypoint and the image's command. An empty declared entrypoint removes the image's entrypoint but keeps its command.
+fn command(image: &ImageConfig, declared: &[String], container: &ContainerSpec) -> Result<Vec<String>, String> {
+    let entrypoint = container.entrypoint.as_ref().unwrap_or(&image.entrypoint);
+    let replaced = container.entrypoint.as_ref().is_some_and(|entrypoint| !entrypoint.is_empty());
+    let arguments = if declared.is_empty() && !replaced { &image.command } else { declared };
+    let command = [&entrypoint[..], arguments].concat();
+    match command.first() {
+        None => Err("its image names no program: set `command`".into()),
+        Some(first) if first.is_empty() => Err("the name of its program is empty".into()),
+        Some(_) => Ok(command),
+    }
+}
+
+/// The declaration's variables replace those of the image. PORT and `DISCO_PORT_…` hold the declared ports, which are the ports inside the
+/// container.
+fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, node: &NodeInfo, host_name: &str) -> Vec<String> {
+    let mut variables: BTreeMap<String, String> = BTreeMap::new();
+    let mut set = |name: &str, value: &str| variables.insert(name.to_owned(), value.to_owned());
+    set("PATH", PATH);
+    set("HOSTNAME", host_name);
+    let around = order.spec.container.as_ref().and_then(|container| container.surroundings.as_deref());
+    if around.is_some_and(|around| around.tty) {
+        set("TERM", "xterm");
+    }
+    for (name, value) in image.env.iter().filter_map(|variable| variable.split_once('=')) {
+        set(name, value);
+    }
+    for port in &order.spec.ports {
+        set(&format!("DISCO_PORT_{}", port.port), &port.port.to_string());
+    }
+    if !around.is_some_and(|around| around.compose) {
+        if let Some(first) = order.spec.ports.first() {
+            set("PORT", &first.port.to_string());
+        }
+        for (name, value) in link_variables(order, |name, _| name.to_owned()) {
+            set(&name, &value);
+        }
+    }
+    for (name, value) in &order.spec.env {
+        set(name, value);
+    }
+    for (name, secret) in order.spec.env_secrets.iter().flatten() {
+        // The default is never used, because the cluster logic starts a task only if all its secrets exist, and allows only text secrets in
+        // variables.
+        set(name, secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default());
+    }
+    for (name, value) in marks(node, order) {
+        set(name, &value);
+    }
+    variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
+}
+
+/// The lines of /etc/hosts for the links and for the declared `hosts`.
+fn hosts(order: &TaskOrder, container: &ContainerSpec) -> Vec<(String, String)> {
+    let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
+    let links = links.map(|(name, index)| (address_of_link(order, container, index).to_string(), name.clone()));
+    links.chain(container.hosts.iter().map(|(name, address)| (address.clone(), name.clone()))).collect()
+}
+
+fn address_of_link(order: &TaskOrder, container: &ContainerSpec, index: u8) -> Ipv4Addr {
+    if container.host_network { link_address_on_node(order.number, index) } else { link_address(index) }
+}
+
+/// Builds a host name that is valid in DNS, such as `blog-web` or `blog-web-17`.
+fn host_name_of(order: &TaskOrder) -> String {
+    let mut name = order.service.replace(['/', '_', '.'], "-");
+    let number = order.host.unwrap_or(order.number.0);
+    // In /etc/hosts, the container's own name would hide a link with that name.
+    if number != 0 || order.spec.links.iter().any(|links| links.contains_key(&name)) {
+        name = format!("{name}-{number}");
+    }
+    name[name.len().saturating_sub(HOST_NAME_BYTES_MAX - 1)..].trim_start_matches('-').to_owned()
+}
+
+fn absolute(path: &str) -> String {
+    if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
+}
+
+fn device(path: &str) -> Result<String, String> {
+    let is_device = path.starts_with("/dev/") && !path.split('/').any(|part| part == "..");
+    is_device.then(|| path.to_owned()).ok_or_else(|| format!("`{path}` is not a device: it must be a path below /dev/"))
+}
+
+fn given(path: &str, content: &Content, secrets: &TaskSecrets, around: &Surroundings) -> Result<GivenFile, String> {
+    let bytes = secret::bytes_of(content, secrets).ok_or_else(|| format!("the secret for {path} is missing"))?;
+    Ok(GivenFile { path: inside(path)?, bytes: bytes.to_vec(), rights: around.files.get(path).copied().unwrap_or_default() })
+}

@@ -1,0 +1,141 @@
+//! The part of a container's plan that says what is mounted where, and what a new volume begins with.
+
+use super::volumes::names_of;
+use disco_model::{
+    container::{ContainerSpec, Filling, ImageConfig, Mount, MountSource, Part},
+    image_volumes::uncovered,
+    service::single_of,
+    task::TaskOrder,
+};
+use minicbor::{Decode, Encode};
+use std::collections::BTreeMap;
+
+/// A folder or file from outside of the image.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Attached {
+    #[n(0)]
+    pub source: Source,
+    #[n(1)]
+    pub path: String,
+    #[n(2)]
+    pub read_only: bool,
+    #[n(3)]
+    pub content: Content,
+    /// The volumes that are copied into this one first, each with the folder that gets its files.
+    #[n(4)]
+    pub merges: Vec<(Source, String)>,
+}
+
+/// What a volume gets.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Content {
+    /// A new one gets what the image has at the mount's path.
+    #[n(0)]
+    Image,
+    #[n(1)]
+    Nothing,
+    /// A new one gets the files of the layer with this name. Earlier releases declare a folder beside cluster.js in this way.
+    #[n(2)]
+    Once(#[n(0)] String),
+    /// The mount is a part of the volume, which follows a file or folder beside cluster.js.
+    #[n(3)]
+    Part {
+        #[n(0)]
+        part: Part,
+        /// As written in cluster.js.
+        #[n(1)]
+        written: String,
+        /// `None`: the folder was not sent.
+        #[n(2)]
+        layer: Option<String>,
+        /// The service whose container this is.
+        #[n(3)]
+        service: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum Source {
+    #[n(0)]
+    Volume {
+        #[n(0)]
+        project: String,
+        #[n(1)]
+        name: String,
+    },
+    /// An absolute path on the node.
+    #[n(1)]
+    Node(#[n(0)] String),
+    /// A `VOLUME` of the image that is among the container's own files. It stays writable while the rest of the image is read-only.
+    #[n(2)]
+    Image,
+    /// The file or folder in the layer with this name. The layer was packed from local files next to cluster.js.
+    #[n(3)]
+    Layer(#[n(0)] String),
+}
+
+/// The ended container whose files go into volumes of this one.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Earlier {
+    /// Its task's folder.
+    #[n(0)]
+    pub folder: String,
+    /// The layers of its image, the top one first.
+    #[n(1)]
+    pub layers: Vec<String>,
+    /// The paths of the mounts that continue its files. A file that it had from beside cluster.js has the name of its layer.
+    #[n(2)]
+    pub paths: BTreeMap<String, Option<String>>,
+}
+
+/// Returns all mounts, sorted so that outer folders come before the folders inside them.
+pub fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &TaskOrder) -> Result<Vec<Attached>, String> {
+    let own = |path| Ok(Attached { source: Source::Image, path, read_only: false, content: Content::Nothing, merges: Vec::new() });
+    // What the image asks for comes first. If a link makes it the same place as a declared mount, the declared one then covers it.
+    let (of_image, declared): (Vec<_>, Vec<_>) = container.mounts.iter().partition(|mount| mount.filling == Some(Filling::OfImage));
+    let mounts = of_image.into_iter().chain(declared).map(|mount| attached(mount, order));
+    let mut all = uncovered(&image.volumes, container).into_iter().map(own).chain(mounts).collect::<Result<Vec<_>, String>>()?;
+    all.sort_by_key(|one| one.path.split('/').count());
+    Ok(all)
+}
+
+fn attached(mount: &Mount, order: &TaskOrder) -> Result<Attached, String> {
+    let volume = |full: &str, number| names_of(full, number).map(|(project, name)| Source::Volume { project, name });
+    let number = |full: &str| order.spec.data().zip(&order.volumes).find(|(name, _)| *name == full).map(|(_, number)| *number);
+    let own = |full: &str| volume(full, number(full));
+    let (source, content) = match &mount.source {
+        MountSource::Volume(full) if mount.filling == Some(Filling::Nothing) => (own(full)?, Content::Nothing),
+        MountSource::Volume(full) => (own(full)?, Content::Image),
+        MountSource::Node(path) if path.starts_with('/') => (Source::Node(path.clone()), Content::Nothing),
+        MountSource::Node(path) => return Err(format!("`{path}` is not a path on the node: it must begin with `/`")),
+        MountSource::Local(files) => match (&files.volume, &files.part, files.packed.map(|packed| packed.layer.hex())) {
+            (Some(full), Some(part), layer) => {
+                let overwrite = part.overwrite.filter(|agreed| number(full) <= Some(agreed.newest_volume));
+                let service = single_of(&order.service).unwrap_or(&order.service).to_owned();
+                let part = Part { below: below(&part.below)?, overwrite, ..(**part).clone() };
+                (own(full)?, Content::Part { part, written: files.written_path().to_owned(), layer, service })
+            }
+            (Some(full), None, layer) => (own(full)?, layer.map_or(Content::Image, Content::Once)),
+            (None, _, Some(layer)) => (Source::Layer(layer), Content::Nothing),
+            (None, _, None) => return Err(format!("the content of {} is missing", files.path)),
+        },
+    };
+    let merges = order.merges.iter().filter(|merge| mount.source.volume() == Some(&merge.into));
+    let merges =
+        merges.map(|merge| Ok((volume(&merge.from, Some(merge.from_number))?, below(&merge.below)?))).collect::<Result<_, String>>()?;
+    Ok(Attached { source, path: inside(&mount.path)?, read_only: mount.read_only, content, merges })
+}
+
+fn below(path: &str) -> Result<String, String> {
+    let is_inside = !path.starts_with('/') && !path.split('/').any(|part| part == "..");
+    is_inside.then(|| path.to_owned()).ok_or_else(|| format!("`{path}` is not a path inside a volume"))
+}
+
+/// Checks that a path can be used as a mount point in the container.
+pub fn inside(path: &str) -> Result<String, String> {
+    let path = path.trim_end_matches('/');
+    if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
+        return Err(format!("`{path}` is not a path inside the container: it must begin with `/` and name a folder below it"));
+    }
+    Ok(path.to_owned())
+}

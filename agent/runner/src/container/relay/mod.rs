@@ -1,0 +1,140 @@
+//! The network of a container on a node that does not run as root.
+//!
+//! An ordinary user may make a network for a container, but may not connect it with the network of the node. So a process outside the
+//! container, the relay, forwards the container's connections. A socket stays in the network in which it was made, even if a process in
+//! another network uses it. So the relay has one thread in each of the two networks, and each thread gets the listening sockets of the
+//! other network:
+//!
+//! - The thread in the container's network accepts connections at the ports of the node, and forwards them to the ports of the container.
+//! - The thread in the node's network accepts all connections that the container opens to other addresses (`inside`), and makes the same
+//!   connections from the node's network.
+//!
+//! The relay ends together with the container.
+
+mod connections;
+mod datagrams;
+mod inside;
+mod target;
+
+pub use inside::{GATEWAY, OWN};
+
+use self::{connections::Way, target::Target};
+use super::{
+    channel::{self, Errand, RelayOrder, RelayPort},
+    helper,
+    tables::Door,
+    trouble::cannot,
+};
+use crate::stage::Stage;
+use disco_os::{
+    syscall,
+    syscall::{Fork, ProcessHandle, Resource, wait_for},
+};
+use futures_lite::future::block_on;
+use rustix::thread::{CapabilitySet, CapabilitySets, ThreadNameSpaceType, move_into_thread_name_spaces, set_capabilities, set_name};
+use smol::Async;
+use std::{
+    convert::Infallible,
+    fs::File,
+    io::{self, ErrorKind},
+    net::{IpAddr, Shutdown, SocketAddr, TcpListener, UdpSocket},
+    os::{fd::AsFd, unix::net::UnixStream},
+    process::exit,
+    sync::mpsc,
+    thread,
+};
+
+/// Each connection needs two descriptors.
+const FILES_MAX: u64 = 4096;
+
+/// Connects the network of the process `first`, which must be in a user namespace of this user. When this returns, the ports are open.
+pub fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Result<(), String> {
+    let port = |door: &Door| RelayPort { at: SocketAddr::new(door.address, door.port).to_string(), udp: door.udp, inside: door.inside };
+    let order = RelayOrder { first, host: host.to_string(), ports: doors.iter().map(port).collect() };
+    let (program, control) = helper::beside()?;
+    let child = stage.fork_beside(&program, None)?;
+    let pid = child.pid;
+    child.release().map_err(|failure| format!("cannot start the relay for its network: {}", failure.source))?;
+    drop(program);
+    let sent = channel::send(&control, &Errand::Relay(order)).map_err(cannot("tell the relay what to connect"));
+    // The relay continues in the background, and is no longer a child of this process.
+    wait_for(pid);
+    sent.and_then(|()| block_on(channel::answer(control)))
+}
+
+/// Runs the relay. The process exits when the container has ended.
+///
+/// # Errors
+/// The network cannot be connected. The error is a message for the user.
+pub fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible, String> {
+    if let Fork::Parent { .. } = syscall::fork().map_err(cannot("start the relay"))? {
+        exit(0);
+    }
+    syscall::tune_memory();
+    let _ = set_name(c"disco-relay");
+    let most = syscall::limit(Resource::Nofile).maximum.unwrap_or(FILES_MAX).min(FILES_MAX);
+    syscall::set_soft_limit(Resource::Nofile, Some(most)).map_err(cannot("raise the number of open files"))?;
+    let container = ProcessHandle::of_child(order.first).map_err(cannot("find the container"))?;
+    let host: IpAddr = order.host.parse().map_err(|_| format!("`{}` is not an address", order.host))?;
+    let at_ports = order.ports.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    // Do this before starting the second thread: only a single-threaded process may enter a user namespace.
+    enter(&container, ThreadNameSpaceType::USER)?;
+    let (ready, inside) = mpsc::sync_channel(1);
+    let namespace = container.as_fd().try_clone_to_owned().map_err(cannot("find the container's network"))?;
+    let connect_inside = move || {
+        let entered = enter(&namespace, ThreadNameSpaceType::NETWORK).and_then(|()| inside::set_up());
+        let is_ready = entered.is_ok();
+        let _ = ready.send(entered.and_then(|sockets| give_up_rights().map(|()| sockets)));
+        if is_ready {
+            connections::pass_on(at_ports, std::future::pending());
+        }
+    };
+    thread::Builder::new().name("inside".into()).spawn(connect_inside).map_err(cannot("start a thread"))?;
+    let (connections, names) = inside.recv().unwrap_or_else(|_| Err("the relay's other thread has panicked".into()))?;
+    give_up_rights()?;
+    let null = File::options().read(true).write(true).open("/dev/null").map_err(cannot("open /dev/null"))?;
+    // Close the task's output pipe, which the relay must not keep open.
+    (0..3).try_for_each(|number| syscall::replace_stdio(&null, number)).map_err(cannot("close the task's output"))?;
+    control.shutdown(Shutdown::Both).map_err(cannot("report that the relay is ready"))?;
+    syscall::give_back_memory();
+    let from_container = vec![Way::Connections(connections, Target::Outside { host }), Way::Datagrams(names, Target::NameServer)];
+    let container = Async::new_nonblocking(container).map_err(cannot("watch the container"))?;
+    connections::pass_on(from_container, async {
+        let _ = container.readable().await;
+    });
+    exit(0)
+}
+
+/// Opens a port of the node.
+fn open(port: &RelayPort) -> Result<Way, String> {
+    let at: SocketAddr = port.at.parse().map_err(|_| format!("`{}` is not an address with a port", port.at))?;
+    let target = Target::Inside(SocketAddr::new(OWN.into(), port.inside));
+    let opened = match port.udp {
+        true => UdpSocket::bind(at).map(|socket| Way::Datagrams(socket, target)),
+        false => TcpListener::bind(at).map(|socket| Way::Connections(socket, target)),
+    };
+    opened.map_err(|error| match error.kind() {
+        ErrorKind::PermissionDenied => only_root(at.port()),
+        _ => format!("cannot open port {} on this node: {error}", at.port()),
+    })
+}
+
+/// Builds the message that explains why an ordinary user cannot open a port below 1024, and how to fix that.
+pub fn only_root(port: u16) -> String {
+    format!(
+        "only root can open port {port} of this machine: choose a port above 1023 (`public: 8080`), or allow it with \
+         `sudo sysctl net.ipv4.ip_unprivileged_port_start={port}`"
+    )
+}
+
+fn enter(container: impl AsFd, namespace: ThreadNameSpaceType) -> Result<(), String> {
+    move_into_thread_name_spaces(container.as_fd(), namespace)
+        .map_err(|error| cannot("enter the container's network")(io::Error::from(error)))
+}
+
+/// Drops the capabilities that this thread has in the container's user namespace.
+fn give_up_rights() -> Result<(), String> {
+    let none = CapabilitySet::empty();
+    let rights = CapabilitySets { effective: none, permitted: none, inheritable: none };
+    set_capabilities(None, rights).map_err(|error| cannot("give up its rights")(io::Error::from(error)))
+}

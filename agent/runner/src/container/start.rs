@@ -1,0 +1,362 @@
+//! Starts a container, from the runner's side.
+
+use super::{
+    channel::{self, Errand},
+    end, firewall, hand_over, helper,
+    plan::{Network, Places, Plan},
+    relay,
+    tables::{self, Door},
+    terminal,
+    trouble::cannot,
+    veth::{GATEWAY, Link, name_of},
+    volumes,
+};
+use crate::{
+    ports,
+    ports::Reserved,
+    record::{TAKES_OVER, TaskFile, TaskNetwork},
+    stage::{Means, NICE, Request, Stage, Started, unrecorded},
+    storage,
+    waiting::{give_up, until_open},
+};
+use async_channel::Receiver;
+use disco_model::{
+    ids::NodeId,
+    runner::{NodeInfo, VOLUMES},
+    service::PortSpec,
+    units,
+};
+use disco_os::{
+    helpers, syscall,
+    syscall::{ProcessHandle, SIGKILL, wait_for},
+    user_namespace,
+    user_namespace::NEW_USER,
+};
+use futures_lite::AsyncWriteExt;
+use smol::Async;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+};
+
+/// The namespaces that every container gets at the fork. The child creates the cgroup namespace itself.
+const ALWAYS: i32 = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
+
+/// A child process that builds a container. Dropping this value kills the child.
+struct Builder(Option<u32>);
+
+impl Drop for Builder {
+    fn drop(&mut self) {
+        if let Some(pid) = self.0 {
+            if let Ok(process) = ProcessHandle::of_child(pid) {
+                let _ = process.signal(SIGKILL);
+            }
+            wait_for(pid);
+        }
+    }
+}
+
+/// A container that the runner's child process is still building. Everything else is done: the container has a record and a network. If
+/// this value is dropped, the child ends.
+pub struct Building {
+    child: Builder,
+    control: UnixStream,
+    task: TaskFile,
+    means: Means,
+    /// The build order, which is sent to the child when the task's volumes are ready. `None` if it has been sent already.
+    errand: Option<Errand>,
+    /// The full name, the number and the path of each volume.
+    volumes: Vec<(String, u64, PathBuf)>,
+}
+
+impl Building {
+    /// Waits until the image's program runs. This can take seconds, for example if a large volume is being filled. `opened`: gets a message
+    /// when the task's links are open.
+    ///
+    /// # Errors
+    /// A message for the user that says why the program does not run. After an error, only the task's record remains.
+    pub async fn finish(mut self, opened: Receiver<()>) -> Result<(), String> {
+        let runs = match self.prepare_volumes().await {
+            Ok(()) => let_run(&self.task, &self.means.tasks.folder(self.task.number()), self.control, opened).await,
+            failed => failed,
+        };
+        match runs {
+            Ok(()) => {
+                self.child.0 = None;
+                Ok(())
+            }
+            Err(why) => {
+                let (child, mut task, means, reason) = (self.child, self.task, self.means, why.clone());
+                let undo = move || {
+                    drop(child);
+                    end::clean(&mut task);
+                    give_up(&means, &mut task, &reason);
+                };
+                helpers::unblock(undo).await;
+                Err(why)
+            }
+        }
+    }
+
+    /// Applies each volume's `size`, and then tells the child to start building.
+    async fn prepare_volumes(&mut self) -> Result<(), String> {
+        let Some(errand) = self.errand.take() else { return Ok(()) };
+        let folder = self.means.tasks.folder(self.task.number());
+        for (name, number, path) in std::mem::take(&mut self.volumes) {
+            if self.task.order.disks.contains(&number) {
+                helpers::unblock(move || storage::disk::check(&path)).await.map_err(cannot(format!("use the volume {name}")))?;
+                continue;
+            }
+            if self.task.order.filled.contains(&number) {
+                storage::check_present(name.clone(), path.clone()).await?;
+            }
+            let size = self.task.order.sizes.get(&number).copied();
+            let what = match size {
+                Some(bytes) => format!("give the volume {name} a size of {}", units::size(bytes)),
+                None => format!("remove the `size` of the volume {name}"),
+            };
+            storage::prepare(runner_of(&folder).to_owned(), path, number, size).await.map_err(cannot(what))?;
+        }
+        let control = self.control.try_clone().map_err(cannot("tell it what to build"))?;
+        helpers::unblock(move || tell(&control, &errand)).await
+    }
+}
+
+fn tell(control: &UnixStream, errand: &Errand) -> Result<(), String> {
+    channel::send(control, errand).map_err(cannot("tell it what to build"))
+}
+
+/// Lets the child execute the image's program as soon as the task's links are open.
+async fn let_run(task: &TaskFile, folder: &Path, control: UnixStream, opened: Receiver<()>) -> Result<(), String> {
+    let control = Async::new(control).map_err(cannot("wait for its links"))?;
+    channel::built(&control).await?;
+    let _ = std::fs::remove_file(folder.join(TAKES_OVER));
+    until_open(task, opened).await;
+    // If the child has failed already, its answer says why.
+    let _ = (&control).write_all(&[1]).await;
+    channel::answer(control.into_inner().map_err(cannot("wait for its program"))?).await
+}
+
+/// Starts a task in a container. Blocks the thread until the child has a record and a network. `before`: the
+/// record of the task's last run, which has ended.
+///
+/// # Errors
+/// A message for the user that says why the container cannot start. In that case, only its own files are left of the container.
+pub fn start(
+    node: &NodeInfo,
+    means: &Means,
+    request: Request,
+    mut before: Option<TaskFile>,
+    taken: &BTreeSet<u16>,
+) -> Result<(Started, Building), String> {
+    let order = &request.order;
+    let (Some(container), Some(image)) = (&order.spec.container, &request.image) else {
+        return Err("the configuration of its image is missing".into());
+    };
+    let wanted =
+        before.as_ref().and_then(|task| task.network.as_ref()).map_or_else(|| spread(order.number.0, node.node), |network| network.link);
+    if let Some(before) = &mut before {
+        // Clean up after the last run, in case the runner was killed before it could do so.
+        end::clean(before);
+    }
+    let host = ports::own_address(&node.host);
+    let address = |port: &PortSpec| if container.host_network { host } else { address_of(port, host) };
+    let earlier = before.map(|task| task.ports).unwrap_or_default();
+    if let Some(port) = order.spec.ports.iter().find(|port| container.host_network && port.public.is_some_and(|public| public != port.port))
+    {
+        return Err(format!("it uses the node's network, so its port {} cannot be remapped: leave out `public`", port.port));
+    }
+    let ports = match container.host_network {
+        // The program binds the declared port itself, so the node cannot assign a different port.
+        true => order.spec.ports.iter().map(|port| (port.port, port.port)).collect(),
+        false => ports::assign(&order.spec.ports, address, &earlier, taken)?,
+    };
+    let machine = rustix::system::uname();
+    let mut plan = Plan::new(image, order, &request.secrets, container, node, &machine.nodename().to_string_lossy())?;
+    plan.root.is_rootless = syscall::effective_uid() != 0;
+    if plan.root.is_rootless && container.host_pids && means.cgroups.is_none() {
+        return Err(
+            "`pid: \"host\"` needs root on this node: without control groups, the node cannot end all of the container's processes".into(),
+        );
+    }
+    if plan.root.is_rootless && !container.host_network {
+        plan.relay(order);
+    }
+    let gateway = if container.host_network { Ipv4Addr::LOCALHOST } else { GATEWAY };
+    plan.name_node(&gateway.to_string());
+
+    let folder = means.tasks.folder(order.number);
+    let named = order.spec.data().zip(order.volumes.iter().copied()).filter(|(name, _)| !name.starts_with('/'));
+    let with_path =
+        |(name, number): (&str, u64)| Ok((name.to_owned(), number, volumes::path_of(runner_of(&folder), node.cluster, name, number)?));
+    let volumes = named.map(with_path).collect::<Result<Vec<_>, String>>()?;
+    if !volumes.is_empty() {
+        // Mount the device before the fork, because the child cannot see mounts that are made after the fork.
+        storage::device::provide(&runner_of(&folder).join(VOLUMES), node.volumes_device.as_deref())?;
+    }
+
+    plan.root.before = hand_over::earlier(&means.tasks, order)?;
+    let mut stage = Stage::set(means, order, request.restarts, None)?;
+    if !stage.can_limit {
+        plan.process.data_bytes_max = order.spec.memory;
+        plan.process.nice = if order.spec.cpus_milli.is_some() { NICE } else { 0 };
+    }
+    if let Some(max) = container.pids_max
+        && !stage.limit_processes(means, max)
+        && request.restarts == 0
+    {
+        stage.note("this node cannot limit the number of processes: `pids` is not enforced");
+    }
+    plan.root.places = places(means, &stage.folder, node);
+    let mut namespaces = ALWAYS;
+    namespaces |= if container.host_pids { 0 } else { libc::CLONE_NEWPID };
+    namespaces |= if container.host_network { 0 } else { libc::CLONE_NEWNET };
+    namespaces |= if plan.root.is_rootless { NEW_USER } else { 0 };
+    let doors = doors_of(&order.spec.ports, &ports, host);
+    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors).and_then(|(child, control, link)| {
+        let mut errand = Some(Errand::Build(Box::new(plan)));
+        // Files are taken over only into a folder with a record. The next runner would delete any other.
+        let is_ready = volumes.is_empty() && request.order.follows.is_empty();
+        if let Some(errand) = errand.take_if(|_| is_ready) {
+            tell(&control, &errand)?;
+        }
+        let (mut task, process) = stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
+        task.network =
+            link.as_ref().map(|link| TaskNetwork { link: link.number, address: host.to_string(), own: Some(link.address.to_string()) });
+        if task.order.takes_over() {
+            std::fs::write(stage.folder.join(TAKES_OVER), []).map_err(unrecorded)?;
+        }
+        means.tasks.write(&task).map_err(unrecorded)?;
+        let reserved = reserve(&task);
+        if let Err(why) = hand_over::take_files(&means.tasks, &task.order).and_then(|()| connect(&stage, &task, link)) {
+            end::clean(&mut task);
+            return Err(why);
+        }
+        Ok((task.clone(), process, reserved, Building { child, control, task, means: means.clone(), errand, volumes }))
+    });
+    match begun {
+        Ok((task, process, reserved, building)) => Ok((Started { task, process, output: stage.output, reserved }, building)),
+        Err(why) => {
+            stage.strike(means);
+            Err(why)
+        }
+    }
+}
+
+/// Forks the child, and gives it a network. `wanted` is the preferred number for the network interface.
+fn begin(
+    stage: &mut Stage,
+    plan: &mut Plan,
+    namespaces: i32,
+    (host, wanted): (IpAddr, u16),
+    doors: &[Door],
+) -> Result<(Builder, UnixStream, Option<Link>), String> {
+    let tty = plan.root.surroundings.tty;
+    if tty {
+        terminal::connect(stage)?;
+    }
+    let (program, control) = helper::program(namespaces.cast_unsigned(), tty)?;
+    let child = stage.fork(&program)?;
+    let builder = Builder(Some(child.pid));
+    let pid = child.pid;
+    if plan.root.is_rootless {
+        user_namespace::map(pid)?;
+    }
+    child.release().map_err(|failure| format!("cannot start the process that builds it ({:?}): {}", failure.step, failure.source))?;
+    // `program` holds our copy of the child's end of the connection. Close that copy, or we would never notice when the child closes its
+    // end.
+    drop(program);
+    let link = match &mut plan.root.network {
+        Network::Node => None,
+        Network::Own { address, address_6 } => {
+            let link = Link::connect(pid, wanted, host)?;
+            (*address, *address_6) = (link.address.octets(), link.address_6.map(|address| address.octets()));
+            Some(link)
+        }
+        Network::Relayed => {
+            relay::connect(stage, pid, host, doors)?;
+            None
+        }
+    };
+    Ok((builder, control, link))
+}
+
+/// Makes the node forward the container's packets.
+fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), String> {
+    let Some(link) = link else { return Ok(()) };
+    let name = end::table_of(task);
+    let interface = name_of(link.number);
+    tables::make(&name, link, &doors(task)).map_err(cannot("connect its network (nftables)"))?;
+    firewall::let_through(&interface, &name).into_iter().for_each(|hint| stage.note(&hint));
+    Ok(())
+}
+
+/// Returns the runner's folder, given the folder of a task.
+fn runner_of(task: &Path) -> &Path {
+    task.parent().unwrap_or(task)
+}
+
+fn places(means: &Means, task: &Path, node: &NodeInfo) -> Places {
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let runner = runner_of(task);
+    let volumes = text(&volumes::folder_of(runner, node.cluster));
+    Places { runner: text(runner), task: text(task), own: means.own.iter().map(|path| text(path)).collect(), volumes }
+}
+
+/// Chooses where the search for a free address begins, so that different tasks and nodes begin at different places.
+fn spread(task: u64, node: NodeId) -> u16 {
+    let mixed = (task ^ node.0.rotate_left(17)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (mixed >> 48) as u16
+}
+
+/// Returns the address at which a port is opened. A public port is opened at all of the machine's addresses of the same family as `host`
+/// (IPv4 or IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host` is a loopback address, all ports
+/// are opened only at `host`, because several such nodes share one machine.
+fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
+    match host {
+        host if host.is_loopback() || port.public.is_none() => host,
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// The ports to forward to the container. The list is empty if a relay holds the ports, or if the container uses the node's network.
+fn doors(task: &TaskFile) -> Vec<Door> {
+    let host = task.network.as_ref().and_then(|network| network.address.parse().ok());
+    host.map_or_else(Vec::new, |host| doors_of(&task.order.spec.ports, &task.ports, host))
+}
+
+/// `ports`: the node's port for each declared one.
+fn doors_of(declared: &[PortSpec], ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<Door> {
+    let outside = |port: &PortSpec| port.public.or_else(|| ports.get(&port.port).copied());
+    let door = |port: &PortSpec| Some(Door { address: address_of(port, host), port: outside(port)?, udp: port.udp, inside: port.port });
+    declared.iter().filter_map(door).collect()
+}
+
+/// Reserves the node's ports that lead to a container, so that no other program gets them.
+pub fn reserve(task: &TaskFile) -> Reserved {
+    Reserved::new(doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn public_ports_are_at_all_addresses_of_a_machine_of_its_own() {
+        let port = |public| PortSpec { port: 80, public, udp: false };
+        let host = |text: &str| text.parse::<IpAddr>().expect("an address");
+        for (address, public, expected) in [
+            ("10.0.0.5", Some(80), "0.0.0.0"),
+            ("10.0.0.5", None, "10.0.0.5"),
+            ("127.9.0.2", Some(80), "127.9.0.2"),
+            ("fd00::5", Some(80), "::"),
+        ] {
+            assert_eq!(address_of(&port(public), host(address)), host(expected), "{address} {public:?}");
+        }
+        let starts: BTreeSet<u16> = (1..=100).map(|task| spread(task, NodeId(7))).collect();
+        assert!(starts.len() > 95, "different tasks should begin at different places: {}", starts.len());
+    }
+}

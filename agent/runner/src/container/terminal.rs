@@ -1,0 +1,61 @@
+//! The terminal of a container with `tty`.
+//!
+//! Somebody has to read the other end of a terminal. If the runner did, its restart would hang the terminal up. A process inside the
+//! container would be killed with the program, before it has read the program's last words. So a small process beside the container
+//! copies the output to the task's log, and ends when the container has ended.
+
+use super::{
+    channel::{self, Errand},
+    helper,
+    trouble::cannot,
+};
+use crate::stage::Stage;
+use disco_os::{
+    syscall,
+    syscall::{Fork, wait_for},
+};
+use rustix::{
+    pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt},
+    termios::{OptionalActions, OutputModes, tcgetattr, tcsetattr},
+    thread::set_name,
+};
+use std::{convert::Infallible, fs::File, io, process::exit};
+
+/// Makes a terminal for the task's program, and starts the process that reads it.
+pub fn connect(stage: &mut Stage) -> Result<(), String> {
+    let (ours, theirs) = open().map_err(cannot("make its terminal"))?;
+    let (program, control) = helper::beside()?;
+    let child = stage.fork_beside(&program, Some(&ours))?;
+    let pid = child.pid;
+    child.release().map_err(|failure| format!("cannot start the reader of its terminal: {}", failure.source))?;
+    drop(program);
+    let sent = channel::send(&control, &Errand::Terminal).map_err(cannot("start the reader of its terminal"));
+    drop(control);
+    // The reader continues in the background, and is no longer a child of this process.
+    wait_for(pid);
+    stage.use_terminal(theirs);
+    sent
+}
+
+fn open() -> io::Result<(File, File)> {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let ours = openpt(flags)?;
+    unlockpt(&ours)?;
+    let theirs = ioctl_tiocgptpeer(&ours, flags)?;
+    // The lines go into a log, which needs no carriage returns.
+    let mut settings = tcgetattr(&theirs)?;
+    settings.output_modes.remove(OutputModes::ONLCR);
+    tcsetattr(&theirs, OptionalActions::Now, &settings)?;
+    Ok((ours.into(), theirs.into()))
+}
+
+/// Copies standard input, which is the terminal, to standard output, which is the task's log.
+pub fn read() -> Result<Infallible, String> {
+    if let Fork::Child = syscall::fork().map_err(cannot("start the reader of its terminal"))? {
+        let _ = set_name(c"disco-terminal");
+        syscall::give_back_memory();
+        // Standard error is the same pipe, and has no buffer. A terminal ends with the error EIO.
+        let _ = io::copy(&mut io::stdin(), &mut io::stderr());
+    }
+    exit(0)
+}

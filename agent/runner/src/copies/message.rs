@@ -1,0 +1,150 @@
+//! The messages between the process that copies a volume and the node that keeps the files of its repository.
+
+use disco_model::{
+    copies::{CopyOrder, CopyOutcome},
+    secret::SecretValue,
+};
+use minicbor::{Decode, Encode};
+
+/// The maximum amount of file content in one message, in bytes.
+pub const PIECE_BYTES: usize = 128 * 1024;
+/// The maximum number of file names in one message.
+pub const NAMES_MAX: usize = 1024;
+
+/// The first message to the copying process.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ChildOrder {
+    /// The volume's full name.
+    #[n(0)]
+    pub name: String,
+    /// The repository's password is derived from these 32 bytes.
+    #[n(1)]
+    pub secret: SecretValue,
+    /// The current time, in milliseconds since 1970. The leader sends it because the node's own clock may be wrong.
+    #[n(2)]
+    pub at_ms: u64,
+    /// Fill the volume from this snapshot. `None`: copy the volume.
+    #[n(3)]
+    pub fill_from: Option<String>,
+    /// The copy is scheduled, not requested by a user. If it is the first copy in its repository, it may use at most half of the free disk
+    /// space on the node that stores the repository.
+    #[n(4)]
+    pub is_planned: bool,
+    /// Verify the finished copy by reading it back.
+    #[n(5)]
+    pub is_to_prove: bool,
+    /// The volume has no copy yet in any repository.
+    #[n(6)]
+    pub is_first: bool,
+    /// This work is a step in moving the volume to another node.
+    #[n(7)]
+    pub is_move: bool,
+    /// How long the copy may pause the volume's services, as in `Backup::pause_ms`.
+    #[n(8)]
+    pub pause_ms: u64,
+    #[n(9)]
+    pub skip: Vec<String>,
+    /// When a volume is filled from a snapshot: the size limit of the new volume, in bytes.
+    #[n(18)]
+    pub size: Option<u64>,
+    /// See [`CopyOrder::reports_damage`].
+    #[n(19)]
+    #[cbor(default)]
+    pub reports_damage: bool,
+    /// See [`CopyOrder::may_lack_files`].
+    #[n(20)]
+    #[cbor(default)]
+    pub may_lack_files: bool,
+}
+
+impl ChildOrder {
+    pub fn of(order: &CopyOrder) -> ChildOrder {
+        let CopyOrder { name, secret, at_ms, fill_from, is_planned, is_to_prove, is_first, step, how, .. } = order.clone();
+        ChildOrder {
+            name,
+            secret,
+            at_ms,
+            fill_from,
+            is_planned,
+            is_to_prove,
+            is_first,
+            is_move: step.is_some(),
+            pause_ms: how.pause_ms,
+            skip: how.skip,
+            size: order.size,
+            reports_damage: order.reports_damage,
+            may_lack_files: order.may_lack_files,
+        }
+    }
+}
+
+/// A message from the copying process.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum FromChild {
+    #[n(0)]
+    Ask(#[n(0)] FileAsk),
+    /// The work has ended. This is the last message.
+    #[n(1)]
+    Over(#[n(0)] CopyOutcome),
+}
+
+/// A request about a repository's files. The operations are named after the methods of `disco_copies::Place`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum FileAsk {
+    /// Store a file. Its content follows in `Data` messages. The answer is `Done`.
+    #[n(0)]
+    Put {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        length: u64,
+    },
+    /// A piece of the file. An empty piece aborts the upload, and the answer is `Failed`.
+    #[n(1)]
+    Data(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    /// Read a part of a file. The answer is `Data`, any number of times, and then `Done`.
+    #[n(2)]
+    Get {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        from: u64,
+        /// 0: up to the end.
+        #[n(2)]
+        length: u64,
+    },
+    /// List the files in a folder. The answer is `Files`, any number of times, and then `Done`.
+    #[n(3)]
+    List(#[n(0)] String),
+    #[n(4)]
+    Delete(#[n(0)] String),
+    /// Ask how many more bytes can be stored in the repository. The answer is `Room`, and then `Done`.
+    #[n(5)]
+    Room,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum FileAnswer {
+    #[n(0)]
+    Done,
+    #[n(1)]
+    Data(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    /// In bytes.
+    #[n(4)]
+    Room(#[n(0)] u64),
+    /// Names and lengths.
+    #[n(2)]
+    Files(#[n(0)] Vec<(String, u64)>),
+    #[n(3)]
+    Failed {
+        /// There is no such file.
+        #[n(0)]
+        is_missing: bool,
+        /// The error message for the user.
+        #[n(1)]
+        why: String,
+        /// The disk is full.
+        #[n(2)]
+        is_full: bool,
+    },
+}

@@ -1,0 +1,203 @@
+//! The unpacked layers of images: the folder `layers/HEX` has the files of the layer with this digest.
+//!
+//! The runner itself does not read archives. It passes the connection on which a layer arrives to a short-lived child
+//! (`drivers::images::unpack`).
+
+use disco_model::{digest::Digest, runner::LayerAnswer};
+use disco_os::{
+    folder::delete,
+    frame, process, syscall,
+    syscall::{ChildSetup, ProcessHandle, prepare_child},
+};
+use smol::Async;
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    fs::{self, File},
+    io::{self, ErrorKind},
+    os::{
+        fd::OwnedFd,
+        unix::{net::UnixStream, process::CommandExt},
+    },
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+/// The name of the layers' folder in the runner's folder.
+pub const FOLDER: &str = "layers";
+/// Extension of the folder of an incomplete layer. The process that fills such a folder holds a lock on it.
+pub const NEW: &str = "new";
+/// Extension of folders that are being deleted.
+const OLD: &str = "old";
+/// Extension of the marker files (notes) for layers that might not be synced to the disk yet. Such a note is named
+/// `HEX.<boot id>.unsynced`.
+const UNSYNCED: &str = "unsynced";
+
+/// Extension of notes about layers for which the disk had too little room.
+const TOO_LITTLE: &str = "too-little";
+
+/// A note that the disk was too full for a layer. It records the free space at that time. The note prevents useless retries. The daemon
+/// keeps asking for an image that a task needs, and without the note, each attempt would fill the disk again.
+pub struct TooLittle(PathBuf);
+
+impl TooLittle {
+    pub fn of(folder: &Path, digest: &Digest) -> TooLittle {
+        TooLittle(path(folder, digest).with_extension(TOO_LITTLE))
+    }
+
+    /// Whether an earlier try failed with at least as much free space as `room`. A small difference does not count: the free space of a
+    /// disk always changes a little.
+    pub fn was(&self, room: u64) -> bool {
+        let noted = fs::read_to_string(&self.0).ok().and_then(|text| text.parse::<u64>().ok());
+        noted.is_some_and(|noted| room <= noted.saturating_add(noted / 8))
+    }
+
+    /// # Errors
+    /// As open(2) and write(2).
+    pub fn note(&self, room: u64) -> io::Result<()> {
+        fs::write(&self.0, room.to_string())
+    }
+
+    pub fn forget(&self) {
+        // Ignore the error, because usually there is no note.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// A note that a layer might not be synced to the disk yet. All its information is in the file name, because a power cut may lose the
+/// content of a new file, whereas file systems keep changes to names in order.
+#[derive(Debug)]
+pub struct Unsynced(PathBuf);
+
+impl Unsynced {
+    /// Makes the note. Do this before the layer gets its final name.
+    ///
+    /// # Errors
+    /// As open(2).
+    pub fn note(folder: &Path, digest: &Digest) -> io::Result<Unsynced> {
+        let path = path(folder, digest).with_extension(format!("{}.{UNSYNCED}", process::boot()?));
+        File::create(&path)?;
+        Ok(Unsynced(path))
+    }
+
+    /// Waits until the layer is on the disk, and then removes the note.
+    ///
+    /// # Errors
+    /// As syncfs(2).
+    pub fn sync(self) -> io::Result<()> {
+        let synced = File::open(&self.0).and_then(|note| Ok(rustix::fs::syncfs(note)?)).and_then(|()| fs::remove_file(self.0));
+        // The layer may have been deleted meanwhile.
+        if synced.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) { Ok(()) } else { synced }
+    }
+}
+
+/// Deletes the layers that had not been synced to the disk when the machine stopped. Call this before anything uses layers.
+///
+/// # Errors
+/// The folder cannot be listed, or a layer cannot be deleted.
+pub fn delete_damaged(folder: &Path) -> io::Result<()> {
+    let boot = process::boot()?;
+    for path in list(folder)? {
+        let Some(note) = path.to_str().and_then(|path| path.strip_suffix(UNSYNCED)?.strip_suffix('.')) else { continue };
+        if let Some((layer, noted)) = note.rsplit_once('.').filter(|(_, noted)| *noted != boot) {
+            log::info!("a layer had not been synced to disk when the machine stopped (boot {noted}), and will be unpacked again");
+            remove(Path::new(layer))?;
+            fs::remove_file(&path)?;
+        }
+    }
+    Ok(())
+}
+
+/// The folder of one layer.
+pub fn path(folder: &Path, digest: &Digest) -> PathBuf {
+    folder.join(digest.hex())
+}
+
+/// Returns those layers in `wanted` that are not unpacked in `folder`.
+pub fn missing(folder: &Path, wanted: &[Digest]) -> Vec<Digest> {
+    wanted.iter().filter(|digest| !path(folder, digest).exists()).copied().collect()
+}
+
+/// Deletes all layers that are not in `keep`, and anything left behind by interrupted processes.
+///
+/// # Errors
+/// Some layers cannot be deleted.
+pub fn keep_only(folder: &Path, keep: &BTreeSet<Digest>) -> io::Result<()> {
+    let kept: BTreeSet<PathBuf> = keep.iter().map(|digest| path(folder, digest)).collect();
+    for path in list(folder)? {
+        let has = |wanted: &str| path.extension().is_some_and(|extension| extension == wanted);
+        if has(TOO_LITTLE) {
+            fs::remove_file(&path)?;
+        } else if !kept.contains(&path) && !has(UNSYNCED) && !is_being_unpacked(&path) {
+            remove(&path)?;
+        }
+    }
+    Ok(())
+}
+
+fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries?.map(|entry| entry.map(|entry| entry.path())).collect(),
+    }
+}
+
+/// Deletes a layer. Renames it first, so that a half-deleted layer never remains under the final name.
+fn remove(path: &Path) -> io::Result<()> {
+    let old = path.with_extension(OLD);
+    if old != path {
+        delete(&old)?;
+        match fs::rename(path, &old) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            renamed => renamed?,
+        }
+    }
+    delete(&old)
+}
+
+fn is_being_unpacked(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == NEW) && File::open(path).is_ok_and(|folder| folder.try_lock().is_err())
+}
+
+/// Starts a process that unpacks the layer arriving on this connection, and waits for it to exit.
+///
+/// # Errors
+/// The connection broke, or the process cannot be started.
+pub async fn unpack(folder: &Path, stream: &Async<UnixStream>, bytes: u64, digest: Digest, below: &[Digest]) -> io::Result<()> {
+    let digests = [digest].into_iter().chain(below.iter().copied()).map(|digest| digest.to_string());
+    let arguments = [folder.into(), bytes.to_string().into()].into_iter().chain(digests.map(OsString::from));
+    match hand_over(stream, "__unpack", arguments, None).await? {
+        None => Ok(()),
+        Some(status) => {
+            let why = format!("the process that unpacks layers has failed ({status:?})");
+            frame::send(&mut &*stream, &LayerAnswer::Refused(why)).await
+        }
+    }
+}
+
+/// Lets a short-lived child serve this connection. The child runs this program with the subcommand `command`. Returns the child's exit
+/// status if it failed, and `None` on success. `descriptor_3`: an additional descriptor for the child.
+///
+/// # Errors
+/// The process cannot be started.
+pub async fn hand_over(
+    stream: &Async<UnixStream>,
+    command: &str,
+    arguments: impl IntoIterator<Item = OsString>,
+    descriptor_3: Option<OwnedFd>,
+) -> io::Result<Option<syscall::Status>> {
+    let theirs = stream.get_ref().try_clone()?;
+    // The child reads with blocking calls. Until it has ended, this process does not use the connection.
+    theirs.set_nonblocking(false)?;
+    let word = command;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("discod").arg(word).args(arguments).env_clear().current_dir("/");
+    command.stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null());
+    prepare_child(&mut command, ChildSetup { descriptor_3, own_session: true });
+    let child = command.spawn()?;
+    drop(command);
+    Async::new_nonblocking(ProcessHandle::of_child(child.id())?)?.readable().await?;
+    let status = syscall::collect(child.id());
+    stream.get_ref().set_nonblocking(true)?;
+    Ok(status.filter(|status| *status != syscall::Status::Code(0)))
+}

@@ -1,0 +1,433 @@
+//! The runner: one small process per node that starts, stops and reaps all tasks, and moves their output to their logs.
+//!
+//! The runner keeps running while the daemon restarts. So the tasks keep their parent process, the runner still learns their exit codes,
+//! and their output still reaches their logs. The only connections that the runner itself opens are to its tasks, to check their health.
+//! The daemon connects to the runner's Unix socket, which only root and the daemon's user may use. The runner's child, the mover, does
+//! everything that may have to wait for a disk.
+//!
+//! `daemon::runner` implements the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
+
+mod alarm;
+pub mod archives;
+mod background;
+mod building;
+pub mod cgroup;
+mod check;
+pub mod container;
+pub mod copies;
+pub mod copying;
+mod exec;
+pub mod layers;
+pub mod lease;
+pub mod links;
+mod listening;
+mod message;
+pub mod mover;
+mod output;
+mod packets;
+mod pause;
+mod pipe;
+mod ports;
+mod probe;
+pub mod record;
+mod recorded;
+pub mod renewal;
+mod running;
+mod scope;
+mod stage;
+mod start;
+pub mod storage;
+mod supervisor;
+pub mod sweep;
+pub mod task_logs;
+mod usage;
+mod volume_data;
+mod waiting;
+mod watch;
+
+pub use disco_model::runner::RUNNER_PID;
+pub use recorded::end_recorded;
+
+use self::{
+    cgroup::Cgroups,
+    message::{Message, Stopped},
+    output::Output,
+    record::Tasks,
+    renewal::{Inherited, Wish},
+    scope::Scope,
+    stage::Means,
+    supervisor::Supervisor,
+};
+use async_channel::{Receiver, Sender};
+use disco_model::{
+    digest::Digest,
+    ids::NodeId,
+    runner::{NodeInfo, Renewal, Reply, Request},
+};
+use disco_os::{
+    digest::Digest as ProgramDigest,
+    helpers, process,
+    socket_path::SocketPath,
+    syscall,
+    user::{User, Users},
+};
+use smol::{Async, Executor};
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    fs::{self, File, OpenOptions, TryLockError},
+    io::{self, ErrorKind},
+    net::Shutdown,
+    os::{
+        fd::OwnedFd,
+        unix::{
+            fs::{OpenOptionsExt, PermissionsExt},
+            net::{UnixListener, UnixStream},
+        },
+    },
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+/// How long to wait after accept(2) has failed.
+const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+
+/// Which folders a runner works with, and how it was started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Setting {
+    /// The folder with the tasks' records, which belongs to the runner's user.
+    pub folder: PathBuf,
+    /// The folder with the tasks' logs, which belongs to the daemon's user.
+    pub logs: PathBuf,
+    pub starter: Starter,
+}
+
+/// Who has started the runner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Starter {
+    /// The daemon of this node started the runner, so the runner has the same rights as the daemon. The runner ends when it has nothing to
+    /// do.
+    Daemon(NodeId),
+    /// The service manager started the runner as root. `daemon` is the daemon's Unix user, and `socket` is the path at which the daemon
+    /// connects to the runner.
+    ServiceManager { socket: PathBuf, daemon: User },
+}
+
+impl Setting {
+    fn socket(&self) -> PathBuf {
+        match &self.starter {
+            Starter::Daemon(_) => self.folder.join(disco_model::runner::SOCKET),
+            Starter::ServiceManager { socket, .. } => socket.clone(),
+        }
+    }
+}
+
+/// A runner whose socket exists, but which serves no connection yet. It has started no threads, so this process may still fork.
+#[derive(Debug)]
+pub struct Prepared {
+    setting: Setting,
+    listener: UnixListener,
+    /// As long as this process keeps the lock, no other runner works with the folder.
+    lock: File,
+    /// The connection to the process that requested a renewal. It is set only after a renewal, in which the runner replaces its program
+    /// through execve(2) and keeps its pid.
+    asker: Option<UnixStream>,
+    /// The descriptors that the previous program used to move the tasks' output.
+    former_output: Vec<OwnedFd>,
+    /// The child processes, other than tasks, that the previous program started and did not reap.
+    children: Vec<u32>,
+}
+
+impl Prepared {
+    /// `None`: another runner already works with this folder.
+    ///
+    /// # Errors
+    /// The folder cannot be used, or the socket cannot be made.
+    pub fn new(setting: Setting) -> io::Result<Option<Prepared>> {
+        Tasks::open(setting.folder.clone(), None)?;
+        let lock = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(setting.folder.join("runner.lock"))?;
+        match lock.try_lock() {
+            Err(TryLockError::WouldBlock) => return Ok(None),
+            Err(TryLockError::Error(error)) => return Err(error),
+            Ok(()) => {}
+        }
+        let path = setting.socket();
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        if let Some(folder) = path.parent().filter(|folder| !folder.exists()) {
+            fs::create_dir_all(folder)?;
+            // Set the mode in a separate step, because mkdir(2) applies the process's umask.
+            fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
+        }
+        let listener = UnixListener::bind(SocketPath::of(&path)?.as_path())?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+        if let Starter::ServiceManager { daemon, .. } = &setting.starter {
+            std::os::unix::fs::chown(&path, Some(daemon.identity.uid), Some(daemon.identity.gid))?;
+        }
+        Ok(Some(Prepared { setting, listener, lock, asker: None, former_output: Vec::new(), children: Vec::new() }))
+    }
+
+    /// Takes over from the program that this process ran before.
+    ///
+    /// # Errors
+    /// The folder cannot be used.
+    pub fn renewed(setting: Setting, inherited: Inherited) -> io::Result<Prepared> {
+        let Inherited { lock, listener, asker, output } = inherited;
+        // Find these children now, before this program starts processes of its own.
+        let tasks: Vec<u32> = record::all_in(&setting.folder)?.iter().map(|task| task.pid).collect();
+        let children = process::children()?.into_iter().filter(|pid| !tasks.contains(pid)).collect();
+        Ok(Prepared { setting, listener, lock, asker: Some(asker), former_output: output, children })
+    }
+
+    /// Runs until the runner is not needed any more.
+    ///
+    /// # Errors
+    /// The socket fails.
+    pub async fn run(self, spawner: Arc<Executor<'static>>) -> io::Result<()> {
+        let own = container::own_folders(&self.setting.folder, &self.setting.logs, &self.setting.socket());
+        let Prepared { setting: Setting { folder, logs, starter }, listener, lock, asker, former_output, children } = self;
+        if !children.is_empty() {
+            let reap = move || {
+                for pid in children {
+                    syscall::wait_for(pid);
+                }
+            };
+            drop(helpers::unblock(reap));
+        }
+        let (messages, received) = async_channel::unbounded();
+        let losses = messages.clone();
+        let report_lost = move |number, lost| {
+            // If the supervisor is gone, the runner is ending, and the message does not matter.
+            let _ = losses.try_send(Message::Lost(number, lost));
+        };
+        let (node, users, scope) = match starter {
+            Starter::Daemon(node) => (Some(node), Users::Ours, None),
+            Starter::ServiceManager { daemon, .. } => (None, Users::OnePerService { daemon }, Scope::find()),
+        };
+        let daemon = match &users {
+            Users::Ours => syscall::effective_uid(),
+            Users::OnePerService { daemon } => daemon.identity.uid,
+        };
+        let (output, moving) = Output::new(logs, &users, scope, Box::new(report_lost));
+        spawner.spawn(moving).detach();
+        let cgroups = match node {
+            Some(node) => Cgroups::find(node),
+            None => output.scope().await.and_then(Cgroups::inside),
+        };
+        let layers: Arc<Path> = folder.join(layers::FOLDER).into();
+        let damaged = layers.clone();
+        if let Err(error) = helpers::unblock(move || layers::delete_damaged(&damaged)).await {
+            log::error!("cannot delete damaged layers of images: {error}");
+        }
+        if let Err(error) = copying::resume_all(folder.clone()).await {
+            log::error!("cannot resume the tasks that were paused for a copy: {error}");
+        }
+        let lease = lease::NodeLease::read(&folder);
+        let tasks = Tasks::open(folder, node)?;
+        let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), lease };
+        let mut supervisor = Supervisor::new(node, means, output.clone(), spawner.clone(), messages.clone());
+        supervisor.adopt().await;
+        // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed. Closing them also makes the old mover exit.
+        drop(former_output);
+        asker.into_iter().for_each(renewal::report_done);
+        listener.set_nonblocking(true)?;
+        let listener = Async::new_nonblocking(listener)?;
+        let mut accepting = pin!(accept(&listener, daemon, layers, spawner, messages));
+        loop {
+            let never = async { match accepting.as_mut().await {} };
+            match futures_lite::future::or(supervisor.run(&received), never).await {
+                Stopped::Idle => return Ok(()),
+                Stopped::Renew(wish) => {
+                    let error = wish.carry_out(&lock, &listener, &output).await;
+                    log::warn!("the runner keeps its program: {error}");
+                    // If this fails, the process that asked is gone.
+                    let _ = wish.refuse(&error).await;
+                }
+            }
+        }
+    }
+}
+
+async fn accept(
+    listener: &Async<UnixListener>,
+    daemon: u32,
+    layers: Arc<Path>,
+    spawner: Arc<Executor<'static>>,
+    messages: Sender<Message>,
+) -> Infallible {
+    let mut connection = 0;
+    loop {
+        connection += 1;
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            // This can happen if no file descriptor is free. Such an error must not end the runner, because the tasks depend on it.
+            Err(error) => {
+                log::warn!("cannot accept a connection from the daemon: {error}");
+                async_io::Timer::after(ACCEPT_AGAIN).await;
+                continue;
+            }
+        };
+        if is_allowed(&stream, daemon) {
+            spawner.spawn(serve(connection, stream, daemon, layers.clone(), spawner.clone(), messages.clone())).detach();
+        }
+    }
+}
+
+/// Only root and the daemon's user may use the runner. The socket's mode keeps others out already, but the mode could be changed by
+/// mistake.
+fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
+    rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| [0, daemon].contains(&peer.uid.as_raw()))
+}
+
+/// Serves one connection. The first request determines what the connection is used for.
+async fn serve(
+    connection: u64,
+    stream: Async<UnixStream>,
+    daemon: u32,
+    layers: Arc<Path>,
+    spawner: Arc<Executor<'static>>,
+    messages: Sender<Message>,
+) {
+    let stream = Arc::new(stream);
+    let served = match disco_os::frame::receive::<Request>(&mut &*stream).await {
+        Ok(Some(Request::Hello(node))) => attend(connection, node, stream, spawner, messages).await,
+        Ok(Some(Request::Exec(order))) => serve_exec(&stream, order, None, &messages).await,
+        Ok(Some(Request::ExecAs { order, user })) => serve_exec(&stream, order, Some(user), &messages).await,
+        Ok(Some(Request::Usage)) => {
+            let (answer, tasks) = async_channel::bounded(1);
+            let _ = messages.send(Message::Running { answer }).await;
+            let tasks = tasks.recv().await.unwrap_or_default();
+            disco_os::frame::send(&mut &*stream, &helpers::unblock(move || usage::of_tasks(tasks)).await).await
+        }
+        Ok(Some(Request::Layer { digest, bytes, below })) => {
+            let _ = messages.send(Message::Unpacking).await;
+            let served = layers::unpack(&layers, &stream, bytes, digest, &below).await;
+            let _ = messages.send(Message::ExecOver).await;
+            served
+        }
+        Ok(Some(Request::Layers { wanted, keep })) => {
+            let keep = match keep {
+                Some(keep) => Some(with_used(keep, &messages).await),
+                None => None,
+            };
+            let missing = helpers::unblock(move || {
+                if let Some(Err(error)) = keep.map(|keep| layers::keep_only(&layers, &keep)) {
+                    log::warn!("cannot delete unused layers of images: {error}");
+                }
+                layers::missing(&layers, &wanted)
+            });
+            disco_os::frame::send(&mut &*stream, &missing.await).await
+        }
+        Ok(Some(Request::Link(request))) => links::serve(&stream, request, daemon, &messages).await,
+        Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
+            let _ = messages.send(Message::Unpacking).await;
+            let runner = layers.parent().unwrap_or(&layers);
+            let served = volume_data::serve(runner, &stream, (cluster, device), (&name, number), (work, size), &messages).await;
+            let _ = messages.send(Message::ExecOver).await;
+            served
+        }
+        Ok(Some(Request::Program)) => {
+            let digest = helpers::unblock(own_digest).await;
+            match digest {
+                Ok(digest) => disco_os::frame::send(&mut &*stream, &digest).await,
+                Err(error) => Err(error),
+            }
+        }
+        Ok(Some(Request::Renew { program })) => match Wish::new(stream.clone(), program.into()).await {
+            Ok(wish) => {
+                let _ = messages.send(Message::Renew(wish)).await;
+                Ok(())
+            }
+            Err(why) => disco_os::frame::send(&mut &*stream, &Renewal::Refused(why)).await,
+        },
+        Ok(Some(Request::Call { .. }) | None) => Ok(()),
+        Err(error) => Err(error),
+    };
+    // A program of `disco exec` often ends before the runner has read all input that the daemon sent for it. The kernel then resets the
+    // connection, which is not an error.
+    if let Err(error) = served
+        && error.kind() != ErrorKind::ConnectionReset
+    {
+        log::warn!("a connection from the daemon broke: {error}");
+    }
+}
+
+/// Runs a program of `disco exec` or `disco run`.
+async fn serve_exec(
+    stream: &Async<UnixStream>,
+    order: disco_model::runner::ExecOrder,
+    user: Option<String>,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let (answer, beside) = async_channel::bounded(1);
+    let _ = messages.send(Message::Exec { task: order.task, answer }).await;
+    let beside = beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into()));
+    let (task, is_single) = (order.task, beside.as_ref().is_ok_and(exec::Beside::is_single));
+    let served = exec::serve(stream, beside, order, user).await;
+    if is_single {
+        let _ = messages.send(Message::Unneeded { task, if_unused: false }).await;
+    }
+    let _ = messages.send(Message::ExecOver).await;
+    served
+}
+
+/// Returns `keep` plus the layers that are in use by running tasks.
+async fn with_used(keep: Vec<Digest>, messages: &Sender<Message>) -> BTreeSet<Digest> {
+    let (answer, tasks) = async_channel::bounded(1);
+    let _ = messages.send(Message::Running { answer }).await;
+    let tasks = tasks.recv().await.unwrap_or_default();
+    let images = tasks.into_iter().filter_map(|task| task.image);
+    keep.into_iter().chain(images.flat_map(|image| image.layers)).collect()
+}
+
+/// The SHA-256 of the running program.
+fn own_digest() -> io::Result<String> {
+    static OWN: OnceLock<String> = OnceLock::new();
+    if let Some(own) = OWN.get() {
+        return Ok(own.clone());
+    }
+    let own = ProgramDigest::of_file(Path::new("/proc/self/exe"))?;
+    Ok(OWN.get_or_init(|| own.as_str().to_owned()).clone())
+}
+
+/// Forwards a daemon's messages to the supervisor, until the connection closes.
+async fn attend(
+    connection: u64,
+    node: NodeInfo,
+    stream: Arc<Async<UnixStream>>,
+    spawner: Arc<Executor<'static>>,
+    messages: Sender<Message>,
+) -> io::Result<()> {
+    let (replies, written) = async_channel::unbounded();
+    let writer = spawner.spawn(write(stream.clone(), written));
+    let mut message = Message::Joined { connection, node, replies };
+    let ended = loop {
+        if messages.send(message).await.is_err() {
+            break Ok(());
+        }
+        message = match disco_os::frame::receive::<Request>(&mut &*stream).await {
+            Ok(Some(Request::Call { id, call, image })) => Message::Call { connection, id, call, image },
+            Ok(_) => break Ok(()),
+            Err(error) => break Err(error),
+        };
+    };
+    let _ = messages.send(Message::Left { connection }).await;
+    writer.cancel().await;
+    ended
+}
+
+/// Sends the supervisor's replies to the daemon. Closes the connection when the supervisor has dropped its end of the channel.
+async fn write(stream: Arc<Async<UnixStream>>, replies: Receiver<Reply>) {
+    let mut writer = &*stream;
+    while let Ok(reply) = replies.recv().await {
+        if disco_os::frame::send(&mut writer, &reply).await.is_err() {
+            break;
+        }
+    }
+    // This fails if the connection is already closed, in which case there is nothing to do.
+    let _ = stream.get_ref().shutdown(Shutdown::Both);
+}

@@ -1,0 +1,141 @@
+//! What the runner does for the process `discod links`: starts it, connects it with the networks of containers, and opens ports for it.
+//! That process forwards connections between services.
+
+use super::{container::link_rules, message::Message, probe, record::TaskFile};
+use async_channel::Sender;
+use disco_model::{
+    link::link_address,
+    runner::{LinkAnswer, LinkRequest},
+    task::TaskNumber,
+};
+use disco_os::{descriptor, frame, helpers, port_holder, resident, syscall};
+use futures_lite::AsyncReadExt;
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+use smol::Async;
+use std::{
+    fs, io,
+    net::{SocketAddr, SocketAddrV4},
+    os::{
+        fd::OwnedFd,
+        unix::{fs::MetadataExt, net::UnixStream, process::CommandExt},
+    },
+    path::Path,
+    time::Duration,
+};
+
+/// The listen backlog: how many connections to a port may be waiting until `discod links` accepts them.
+const WAITING_MAX: i32 = 512;
+/// How long a task may take to accept a connection from `disco forward`.
+const ACCEPTED: Duration = Duration::from_secs(3);
+
+type Answered = (LinkAnswer, Option<OwnedFd>);
+
+/// `daemon`: the user id of the daemon.
+pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daemon: u32, messages: &Sender<Message>) -> io::Result<()> {
+    let opens = if let LinkRequest::Open { task, .. } = request { Some(task) } else { None };
+    let answered = match request {
+        LinkRequest::Begin { folder, runner } => helpers::unblock(move || begin(Path::new(&folder), &runner, daemon)).await,
+        LinkRequest::Open { task, ports, listen } => match record_of(task, messages).await {
+            Some(task) => helpers::unblock(move || open(&task, &ports, listen)).await,
+            None => Ok((LinkAnswer::Refused(format!("task {} does not run", task.0)), None)),
+        },
+        LinkRequest::Find { task } => Ok((address_of(record_of(task, messages).await), None)),
+        LinkRequest::Listen { address } => helpers::unblock(move || listen(&address)).await,
+        LinkRequest::BeginIngress { folder } => helpers::unblock(move || begin_ingress(Path::new(&folder), daemon)).await,
+        LinkRequest::Connect { task, port } => connect(task, port, messages).await,
+    };
+    let (answer, socket) = answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));
+    frame::send(&mut &*stream, &answer).await?;
+    if let Some(socket) = socket {
+        descriptor::send(stream, socket).await?;
+    }
+    if let Some(task) = opens.filter(|_| !matches!(answer, LinkAnswer::Refused(_))) {
+        if let LinkAnswer::NodeNetwork { .. } = answer {
+            let _ = (&*stream).read(&mut [0]).await;
+        }
+        let _ = messages.send(Message::Linked(task)).await;
+    }
+    Ok(())
+}
+
+async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
+    let (answer, tasks) = async_channel::bounded(1);
+    let _ = messages.send(Message::Running { answer }).await;
+    // The supervisor may still list tasks that have ended, so skip those. The records of such tasks have no network any more, so they would
+    // seem to use the node's network.
+    tasks.recv().await.ok()?.into_iter().find(|task| task.number() == number && task.exit.is_none())
+}
+
+async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io::Result<Answered> {
+    let (answer, beside) = async_channel::bounded(1);
+    let _ = messages.send(Message::Exec { task, answer }).await;
+    let connected = match beside.recv().await.unwrap_or_else(|_| Err("the runner is ending".into())) {
+        Ok(beside) => probe::connection(beside, port, ACCEPTED).await,
+        Err(why) => Some(Err(why)),
+    };
+    let _ = messages.send(Message::ExecOver).await;
+    let replaced = || Err("the program that runs the tasks is being replaced: try again".into());
+    let socket = connected.unwrap_or_else(replaced).map_err(io::Error::other)?;
+    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket.into())))
+}
+
+fn begin_ingress(folder: &Path, daemon: u32) -> io::Result<Answered> {
+    of_daemon(folder, daemon)?;
+    resident::start(Path::new("/proc/self/exe"), folder)?;
+    Ok((LinkAnswer::Done, None))
+}
+
+fn of_daemon(folder: &Path, daemon: u32) -> io::Result<fs::Metadata> {
+    let about = fs::metadata(folder)?;
+    match about.uid() == daemon {
+        true => Ok(about),
+        false => Err(io::Error::other(format!("{} does not belong to the daemon", folder.display()))),
+    }
+}
+
+fn begin(folder: &Path, runner: &str, daemon: u32) -> io::Result<Answered> {
+    let about = of_daemon(folder, daemon)?;
+    let mut command = resident::links_command(Path::new("/proc/self/exe"), folder, Path::new(runner));
+    if syscall::effective_uid() != daemon {
+        // This also clears the child's supplementary groups.
+        command.uid(daemon).gid(about.gid());
+    }
+    let status = command.status()?;
+    if !status.success() {
+        return Err(io::Error::other(format!("`discod links` ended with {status}")));
+    }
+    Ok((LinkAnswer::Done, None))
+}
+
+fn open(task: &TaskFile, ports: &[(u8, u16)], listen: bool) -> io::Result<Answered> {
+    if task.network.is_none() {
+        return Ok((LinkAnswer::NodeNetwork { pid: task.pid, started: task.started }, None));
+    }
+    let ports: Vec<SocketAddrV4> = ports.iter().map(|(index, port)| SocketAddrV4::new(link_address(*index), *port)).collect();
+    Ok(match link_rules::open(task.pid, &ports, listen)? {
+        Some(socket) => (LinkAnswer::Socket { pid: task.pid, started: task.started }, Some(socket)),
+        None => (LinkAnswer::Done, None),
+    })
+}
+
+fn address_of(task: Option<TaskFile>) -> LinkAnswer {
+    let Some(task) = task else { return LinkAnswer::Refused("the task does not run".into()) };
+    match task.network {
+        None if task.is_relayed() => LinkAnswer::Ports(task.ports),
+        None => LinkAnswer::NodeNetwork { pid: task.pid, started: task.started },
+        Some(network) => match network.own {
+            Some(address) => LinkAnswer::Address(address),
+            None => LinkAnswer::Refused("the task was started by an earlier release: restart its service".into()),
+        },
+    }
+}
+
+fn listen(address: &str) -> io::Result<Answered> {
+    let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    net::bind(&socket, &address).map_err(|error| port_holder::explain(error.into(), address.port()))?;
+    net::listen(&socket, WAITING_MAX)?;
+    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket)))
+}

@@ -1,0 +1,108 @@
+//! The messages to the supervisor, the runner's main loop. They come from the daemon's connection and from the runner's own async tasks.
+
+use super::{cgroup::Cgroups, exec::Beside, packets::Lost, record::TaskFile, renewal::Wish};
+use async_channel::{Receiver, Sender};
+use disco_model::{
+    container::ImageConfig,
+    runner::{NodeInfo, Reply},
+    task::{TaskCall, TaskEvent, TaskNumber},
+};
+use disco_os::syscall;
+use futures_lite::FutureExt;
+use std::sync::Arc;
+
+pub enum Message {
+    /// A daemon has connected. It replaces the daemon that was connected before.
+    Joined {
+        connection: u64,
+        node: NodeInfo,
+        replies: Sender<Reply>,
+    },
+    Call {
+        connection: u64,
+        id: u64,
+        call: TaskCall,
+        image: Option<Box<ImageConfig>>,
+    },
+    Left {
+        connection: u64,
+    },
+    /// The runner is unpacking an image layer or working on a volume, and must not exit meanwhile. `ExecOver` follows.
+    Unpacking,
+    /// A program of `disco exec` has ended, or the work on a layer or volume is done.
+    ExecOver,
+    /// Asks the runner to replace itself with another version of `discod`.
+    Renew(Wish),
+    /// Sent some seconds after `Renew`.
+    RenewalLate,
+    /// The build of a container has ended. Either its program is now running, or `built` says why not. `call`: the id of the daemon's call
+    /// that started the container.
+    Built {
+        number: TaskNumber,
+        call: u64,
+        built: Result<(), String>,
+    },
+    /// Asks for the records of the running tasks.
+    Running {
+        answer: Sender<Vec<TaskFile>>,
+    },
+    /// Pauses or resumes the tasks that use this volume, so that it can be copied. The answer is whether all of the tasks
+    /// were paused.
+    Hold {
+        volume: u64,
+        on: bool,
+        answer: Sender<bool>,
+    },
+    /// Asks for the control groups of this node.
+    Cgroups(Sender<Option<Arc<Cgroups>>>),
+    /// Asks to run a program beside this task.
+    Exec {
+        task: TaskNumber,
+        answer: Sender<Result<Beside, String>>,
+    },
+    /// This `disco run` task must end, because its program has ended. If `if_unused` is set, the task must end only if no program was ever
+    /// requested in it.
+    Unneeded {
+        task: TaskNumber,
+        if_unused: bool,
+    },
+    /// All processes of this task have ended.
+    Over(TaskNumber, TaskEvent),
+    /// The TCP ports on which this task listens in its own network.
+    Listening(TaskNumber, Vec<u16>),
+    /// The links of this task are open.
+    Linked(TaskNumber),
+    /// The result of a health check of this task: the reason for a failure, or `None` if the check passed.
+    Checked(TaskNumber, Option<String>),
+    /// How much of this task's output is missing from its log, in total.
+    Lost(TaskNumber, Lost),
+    /// Sent a few seconds after the runner became idle. If the number of starts has changed since, the runner has had new work
+    /// and ignores the message.
+    Idle {
+        starts: u64,
+    },
+}
+
+/// Why the supervisor has stopped its work.
+pub enum Stopped {
+    /// The runner is not needed any more.
+    Idle,
+    /// The runner must replace itself with another version of `discod`. At this point, no task is being started, and no program runs in the
+    /// environment of a task. If the other version cannot be executed, the supervisor can continue.
+    Renew(Wish),
+}
+
+/// Waits for the next message. If none arrives for a moment, returns unused memory to the kernel.
+pub async fn next(messages: &Receiver<Message>) -> Option<Message> {
+    let idle = async {
+        async_io::Timer::after(syscall::CODE_KEPT).await;
+        None
+    };
+    match async { Some(messages.recv().await.ok()) }.or(idle).await {
+        Some(message) => message,
+        None => {
+            syscall::give_back_memory();
+            messages.recv().await.ok()
+        }
+    }
+}

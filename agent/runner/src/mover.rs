@@ -1,0 +1,367 @@
+//! The process that moves the tasks' output from their pipes to their logs.
+//!
+//! Only this process writes the logs. A disk may hang, and a process that waits for a disk cannot be killed. The runner does not access the
+//! logs, so it continues to work meanwhile. The mover has the rights of the daemon's user, who owns the logs.
+//!
+//! The mover moves output in two steps: from a pipe to the *hold*, and from the hold to the log. The hold is an in-memory file that the
+//! runner keeps open, so it survives the mover. The hold also records the log offset at which its content belongs. If the mover is killed,
+//! the next mover writes the hold's content at that offset again. So no line is lost, and no line appears twice.
+
+use super::{
+    alarm::Alarm,
+    packets::{FromMover, Lost, Packets, ToMover},
+    pipe::{self, Taken},
+};
+use crate::task_logs::file::LogFile;
+use disco_os::{syscall, wall_clock::wall_ms};
+use std::{
+    collections::VecDeque,
+    fs::{DirBuilder, File, OpenOptions},
+    io::{self, ErrorKind},
+    os::{
+        fd::{AsFd, OwnedFd},
+        unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
+    },
+    path::PathBuf,
+    process::ExitCode,
+    thread,
+    time::{Duration, Instant},
+};
+
+/// How many bytes the mover takes out of a pipe at once: the capacity of a pipe.
+const PIECE: usize = 64 * 1024;
+/// After a pass that moved fewer bytes than this, the mover waits for a moment. This lets the next pass handle many small writes together.
+const FEW: usize = 16 * 1024;
+const REST: Duration = Duration::from_millis(1);
+/// How long after new output arrives the mover records the time and the log's new length.
+const LOOK_AFTER: Duration = Duration::from_millis(200);
+
+/// The hidden command `discod __mover`. Descriptor 3 is the socket to the runner.
+pub fn main() -> ExitCode {
+    syscall::tune_memory();
+    let Some(socket) = syscall::take_descriptor_3() else { return ExitCode::FAILURE };
+    match Mover::begin(Packets::of(socket)).and_then(|mover| mover.map_or(Ok(()), Mover::run)) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("disco: cannot move the tasks' output: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+struct Mover {
+    runner: Packets,
+    hold: Hold,
+    alarm: Alarm,
+    logs: PathBuf,
+    sources: Vec<Source>,
+    /// When to release the memory pages that hold recently executed code. `None`: they have already been released.
+    tidy_at: Option<Instant>,
+    /// Messages that came while the mover waited for the runner's answer.
+    waiting: VecDeque<(ToMover, Vec<OwnedFd>)>,
+    /// This process keeps the lock until it ends, so that only one mover writes at a time. An earlier mover may still be blocked in a
+    /// write. Without the lock, that write could overwrite lines of the new mover.
+    _lock: File,
+}
+
+/// Whether the runner is still alive. If not, the mover ends. Output that is still in the pipes stays there for the next mover.
+type Alive = bool;
+
+impl Mover {
+    /// `None`: the runner is gone already.
+    fn begin(runner: Packets) -> io::Result<Option<Mover>> {
+        let Some((ToMover::Begin { logs }, descriptors)) = runner.wait()? else { return Ok(None) };
+        let [hold, alarm] = <[OwnedFd; 2]>::try_from(descriptors).map_err(|_| io::Error::other("the first message lacks descriptors"))?;
+        let logs = PathBuf::from(logs);
+        DirBuilder::new().recursive(true).mode(0o700).create(&logs)?;
+        let lock = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(logs.join(".mover"))?;
+        lock.lock()?;
+        let (hold, alarm) = (Hold(hold.into()), Alarm::of(alarm));
+        let mut mover = Mover { runner, hold, alarm, logs, sources: Vec::new(), tidy_at: None, waiting: VecDeque::new(), _lock: lock };
+        // The runner set the alarm when it started this process.
+        mover.alarm.stop()?;
+        // If the runner is gone by now, `work` notices it too.
+        mover.report_ready()?;
+        Ok(Some(mover))
+    }
+
+    fn run(mut self) -> io::Result<()> {
+        self.work()?;
+        while let Some((message, descriptors)) = self.waiting.pop_front() {
+            if let ToMover::Attend { pipe, log } = message {
+                self.attend(pipe, &log, descriptors)?;
+            }
+        }
+        // The next runner opens the pipes of running tasks again. But if a task has ended, only this process still has its pipe open, and
+        // the last output would be lost.
+        for index in 0..self.sources.len() {
+            // Move at most twice the capacity of a pipe, because the next mover cannot start before this one has ended.
+            if self.move_from(index)? == PIECE {
+                self.move_from(index)?;
+            }
+            self.sources[index].look();
+        }
+        Ok(())
+    }
+
+    /// Returns when the runner is gone.
+    fn work(&mut self) -> io::Result<()> {
+        loop {
+            let pipes = self.sources.iter().map(|source| source.pipe.as_fd());
+            let watched: Vec<_> = [self.runner.as_fd()].into_iter().chain(pipes).collect();
+            let tidy = self.tidy_at.map(|at| at.saturating_duration_since(Instant::now()));
+            let timeout = if self.waiting.is_empty() { self.time_to_look().into_iter().chain(tidy).min() } else { Some(Duration::ZERO) };
+            let ready = pipe::wait_readable(&watched, timeout)?;
+            if ready.contains(&true) || !self.waiting.is_empty() {
+                self.tidy_at = Some(Instant::now() + syscall::CODE_KEPT);
+            } else if tidy == Some(Duration::ZERO) {
+                syscall::give_back_memory();
+                self.tidy_at = None;
+            }
+            let mut moved = 0;
+            for index in (0..self.sources.len()).filter(|index| ready[index + 1]) {
+                moved += self.move_from(index)?;
+                if !self.disk_answered()? {
+                    return Ok(());
+                }
+            }
+            if ready[0] {
+                match self.runner.receive()? {
+                    Some(message) => self.waiting.push_back(message),
+                    None => return Ok(()),
+                }
+            }
+            if !self.obey()? || !self.look()? || !self.drop_ended()? {
+                return Ok(());
+            }
+            if (1..FEW).contains(&moved) {
+                thread::sleep(REST);
+            }
+        }
+    }
+
+    fn obey(&mut self) -> io::Result<Alive> {
+        while let Some((message, descriptors)) = self.waiting.pop_front() {
+            self.alarm.set()?;
+            match message {
+                ToMover::Attend { pipe, log } => self.attend(pipe, &log, descriptors)?,
+                ToMover::Lost { pipe, lost } => {
+                    if let Some(source) = self.sources.iter_mut().find(|source| source.number == pipe) {
+                        source.lose(lost);
+                        source.tell_lost();
+                    }
+                }
+                ToMover::Begin { .. } | ToMover::GoOn => {}
+            }
+            if !self.disk_answered()? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn attend(&mut self, number: u64, log: &str, mut descriptors: Vec<OwnedFd>) -> io::Result<()> {
+        let pipe = descriptors.pop().ok_or_else(|| io::Error::other("a pipe is missing"))?;
+        let mut source = Source::new(number, pipe, LogFile::in_folder(&self.logs.join(log)));
+        if let Some((offset, output)) = self.hold.content_of(number)? {
+            source.write(&output, Some(offset));
+            self.hold.clear()?;
+        }
+        self.sources.push(source);
+        Ok(())
+    }
+
+    /// Moves what is in one pipe, and returns the number of bytes. Leaves the alarm set, so the caller must stop it.
+    fn move_from(&mut self, index: usize) -> io::Result<usize> {
+        let source = &mut self.sources[index];
+        self.alarm.set()?;
+        source.open();
+        let piece = match self.hold.fill(source)? {
+            Taken::Some(bytes) => self.hold.read(bytes)?,
+            Taken::Nothing => return Ok(0),
+            Taken::End => {
+                source.ended = true;
+                return Ok(0);
+            }
+        };
+        source.write(&piece, None);
+        self.hold.clear()?;
+        source.tell_lost();
+        Ok(piece.len())
+    }
+
+    /// How long to wait at most before the next `look`. `None`: no log has grown.
+    fn time_to_look(&self) -> Option<Duration> {
+        let first = self.sources.iter().filter_map(|source| source.grown).min()?;
+        Some((first + LOOK_AFTER).saturating_duration_since(Instant::now()))
+    }
+
+    /// Records the length of logs that have grown, and shortens logs that are too long.
+    fn look(&mut self) -> io::Result<Alive> {
+        let due = |source: &Source| source.grown.is_some_and(|since| source.ended || since.elapsed() >= LOOK_AFTER);
+        if !self.sources.iter().any(due) {
+            return Ok(true);
+        }
+        self.alarm.set()?;
+        for source in self.sources.iter_mut().filter(|source| due(source)) {
+            source.look();
+            if let Some(news) = source.news() {
+                // Ignore a full or closed socket here: sending the next message finds the same error.
+                let _ = self.runner.send(&news, &[]);
+            }
+        }
+        self.disk_answered()
+    }
+
+    fn drop_ended(&mut self) -> io::Result<Alive> {
+        for ended in self.sources.extract_if(.., |source| source.ended) {
+            match self.runner.send(&FromMover::Ended(ended.number), &[]) {
+                // The socket is full only if the runner hangs. The next mover will then report that this pipe has ended.
+                Err(error) if error.kind() != ErrorKind::WouldBlock => return Ok(false),
+                _ => {}
+            }
+        }
+        Ok(true)
+    }
+
+    /// Stops the alarm. If the alarm has gone off, the runner is discarding output. In that case, this function waits until the runner has
+    /// stopped discarding.
+    fn disk_answered(&mut self) -> io::Result<Alive> {
+        if self.alarm.stop()? { self.report_ready() } else { Ok(true) }
+    }
+
+    fn report_ready(&mut self) -> io::Result<Alive> {
+        self.runner.send(&FromMover::Ready, &[])?;
+        loop {
+            match self.runner.wait()? {
+                None => return Ok(false),
+                Some((ToMover::GoOn, _)) => return Ok(true),
+                Some(message) => self.waiting.push_back(message),
+            }
+        }
+    }
+}
+
+/// Output that the mover has taken out of a pipe, and perhaps not written to the log yet. The file begins with the pipe's number and the
+/// offset in the log.
+struct Hold(File);
+
+impl Hold {
+    const HEADER: usize = 16;
+
+    fn fill(&self, source: &Source) -> io::Result<Taken> {
+        self.clear()?;
+        self.0.write_all_at(&[source.number.to_le_bytes(), source.length.to_le_bytes()].concat(), 0)?;
+        pipe::take(&source.pipe, &self.0, Self::HEADER as u64, PIECE)
+    }
+
+    fn read(&self, bytes: usize) -> io::Result<Vec<u8>> {
+        let mut piece = vec![0; bytes];
+        self.0.read_exact_at(&mut piece, Self::HEADER as u64)?;
+        Ok(piece)
+    }
+
+    /// Returns the output that an earlier mover took out of this pipe, together with its offset in the log.
+    fn content_of(&self, number: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let bytes = (self.0.metadata()?.len() as usize).saturating_sub(Self::HEADER);
+        if bytes == 0 {
+            return Ok(None);
+        }
+        let field = |at| {
+            let mut field = [0; 8];
+            self.0.read_exact_at(&mut field, at).map(|()| u64::from_le_bytes(field))
+        };
+        if field(0)? == number { Ok(Some((field(8)?, self.read(bytes)?))) } else { Ok(None) }
+    }
+
+    fn clear(&self) -> io::Result<()> {
+        self.0.set_len(0)
+    }
+}
+
+/// One pipe and its log.
+struct Source {
+    number: u64,
+    pipe: OwnedFd,
+    log: LogFile,
+    /// `None`: the file could not be opened. The mover tries again at each new output.
+    file: Option<File>,
+    length: u64,
+    /// When the log first grew after its length was last recorded. `None`: it has not grown since.
+    grown: Option<Instant>,
+    /// Output that is missing from the log, and has not been noted there yet.
+    lost: Lost,
+    /// All output that is missing from the log, and how much of it was reported to the runner.
+    lost_in_total: Lost,
+    lost_reported: Lost,
+    ended: bool,
+}
+
+impl Source {
+    fn new(number: u64, pipe: OwnedFd, log: LogFile) -> Source {
+        let (lost, lost_in_total, lost_reported) = Default::default();
+        let mut source = Source { number, pipe, log, file: None, length: 0, grown: None, lost, lost_in_total, lost_reported, ended: false };
+        source.open();
+        source
+    }
+
+    fn open(&mut self) {
+        if self.file.is_none()
+            && let Ok(file) = self.log.create()
+        {
+            self.length = file.metadata().map_or(0, |about| about.len());
+            self.file = Some(file);
+        }
+    }
+
+    /// Appends to the log. If `offset` is given, writes at that offset instead, to repeat the write of a mover that was killed. Output that
+    /// cannot be written, for example because the disk is full, is dropped and counted as lost, because the task must not be blocked.
+    fn write(&mut self, output: &[u8], offset: Option<u64>) {
+        let offset = offset.unwrap_or(self.length);
+        match &self.file {
+            Some(file) if file.write_all_at(output, offset).is_ok() => self.length = self.length.max(offset + output.len() as u64),
+            _ => self.lose(Lost::of(output)),
+        }
+        self.grown.get_or_insert_with(Instant::now);
+    }
+
+    fn lose(&mut self, lost: Lost) {
+        self.lost.add(lost);
+        self.lost_in_total.add(lost);
+    }
+
+    /// The message that tells the runner about lost output, if one is due: after the first loss, and each time the amount has doubled.
+    fn news(&mut self) -> Option<FromMover> {
+        let (total, reported) = (self.lost_in_total, self.lost_reported);
+        if total.bytes == 0 || total.bytes < 2 * reported.bytes || total == reported {
+            return None;
+        }
+        self.lost_reported = total;
+        Some(FromMover::Lost { pipe: self.number, lost: total })
+    }
+
+    /// Writes a line into the log that says how much output is missing. If that fails, the mover tries again at the next output.
+    fn tell_lost(&mut self) {
+        let (Lost { lines, bytes: bytes @ 1.. }, Some(file)) = (self.lost, &self.file) else { return };
+        let mut last = [b'\n'];
+        if self.length > 0 {
+            let _ = file.read_exact_at(&mut last, self.length - 1);
+        }
+        let begin = if last == [b'\n'] { "" } else { "\n" };
+        let note = format!("{begin}disco: {lines} lines ({bytes} bytes) are missing here, because writing to the disk failed\n");
+        if file.write_all_at(note.as_bytes(), self.length).is_ok() {
+            self.length += note.len() as u64;
+            self.lost = Lost::default();
+            self.grown.get_or_insert_with(Instant::now);
+        }
+    }
+
+    fn look(&mut self) {
+        self.grown = None;
+        // `LogFile::look` records the time of the new lines. If it fails, these lines get the time of the next successful call.
+        if let (Ok(_), Some(file)) = (self.log.look(wall_ms()), &self.file) {
+            // Read the length again, because on some file systems `LogFile::look` shortens a long log by truncating it to zero.
+            self.length = file.metadata().map_or(self.length, |about| about.len());
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! The files that the runner keeps for each task. `<number>/task` is the task's record. `<number>/out` is the pipe to which the task writes
+//! its output. `<number>/healthy` exists once a health check has passed. A container's own files are in the same folder, and so stay as
+//! long as the record.
+//!
+//! The runner writes the record before the program runs, and again when the task has ended. So after a crash, there is a record for every
+//! task that might still be running.
+
+use disco_model::{
+    codec,
+    container::ImageConfig,
+    ids::NodeId,
+    limits,
+    task::{Exit, TaskEvent, TaskNumber, TaskOrder},
+};
+use disco_os::{folder, plain_file, process, process::ProcessRecord};
+use minicbor::{Decode, Encode};
+use std::{
+    collections::BTreeMap,
+    fs::{self, DirBuilder},
+    io::{self, ErrorKind},
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
+
+/// The size limit for reading a record. The runner never writes a longer one.
+const RECORD_BYTES_MAX: u64 = 4 * limits::SERVICE_SPEC_BYTES_MAX as u64;
+
+/// The name of the file that exists once a health check has passed.
+const PASSED: &str = "healthy";
+/// The name of the file with the `HeldFiles` of a container's last start.
+pub const HELD: &str = "held";
+/// The name of a file that exists while a container takes files over. A runner that finds it knows that the program has not started.
+pub const TAKES_OVER: &str = "takes-over";
+
+/// The file `task`.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TaskFile {
+    /// The node that wrote this record. If a data dir is copied, a second node can find these records. This field lets the second node
+    /// recognize that the tasks are not its own, so that it does not end them.
+    #[n(0)]
+    pub node: NodeId,
+    #[n(1)]
+    pub order: TaskOrder,
+    #[n(2)]
+    pub restarts: u32,
+    #[n(3)]
+    pub pid: u32,
+    /// When the process started, in clock ticks after boot.
+    #[n(4)]
+    pub started: u64,
+    #[n(5)]
+    pub boot: String,
+    /// Maps each declared port to the node's port.
+    #[n(6)]
+    pub ports: BTreeMap<u16, u16>,
+    /// The task's own cgroup, if it has one.
+    #[n(7)]
+    pub cgroup: Option<String>,
+    /// How the task ended. `None` as long as any of its processes is running.
+    #[n(8)]
+    pub exit: Option<Exit>,
+    /// The id of the call that started the task. If the daemon repeats the call, the runner recognizes the id and starts no second process.
+    #[n(9)]
+    pub call: Option<u64>,
+    /// Why the task failed, if its exit code does not show the reason.
+    #[n(10)]
+    pub failure: Option<String>,
+    /// The configuration of its image, if it is a container.
+    #[n(11)]
+    pub image: Option<Box<ImageConfig>>,
+    /// `None`: the task is not a container with a network of its own.
+    #[n(12)]
+    pub network: Option<TaskNetwork>,
+    /// Set if the task was asked to stop. If the runner restarts, it must not send the stop signal again, but must still kill the task at
+    /// the deadline.
+    #[n(13)]
+    pub stopping: Option<Stopping>,
+}
+
+/// How a container is connected with its node.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TaskNetwork {
+    /// The number of its interface on the node.
+    #[n(0)]
+    pub link: u16,
+    /// The address of the node at which the container's ports are open.
+    #[n(1)]
+    pub address: String,
+    /// The container's own address. `None`: an earlier release started the container.
+    #[n(2)]
+    pub own: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Stopping {
+    /// The signal that was sent to the task. 0: no signal was sent yet, because the task still has open connections from clients.
+    #[n(0)]
+    pub signal: i32,
+    /// When to kill what is left of the task, in milliseconds on the clock CLOCK_MONOTONIC.
+    #[n(1)]
+    pub until_ms: u64,
+}
+
+impl TaskFile {
+    pub fn number(&self) -> TaskNumber {
+        self.order.number
+    }
+
+    pub fn process(&self) -> ProcessRecord {
+        ProcessRecord { pid: self.pid, started: self.started, boot: self.boot.clone() }
+    }
+
+    /// The event that the runner reports once the task has ended.
+    pub fn end(&self) -> TaskEvent {
+        let exit = self.exit.unwrap_or(Exit::Unknown);
+        match &self.failure {
+            Some(why) => TaskEvent::Failed { exit, why: why.clone() },
+            None => TaskEvent::Ended(exit),
+        }
+    }
+
+    /// Whether the task is a container with its own network on a node without root. The node cannot reach that network directly. Instead, a
+    /// relay forwards connections from ports of the node to the container.
+    pub fn is_relayed(&self) -> bool {
+        self.network.is_none() && self.order.spec.container.as_ref().is_some_and(|container| !container.host_network)
+    }
+
+    /// `service.number`.
+    pub fn id(&self) -> String {
+        id_of(&self.order)
+    }
+}
+
+/// The task's name for users: `service.number`.
+pub fn id_of(order: &TaskOrder) -> String {
+    format!("{}.{}", order.service, order.number.0)
+}
+
+/// What [`Tasks::list`] finds.
+#[derive(Debug, Default)]
+pub struct Found {
+    pub tasks: Vec<TaskFile>,
+    /// Folders that could not be used, and what was done with them: one sentence for each.
+    pub odd: Vec<String>,
+}
+
+/// The folder with the records.
+#[derive(Clone, Debug)]
+pub struct Tasks {
+    path: PathBuf,
+    /// The node whose records are expected here. Records of other nodes are moved aside. `None`: accept the records of any node.
+    node: Option<NodeId>,
+}
+
+impl Tasks {
+    /// # Errors
+    /// The folder cannot be created.
+    pub fn open(path: PathBuf, node: Option<NodeId>) -> io::Result<Tasks> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+        Ok(Tasks { path, node })
+    }
+
+    pub fn folder(&self, number: TaskNumber) -> PathBuf {
+        self.path.join(number.0.to_string())
+    }
+
+    /// Creates a task's folder if there is none.
+    pub fn make_folder(&self, number: TaskNumber) -> io::Result<PathBuf> {
+        let folder = self.folder(number);
+        match DirBuilder::new().mode(0o700).create(&folder) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+            _ => Ok(folder),
+        }
+    }
+
+    /// Writes a task's record. This function syncs the record's content to the disk, but not the two directory entries that lead to the
+    /// file. Skipping those two syncs saves time, because waiting for the disk is the slowest part of starting a task. It is safe, because
+    /// only a power cut can lose the entries, and a power cut also ends the task.
+    pub fn write(&self, task: &TaskFile) -> io::Result<()> {
+        process::replace(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
+    }
+
+    /// Records that a task was asked to stop or has ended, without waiting for the disk. If a power cut loses this update, the task is
+    /// later reported as ended for an unknown reason.
+    pub fn update(&self, task: &TaskFile) -> io::Result<()> {
+        process::replace_unsynced(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
+    }
+
+    /// `None` if the task has no record.
+    ///
+    /// # Errors
+    /// The record exists, but it cannot be read or decoded.
+    pub fn read(&self, number: TaskNumber) -> io::Result<Option<TaskFile>> {
+        read(&self.folder(number).join("task"))
+    }
+
+    /// Returns the records of all tasks, ordered by task number. Skips records that cannot be read at the moment. If a record is damaged or
+    /// belongs to another task or node, renames its folder to `<number>.odd`.
+    ///
+    /// # Errors
+    /// The folder cannot be listed.
+    pub fn list(&self) -> io::Result<Found> {
+        let mut found = Found::default();
+        for number in self.numbers()? {
+            let number = TaskNumber(number);
+            match self.read(number) {
+                Ok(Some(task)) if task.number() != number => found.odd.push(self.set_aside(number, "belongs to another task")),
+                Ok(Some(task)) if self.node.is_some_and(|node| node != task.node) => {
+                    found.odd.push(self.set_aside(number, "belongs to another node"))
+                }
+                Ok(Some(task)) => found.tasks.push(task),
+                // There is no record, so the task's start was interrupted before anything ran or was taken over.
+                Ok(None) => {
+                    let _ = folder::delete(&self.folder(number));
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::InvalidInput) => {
+                    found.odd.push(self.set_aside(number, &format!("cannot be read: {error}")))
+                }
+                // This error may be temporary, for example if no file descriptor is free. Keep the record, because the task may still be
+                // running. Without the record, the next runner would start a second copy with the same volumes.
+                Err(error) => found.odd.push(format!("the record of task {} cannot be read now: {error}", number.0)),
+            }
+        }
+        Ok(found)
+    }
+
+    fn set_aside(&self, number: TaskNumber, why: &str) -> String {
+        let (from, to) = (self.folder(number), self.path.join(format!("{}.odd", number.0)));
+        let _ = folder::delete(&to);
+        let moved = fs::rename(&from, &to).map_or_else(
+            |error| format!("stays, because it could not be renamed: {error}"),
+            |()| format!("was renamed to {}", to.display()),
+        );
+        format!("the record of task {} {why}; its folder {moved}", number.0)
+    }
+
+    /// Records whether a health check has passed since the task started, so that the next runner can report the task as healthy without
+    /// waiting for a check. The flag is a separate file and not a field of the record, because the code that watches the task may write the
+    /// record at the same time.
+    pub fn set_passed(&self, number: TaskNumber, passed: bool) -> io::Result<()> {
+        let file = self.folder(number).join(PASSED);
+        match if passed { fs::write(file, []) } else { fs::remove_file(file) } {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn has_passed(&self, number: TaskNumber) -> bool {
+        self.folder(number).join(PASSED).exists()
+    }
+
+    /// The event about the changed files that the container has started without. `None`: it gets no such files.
+    pub fn held_files(&self, number: TaskNumber) -> Option<TaskEvent> {
+        let bytes = plain_file::read(&self.folder(number).join(HELD), RECORD_BYTES_MAX).ok()?;
+        codec::decode(&bytes).ok().map(TaskEvent::HeldFiles)
+    }
+
+    /// Deletes a task's folder, with the container's own files. The task's log is in another folder and stays.
+    pub fn forget(&self, number: TaskNumber) -> io::Result<()> {
+        let folder = self.folder(number);
+        // A successor holds this lock while it copies the files into a volume.
+        let _locked = fs::File::open(&folder).and_then(|folder| folder.lock().map(|()| folder));
+        folder::delete(&folder)
+    }
+
+    fn numbers(&self) -> io::Result<Vec<u64>> {
+        let mut numbers = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            numbers.extend(entry?.file_name().to_string_lossy().parse::<u64>());
+        }
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+}
+
+/// Returns the readable records of all tasks in `folder`. The list is empty if the folder does not exist.
+///
+/// # Errors
+/// The folder cannot be listed.
+pub fn all_in(folder: &Path) -> io::Result<Vec<TaskFile>> {
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut tasks = Vec::new();
+    for entry in entries {
+        tasks.extend(read(&entry?.path().join("task")).ok().flatten());
+    }
+    Ok(tasks)
+}
+
+fn read(path: &Path) -> io::Result<Option<TaskFile>> {
+    let bytes = match plain_file::read(path, RECORD_BYTES_MAX) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read?,
+    };
+    codec::decode(&bytes).map(Some).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_damaged_record_is_set_aside() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let tasks = Tasks::open(folder.path().to_owned(), None).expect("the disk works");
+        let record = |number| tasks.make_folder(TaskNumber(number)).expect("the disk works").join("task");
+        fs::write(record(1), "damaged").expect("the disk works");
+        // Opening a symlink that points to itself fails, but this kind of error does not show that the record is damaged.
+        std::os::unix::fs::symlink("task", record(2)).expect("the disk works");
+        let found = tasks.list().expect("it can be listed");
+        assert_eq!((found.tasks.len(), found.odd.len()), (0, 2), "{:?}", found.odd);
+        assert!(folder.path().join("1.odd").exists() && folder.path().join("2").exists());
+    }
+}

@@ -1,0 +1,172 @@
+//! The block device that holds all volumes of a node (`volumes_device`). The runner mounts it at the volumes' folder when a volume is first
+//! needed.
+//!
+//! The UUID of the device's file system is stored in a small file next to that folder, called the note. While the note exists, volumes can
+//! be used only if that file system is mounted. So if the disk is missing or was replaced, tasks fail to start instead of starting with
+//! empty volumes.
+
+use super::{
+    paths::remove,
+    tool::{self, INPUT},
+};
+use disco_os::{folder::is_mount_point, process, process::sync_folder_of, syscall};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use std::{
+    fs::{self, DirBuilder, File},
+    io::{self, ErrorKind, Seek, SeekFrom},
+    os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt},
+    path::Path,
+    sync::{Mutex, PoisonError},
+};
+
+/// The file name extension of the note.
+const NOTE: &str = "device";
+/// The label of a file system that is meant for volumes.
+const LABEL: &str = "disco-volumes";
+/// Partition tables, file systems, RAID and LVM keep their signatures within this many bytes of the beginning or the end of a device.
+const EDGE_BYTES: u64 = 8 << 20;
+/// Some formats, such as plain dm-crypt, have no signature, so we must also look for data in the rest of the device. Reading a whole disk
+/// would take hours, so we read only this many samples.
+const SAMPLES: u64 = 256;
+const PIECE_BYTES: u64 = 64 << 10;
+
+/// Makes sure that the volumes' folder is on the right disk. `device` is the node's setting `volumes_device`.
+///
+/// # Errors
+/// The right disk is not available, so no volume may be used. The message is meant for the user.
+pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), String> {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let note = folder.with_extension(NOTE);
+    let Some(device) = device else {
+        return match note.exists() {
+            true => Err(format!("this node's volumes are on a device: set `volumes_device` again, or delete {}", note.display())),
+            false => Ok(()),
+        };
+    };
+    let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    mount_at(folder, Path::new(device), &note).map_err(|error| format!("cannot use `volumes_device` {device}: {error}"))
+}
+
+/// If the device is mounted, deletes the volumes on it and unmounts it. Call this when a node is removed, after its tasks have ended.
+///
+/// # Errors
+/// As unlink(2) and umount(2).
+pub fn release(folder: &Path) -> io::Result<()> {
+    if !folder.with_extension(NOTE).exists() || !is_mount_point(folder)? {
+        return Ok(());
+    }
+    fs::read_dir(folder)?.try_for_each(|entry| remove(&entry?.path()))?;
+    // Unmount lazily, because the kernel may still be freeing the loop device of a volume, which keeps the file system busy.
+    Ok(unmount(folder, UnmountFlags::DETACH)?)
+}
+
+fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
+    let refuse = |why: &str| Err(io::Error::other(why));
+    if syscall::effective_uid() != 0 {
+        return refuse("it needs root, and this node runs without it");
+    }
+    let about = fs::metadata(device)?;
+    if !about.file_type().is_block_device() {
+        return refuse("it is not a block device");
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let is_mounted = is_mount_point(folder)?;
+    if is_mounted && fs::metadata(folder)?.dev() != about.rdev() {
+        return refuse(&format!("something else is mounted at {}", folder.display()));
+    }
+    if !is_mounted && has_volumes(folder)? {
+        return refuse("this node has volumes on its own disk: remove the setting, move them away, and delete their old data first");
+    }
+    let noted = match fs::read_to_string(note) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        noted => Some(noted?),
+    };
+    let found = uuid_of(&File::open(device)?, LABEL)?;
+    if noted.is_some() && noted != found {
+        return refuse(&format!("it is not the device that has this node's volumes; if that one is lost, delete {}", note.display()));
+    }
+    if noted.is_none() {
+        let uuid = found.map_or_else(|| format(device), Ok)?;
+        process::replace(note, uuid.as_bytes(), 0o600).and_then(|()| sync_folder_of(note))?;
+    }
+    if is_mounted {
+        return Ok(());
+    }
+    // The device is not in /etc/fstab, so it was not checked at boot. Check it now, unless it is in use, for example by containers of an
+    // earlier runner.
+    if open_unused(device).is_ok() {
+        tool::check(&File::open(device)?, "-p")?;
+    }
+    Ok(mount(device, folder, "ext4", MountFlags::NODEV, c"errors=remount-ro")?)
+}
+
+/// Whether any volume exists. Volumes are at `<folder>/<cluster>/<project>/<volume>`. Entries whose names begin with a dot are not volumes.
+fn has_volumes(folder: &Path) -> io::Result<bool> {
+    for cluster in fs::read_dir(folder)? {
+        for project in fs::read_dir(cluster?.path())? {
+            for volume in fs::read_dir(project?.path())? {
+                if !volume?.file_name().as_encoded_bytes().starts_with(b".") {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// The UUID of the device's file system, if it is an ext4 file system with this label. The offsets are from "Super Block" in the
+/// kernel's ext4 documentation.
+pub(super) fn uuid_of(device: &File, label: &str) -> io::Result<Option<String>> {
+    let mut block = [0; 1024];
+    device.read_exact_at(&mut block, 1024)?;
+    let is_ours = block[0x38..0x3a] == [0x53, 0xef] && block[0x78..].starts_with(label.as_bytes()) && block[0x78 + label.len()] == 0;
+    let part = |(from, to): (usize, usize)| block[0x68..][from..to].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    Ok(is_ours.then(|| [(0, 4), (4, 6), (6, 8), (8, 10), (10, 16)].map(part).join("-")))
+}
+
+/// Fails if the device or one of its partitions is in use (open(2), O_EXCL).
+pub(super) fn open_unused(device: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_EXCL).open(device)
+}
+
+/// Makes a file system on a blank device. Returns its UUID.
+fn format(device: &Path) -> io::Result<String> {
+    if !is_blank(&open_unused(device)?)? {
+        let remedy = format!("`mkfs.ext4 -L {LABEL} {}` erases it for Disco", device.display());
+        return Err(io::Error::other(format!("it is not blank; if you need none of its data, {remedy}")));
+    }
+    let file = File::open(device)?;
+    // Other tasks are waiting, so save time by not discarding blocks and not clearing the journal. Neither step is needed on a device that
+    // holds only zeros.
+    tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard,lazy_journal_init=1 {INPUT}")), &file, 0)?;
+    uuid_of(&file, LABEL)?.ok_or_else(|| io::Error::other("`mkfs.ext4` did not create a file system"))
+}
+
+/// Whether the device looks blank: its beginning, its end, and evenly spaced samples in between contain only zeros.
+fn is_blank(mut device: &File) -> io::Result<bool> {
+    let last = device.seek(SeekFrom::End(0))?.saturating_sub(PIECE_BYTES);
+    let edges = (0..EDGE_BYTES.min(last + 1)).step_by(PIECE_BYTES as usize).flat_map(|at| [at, last - at]);
+    let mut piece = vec![0; PIECE_BYTES as usize];
+    for at in edges.chain((1..SAMPLES).map(|sample| last / SAMPLES * sample)) {
+        device.read_exact_at(&mut piece, at)?;
+        if piece.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_at_an_edge_or_a_larger_piece_anywhere_is_data() {
+        const SIZE: u64 = 64 << 20;
+        for (at, length) in [(0, 0), (510, 1), (EDGE_BYTES - 1, 1), (SIZE - EDGE_BYTES, 1), (SIZE - 1, 1), (29 << 20, 256 << 10)] {
+            let file = tempfile::tempfile().expect("a temporary file");
+            file.set_len(SIZE).and_then(|()| file.write_all_at(&vec![1; length], at)).expect("the disk works");
+            assert_eq!(is_blank(&file).expect("the disk works"), length == 0, "{length} bytes at {at}");
+        }
+    }
+}

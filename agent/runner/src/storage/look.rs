@@ -1,0 +1,81 @@
+//! Checks that a volume is there, and counts its files and bytes.
+
+use super::sized;
+use disco_model::runner::VolumeData;
+use disco_os::helpers;
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+/// The time limit for counting. It is short, because the user is waiting for the answer.
+const COUNT_FOR: Duration = Duration::from_secs(10);
+
+/// Checks that this node still has a volume that was filled earlier. `name`: its full name.
+///
+/// # Errors
+/// Nothing is at its path. The message is meant for the user. The path comes last, because the status shortens long messages.
+pub async fn check_present(name: String, path: PathBuf) -> Result<(), String> {
+    helpers::unblock(move || match fs::symlink_metadata(&path) {
+        Ok(_) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
+            "the folder of volume {name} is gone: put it back, or run `disco volume restore {name}` (newest copy) or \
+             `disco volume rm {name}` (start empty); it was {}",
+            path.display()
+        )),
+        Err(error) => Err(format!("cannot use the volume {name}: {}: {error}", path.display())),
+    })
+    .await
+}
+
+/// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and marks the result as partial.
+///
+/// # Errors
+/// The volume is a file system image (because it has a `size`) and cannot be mounted.
+pub fn look(path: &Path) -> io::Result<VolumeData> {
+    count(path, Some(Instant::now() + COUNT_FOR))
+}
+
+/// `until`: when to stop counting; `None`: count all files.
+pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeData> {
+    let mounted = sized::needs_mount(path).then(|| sized::mount(path)).transpose()?;
+    let top = mounted.as_ref().map_or_else(|| path.to_owned(), sized::Mounted::data);
+    let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
+    let mut folders = vec![top];
+    while let Some(folder) = folders.pop() {
+        // Ignore errors, because a running service may delete files at any time.
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            let Ok(about) = entry.metadata() else { continue };
+            if about.is_dir() {
+                folders.push(entry.path());
+            } else {
+                data.files += 1;
+            }
+            // Divide by the number of hard links, so that a file with several links is counted only once in total.
+            data.bytes += about.blocks() * 512 / if about.is_dir() { 1 } else { about.nlink().max(1) };
+        }
+        if until.is_some_and(|until| Instant::now() >= until) && !folders.is_empty() {
+            data.is_partial = true;
+            break;
+        }
+    }
+    Ok(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_in_all_folders_count() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let path = folder.path().join("data.3");
+        assert!(!look(&path).expect("there is no image to mount").exists);
+        fs::create_dir_all(path.join("inner")).expect("the disk works");
+        fs::write(path.join("inner/file"), vec![7; 10_000]).expect("the disk works");
+        let data = look(&path).expect("it is a folder");
+        assert!(data.exists && !data.is_partial && data.files == 1 && data.bytes >= 10_000, "{data:?}");
+    }
+}

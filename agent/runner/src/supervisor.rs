@@ -1,0 +1,503 @@
+//! Carries out the daemon's calls, one after the other, and reports the state of its tasks.
+//!
+//! Each running task has its own small future, which sleeps until the kernel reports the end of the process (pidfd) or until the task is
+//! asked to stop. This works even while no daemon is connected. A daemon that connects later gets the state of every task from the
+//! records.
+
+use super::{
+    building::Building,
+    check::Checks,
+    container,
+    exec::Beside,
+    listening, message,
+    message::{Message, Stopped},
+    output::{Moving, Output},
+    packets::Lost,
+    pipe,
+    ports::Reserved,
+    record::{TAKES_OVER, TaskFile},
+    renewal::Wish,
+    running,
+    running::Running,
+    stage::{Means, Request, Started},
+    start,
+    watch::{StopWish, Watched},
+};
+use crate::task_logs;
+use async_channel::{Receiver, Sender};
+use disco_model::{
+    container::ImageConfig,
+    ids::NodeId,
+    runner::{NodeInfo, Reply},
+    service::single_of,
+    task::{Exit, TaskCall, TaskEvent, TaskNumber},
+};
+use disco_os::{helpers, syscall::ProcessHandle, user::Users};
+use futures_lite::FutureExt;
+use smol::Executor;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, ErrorKind},
+    sync::Arc,
+    time::Duration,
+};
+
+/// If the daemon started this runner, the runner exits after this long without tasks, or at once if the daemon is gone too. The daemon
+/// starts a new runner for the next task.
+const IDLE: Duration = Duration::from_secs(10);
+/// `disco run` first creates a task and then starts the user's program in it. If no program is started within this time, the task is
+/// killed.
+const UNUSED_MAX: Duration = Duration::from_secs(60);
+
+/// A request to replace the runner's program has to wait while image layers are being unpacked or containers are being built. After waiting
+/// this long, the request is refused.
+const RENEWS_WITHIN: Duration = Duration::from_secs(10);
+
+/// The daemon that is connected.
+struct Daemon {
+    connection: u64,
+    node: Arc<NodeInfo>,
+    replies: Sender<Reply>,
+}
+
+pub struct Supervisor {
+    /// `None`: no daemon has connected yet, and no task is recorded.
+    node: Option<NodeId>,
+    means: Means,
+    output: Arc<Output>,
+    spawner: Arc<Executor<'static>>,
+    messages: Sender<Message>,
+    daemon: Option<Daemon>,
+    running: BTreeMap<TaskNumber, Running>,
+    /// The number of background jobs in progress. A job is a program of `disco exec`, the unpacking of a layer, or the building of a
+    /// container.
+    beside: usize,
+    /// All programs of `disco exec` end when this channel is closed. The supervisor closes it by replacing it with a new channel.
+    beside_over: (Sender<()>, Receiver<()>),
+    renewal: Option<Wish>,
+    /// Whether the runner ends when it has nothing to do.
+    ends_idle: bool,
+    /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The runner then ends as soon as its tasks have
+    /// ended, and the daemon starts a new runner.
+    replaced: bool,
+    starts: u64,
+}
+
+impl Supervisor {
+    pub fn new(
+        node: Option<NodeId>,
+        means: Means,
+        output: Arc<Output>,
+        spawner: Arc<Executor<'static>>,
+        messages: Sender<Message>,
+    ) -> Supervisor {
+        let (daemon, running, ends_idle) = (None, BTreeMap::new(), node.is_some());
+        Supervisor {
+            node,
+            means,
+            output,
+            spawner,
+            messages,
+            daemon,
+            running,
+            beside: 0,
+            beside_over: async_channel::bounded(1),
+            renewal: None,
+            ends_idle,
+            replaced: false,
+            starts: 0,
+        }
+    }
+
+    /// Handles incoming messages. Call `adopt` before the first call to this function.
+    pub async fn run(&mut self, messages: &Receiver<Message>) -> Stopped {
+        while let Some(message) = message::next(messages).await {
+            match message {
+                Message::Joined { connection, node, replies } => self.join(Daemon { connection, node: Arc::new(node), replies }).await,
+                Message::Call { connection, id, call, image } if self.is_of(connection) => {
+                    if self.carry_out(id, call, image).await {
+                        self.reply(Reply::Done(id));
+                    }
+                }
+                // The call comes from an earlier connection, which a newer one has replaced: ignore it.
+                Message::Call { .. } => {}
+                Message::Left { connection } => {
+                    if self.is_of(connection) {
+                        self.daemon = None;
+                        if self.ends_idle && self.is_idle() {
+                            return Stopped::Idle;
+                        }
+                    }
+                }
+                Message::Running { answer } => {
+                    let running = self.recorded().await.into_iter().filter(|task| self.running.contains_key(&task.number()));
+                    let _ = answer.try_send(running.collect());
+                }
+                Message::Unneeded { task, if_unused } => {
+                    if self.running.get(&task).is_some_and(|running| !(if_unused && running.used)) {
+                        self.stop(task, StopWish::KILL).await;
+                    }
+                }
+                Message::Hold { volume, on, answer } => drop(answer.try_send(running::hold(&mut self.running, volume, on).await)),
+                Message::Cgroups(answer) => drop(answer.try_send(self.means.cgroups.clone())),
+                Message::Exec { task, answer } => {
+                    self.beside += 1;
+                    self.running.entry(task).and_modify(|running| running.used = true);
+                    let _ = answer.try_send(self.beside(task).await);
+                }
+                Message::Unpacking => self.beside += 1,
+                Message::ExecOver => {
+                    self.beside -= 1;
+                    self.when_idle();
+                }
+                Message::Renew(wish) => {
+                    self.renewal = Some(wish);
+                    // This ends the programs of `disco exec`: once the runner's program is replaced, it can no longer forward their input
+                    // and output.
+                    self.beside_over = async_channel::bounded(1);
+                    self.send_later(RENEWS_WITHIN, Message::RenewalLate);
+                }
+                Message::RenewalLate => {
+                    if let Some(wish) = self.renewal.take_if(|wish| wish.asked.elapsed() >= RENEWS_WITHIN) {
+                        let why = "this node is unpacking an image, starting a container or copying a volume: try again later";
+                        // If this fails, the process that asked is gone.
+                        let _ = wish.refuse(&io::Error::new(ErrorKind::TimedOut, why)).await;
+                    }
+                }
+                Message::Built { number, call, built } => {
+                    self.beside -= 1;
+                    self.means.tasks.held_files(number).into_iter().for_each(|event| self.tell(number, event));
+                    match (built, self.running.get_mut(&number)) {
+                        (Ok(()), Some(running)) => {
+                            running.has_begun = true;
+                            running.go_on_checking();
+                            let up = running.up(false);
+                            self.tell(number, up);
+                        }
+                        (Ok(()), None) => {}
+                        (Err(why), _) => {
+                            let forget = self.running.remove(&number).is_some_and(|running| running.forget);
+                            self.tell(number, TaskEvent::NotStarted { why });
+                            if forget {
+                                self.forget(number).await;
+                            }
+                        }
+                    }
+                    self.reply(Reply::Done(call));
+                    self.when_idle();
+                }
+                Message::Over(number, event) => {
+                    let forget = self.running.remove(&number).is_some_and(|running| running.forget);
+                    self.tell(number, event);
+                    if forget {
+                        self.forget(number).await;
+                    }
+                    self.when_idle();
+                }
+                Message::Listening(number, ports) => {
+                    if let Some(running) = self.running.get_mut(&number) {
+                        running.listening = Some(ports.clone());
+                        self.tell(number, TaskEvent::Listening(ports));
+                    }
+                }
+                Message::Linked(number) => self.running.get(&number).iter().for_each(|running| running.let_run()),
+                Message::Checked(number, failure) => {
+                    if let Some(checks) = self.running.get_mut(&number).and_then(|running| running.checks.as_mut()) {
+                        checks.note(number, failure.is_none(), &self.means.tasks).await;
+                        self.tell(number, TaskEvent::Checked { failure });
+                    }
+                }
+                Message::Lost(number, Lost { lines, bytes }) => self.tell(number, TaskEvent::OutputLost { lines, bytes }),
+                Message::Idle { starts } if self.starts == starts && self.is_idle() => return Stopped::Idle,
+                Message::Idle { .. } => {}
+            }
+            if self.replaced && self.is_idle() {
+                return Stopped::Idle;
+            }
+            if self.beside == 0
+                && let Some(wish) = self.renewal.take()
+            {
+                return Stopped::Renew(wish);
+            }
+        }
+        Stopped::Idle
+    }
+
+    fn is_of(&self, connection: u64) -> bool {
+        self.daemon.as_ref().is_some_and(|daemon| daemon.connection == connection)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.running.is_empty() && self.beside == 0
+    }
+
+    fn when_idle(&self) {
+        if !self.ends_idle || !self.is_idle() {
+            return;
+        }
+        self.send_later(IDLE, Message::Idle { starts: self.starts });
+    }
+
+    fn send_later(&self, after: Duration, message: Message) {
+        let messages = self.messages.clone();
+        let later = async move {
+            async_io::Timer::after(after).await;
+            let _ = messages.send(message).await;
+        };
+        self.spawner.spawn(later).detach();
+    }
+
+    /// Finds the tasks that were started by another runner, or by this process before its program was replaced.
+    pub async fn adopt(&mut self) {
+        for task in self.recorded().await.into_iter().filter(|task| task.exit.is_none()) {
+            let process = task.process().hold().unwrap_or_else(|error| {
+                log::warn!("cannot look for the process of task {}: {error}", task.id());
+                None
+            });
+            if process.is_some() {
+                log::info!("task {} still runs as process {}", task.id(), task.pid);
+            }
+            let (output, is_child) = (self.reopen(&task), task.process().is_child());
+            let reserved = container::reserve(&task);
+            let (number, is_stopping) = (task.number(), task.stopping.is_some());
+            let checks = Checks::of(&task, None, self.means.tasks.has_passed(number), &self.messages, &self.spawner);
+            self.attend(task, process, output, reserved, is_child, None);
+            if let Some(running) = self.running.get_mut(&number) {
+                (running.checks, running.has_begun) = (checks, !self.means.tasks.folder(number).join(TAKES_OVER).exists());
+                // Do not resume the health checks of a task that is being stopped.
+                if !is_stopping {
+                    running.go_on_checking();
+                }
+            }
+        }
+        self.when_idle();
+    }
+
+    async fn recorded(&self) -> Vec<TaskFile> {
+        let listed = self.means.tasks.clone();
+        let found = helpers::unblock(move || listed.list()).await.unwrap_or_else(|error| {
+            log::error!("cannot list the tasks on disk: {error}");
+            super::record::Found::default()
+        });
+        found.odd.iter().for_each(|odd| log::warn!("{odd}"));
+        found.tasks
+    }
+
+    /// Opens the pipe of a task that an earlier runner started. `None`: an older release started the task, so the task writes to its log
+    /// directly.
+    fn reopen(&self, task: &TaskFile) -> Option<Moving> {
+        let reader = pipe::open(&self.means.tasks.folder(task.number()).join(pipe::NAME)).ok()?;
+        Some(self.output.attend(&task.order, reader))
+    }
+
+    /// Reports the state of every task to a new daemon.
+    async fn join(&mut self, daemon: Daemon) {
+        let known = self.recorded().await;
+        let node = self.node.or(known.first().map(|task| task.node));
+        self.node = node.or(Some(daemon.node.node));
+        if self.node != Some(daemon.node.node) {
+            // This machine used to be a node of another cluster. In the new cluster, the same task numbers belong to other tasks.
+            self.replaced = true;
+            for task in known {
+                self.forget(task.number()).await;
+            }
+            // Dropping `daemon` ends the connection. The daemon keeps reconnecting until this runner has ended and a new one can
+            // start.
+            return;
+        }
+        self.daemon = Some(daemon);
+        for task in known {
+            let event = match self.running.get(&task.number()) {
+                Some(running) => running.up(true),
+                None => task.end(),
+            };
+            self.reply(Reply::Found { order: Box::new(task.order), event });
+        }
+        self.reply(Reply::AllFound { has_leases: true, keeps_files: true });
+        for (number, running) in &self.running {
+            running.listening.iter().for_each(|ports| self.tell(*number, TaskEvent::Listening(ports.clone())));
+            running
+                .checks
+                .iter()
+                .flat_map(Checks::summary)
+                .chain(self.means.tasks.held_files(*number))
+                .for_each(|event| self.tell(*number, event));
+        }
+    }
+
+    /// Carries out a call, and returns whether the call is complete. If it is not, `Message::Built` later reports its completion.
+    async fn carry_out(&mut self, id: u64, call: TaskCall, image: Option<Box<ImageConfig>>) -> bool {
+        match call {
+            TaskCall::Start { order, restarts, secrets } => {
+                return self.start(Request { order: *order, restarts, secrets, call: id, image }).await;
+            }
+            TaskCall::Stop { number, signal, timeout_ms, failure, drains } => {
+                self.stop(number, StopWish { signal, timeout_ms, failure, drains }).await
+            }
+            TaskCall::Pause { number, on } => {
+                if let Some(running) = self.running.get_mut(&number) {
+                    running.pause(number, on).await;
+                }
+            }
+            TaskCall::Secrets { number, secrets } => {
+                if let Some(checks) = self.running.get_mut(&number).and_then(|running| running.checks.as_mut()) {
+                    checks.take_secrets(secrets);
+                    checks.go_on();
+                }
+            }
+            TaskCall::Forget { number } => self.forget(number).await,
+            TaskCall::Lease { since_ms } => self.means.lease.renew(since_ms).await,
+            // The daemon fetches images.
+            TaskCall::Fetch { .. } | TaskCall::FetchNext { .. } => {}
+        }
+        true
+    }
+
+    /// Starts a task. Returns `true` if the outcome is already known (success or failure), and `false` if the task's container is still
+    /// being built. The build continues in the background, so that it does not delay other calls.
+    async fn start(&mut self, request: Request) -> bool {
+        let number = request.order.number;
+        if let Some(running) = self.running.get(&number) {
+            // The task is already running. Never start a second copy of it: report the running one.
+            self.tell(number, running.up(true));
+            return true;
+        }
+        if let Some(task) = self.record_of(number).await
+            && task.call == Some(request.call)
+        {
+            // The daemon repeats this call because it did not get the answer. The task has already run and ended.
+            self.tell(number, task.end());
+            return true;
+        }
+        let Some(node) = self.daemon.as_ref().map(|daemon| daemon.node.clone()) else { return true };
+        let taken: BTreeSet<u16> = self.running.values().flat_map(|running| running.ports.values().copied()).collect();
+        let means = self.means.clone();
+        self.starts += 1;
+        let secrets = request.secrets.clone();
+        let started = helpers::unblock(move || start::start(&node, &means, request, &taken)).await;
+        match started {
+            Ok((Started { task, process, output, reserved }, building)) => {
+                let (output, is_over) = (self.output.attend(&task.order, output), building.is_none());
+                let checks = Checks::of(&task, Some(secrets), false, &self.messages, &self.spawner);
+                self.attend(task, Some(process), Some(output), reserved, true, building);
+                let running = self.running.get_mut(&number).expect("it was just inserted");
+                running.checks = checks;
+                if is_over {
+                    running.go_on_checking();
+                    let up = running.up(false);
+                    self.tell(number, up);
+                } else {
+                    self.beside += 1;
+                }
+                is_over
+            }
+            Err(why) => {
+                self.tell(number, TaskEvent::NotStarted { why });
+                self.when_idle();
+                true
+            }
+        }
+    }
+
+    async fn beside(&self, number: TaskNumber) -> Result<Beside, String> {
+        if self.renewal.is_some() {
+            return Err("the program that runs the tasks is being replaced: try again".into());
+        }
+        let found = self.running.get(&number).map(|running| running.has_begun).zip(self.record_of(number).await);
+        let (has_begun, task) = found.ok_or_else(|| format!("task {} does not run", number.0))?;
+        let node = self.daemon.as_ref().map(|daemon| daemon.node.clone()).ok_or("no daemon is connected")?;
+        Ok(Beside { node, task, has_begun, means: self.means.clone(), over: self.beside_over.1.clone() })
+    }
+
+    async fn record_of(&self, number: TaskNumber) -> Option<TaskFile> {
+        let tasks = self.means.tasks.clone();
+        helpers::unblock(move || tasks.read(number)).await.ok().flatten()
+    }
+
+    /// Watches a task in the background until all its processes have ended.
+    fn attend(
+        &mut self,
+        task: TaskFile,
+        process: Option<ProcessHandle>,
+        output: Option<Moving>,
+        reserved: Reserved,
+        is_child: bool,
+        building: Option<Building>,
+    ) {
+        let ((stop, wishes), (linked, opened)) = (async_channel::bounded(4), async_channel::bounded(1));
+        let (number, kill) = (task.number(), stop.clone());
+        let lapse = self.means.lease.enforce(&task, move |why| drop(kill.try_send(StopWish { failure: Some(why), ..StopWish::KILL })));
+        self.running.insert(number, Running::new(&task, stop, linked, reserved, building.is_none()));
+        if single_of(&task.order.service).is_some() {
+            self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
+        }
+        // Tasks of older releases write to their logs directly, so the runner must keep these logs short. But a runner that runs as root
+        // leaves these logs alone, because root must not change files in a folder that another user controls.
+        let direct = if output.is_none() && *self.means.users == Users::Ours {
+            Some(self.output.logs.join(task_logs::folder_name(&task.order)))
+        } else {
+            None
+        };
+        let call = task.call.unwrap_or_default();
+        let (pid, looks) = (task.pid, (task.network.is_some() || task.is_relayed()).then(|| self.messages.clone()));
+        let watched = Watched { task, tasks: self.means.tasks.clone(), cgroups: self.means.cgroups.clone(), wishes, is_child, output };
+        let messages = self.messages.clone();
+        let watch = async move {
+            if let Some(building) = building {
+                let built = building.finish(opened, || !watched.wishes.is_empty()).await;
+                let failed = built.is_err();
+                let _ = messages.send(Message::Built { number, call, built }).await;
+                if failed {
+                    return;
+                }
+            }
+            let shorten = async {
+                match direct {
+                    Some(log) => task_logs::direct::keep_short(log).await,
+                    None => std::future::pending().await,
+                }
+            };
+            let look = async {
+                if let Some(messages) = looks {
+                    listening::watch(pid, |ports| drop(messages.try_send(Message::Listening(number, ports)))).await;
+                }
+                std::future::pending().await
+            };
+            let event = watched.until_ended(process).or(shorten).or(look).await;
+            let _ = messages.send(Message::Over(number, event)).await;
+        };
+        self.spawner.spawn(watch.or(lapse)).detach();
+    }
+
+    async fn stop(&mut self, number: TaskNumber, wish: StopWish) {
+        match self.running.get_mut(&number) {
+            Some(running) => running.stop(wish),
+            None => {
+                let task = self.record_of(number).await;
+                self.tell(number, task.map_or(TaskEvent::Ended(Exit::Unknown), |task| task.end()));
+            }
+        }
+    }
+
+    async fn forget(&mut self, number: TaskNumber) {
+        if let Some(running) = self.running.get_mut(&number) {
+            running.forget = true;
+            return self.stop(number, StopWish::KILL).await;
+        }
+        let tasks = self.means.tasks.clone();
+        if let Err(error) = helpers::unblock(move || tasks.forget(number)).await {
+            log::warn!("cannot delete the record of task {}: {error}", number.0);
+        }
+    }
+
+    fn tell(&self, number: TaskNumber, event: TaskEvent) {
+        self.reply(Reply::Task { number, event });
+    }
+
+    /// If no daemon is connected, the reply can be dropped: the next daemon to connect gets the state of every task.
+    fn reply(&self, reply: Reply) {
+        if let Some(daemon) = &self.daemon {
+            let _ = daemon.replies.try_send(reply);
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Reads the logs that a service's tasks have written on this node, and merges their lines in time order.
+//!
+//! The reader uses only the files on disk. So it also works on a node without a copy of the cluster's state, and for tasks that the cluster
+//! has already forgotten but whose logs still exist. It holds only one piece of each file in memory. Because it reads the disk, it runs on
+//! a helper thread (`Logs::on_disk`).
+
+use super::{
+    KeptLog, Logs,
+    file::{self, LogFile, Look},
+};
+use disco_model::{limits::TASK_LOG_LINE_BYTES_MAX, task::TaskNumber};
+use disco_os::{plain_file, wall_clock::wall_ms};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    fs::File,
+    io,
+    os::unix::fs::{FileExt, MetadataExt},
+    sync::Arc,
+};
+
+const PIECE: usize = 8 * 1024;
+/// One batch ends after this many lines, or earlier after this many bytes.
+const BATCH_LINES: usize = 64;
+const BATCH_BYTES: usize = 32 * 1024;
+
+/// Which lines are wanted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Wanted {
+    pub service: String,
+    /// `service.number` or the number alone; empty: all tasks.
+    pub task: String,
+    /// Hold back an unfinished last line until its line feed is written.
+    pub follow: bool,
+    /// Milliseconds since 1970; 0: from the beginning.
+    pub since_ms: u64,
+    /// Only this many of the newest lines of each task; 0: all.
+    pub tail: u32,
+}
+
+/// One line of a task, without its line feed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Line {
+    pub at_ms: u64,
+    /// `service.number`.
+    pub task: String,
+    pub text: Vec<u8>,
+    /// The offset at which the line ends in the log. It is the same each time the line is read.
+    pub end: u64,
+    /// If not 0, the line is not the task's: it says that this many bytes were deleted before they were read.
+    pub deleted: u64,
+}
+
+/// Reads the logs of all wanted tasks and merges their lines.
+pub struct Reader {
+    logs: Arc<Logs>,
+    wanted: Wanted,
+    cursors: Vec<Cursor>,
+    known: BTreeSet<TaskNumber>,
+}
+
+impl Reader {
+    /// Opens the logs of the wanted tasks.
+    pub fn open(logs: Arc<Logs>, wanted: Wanted) -> io::Result<Reader> {
+        let mut reader = Reader { logs, wanted, cursors: Vec::new(), known: BTreeSet::new() };
+        reader.find_new()?;
+        Ok(reader)
+    }
+
+    /// Opens the logs of new tasks. Closes deleted logs that were read to their end, because a deleted file occupies disk space for as long
+    /// as it is open.
+    pub fn find_new(&mut self) -> io::Result<()> {
+        self.cursors.retain(|cursor| !cursor.is_over());
+        for kept in self.logs.list(&self.known)? {
+            let id = format!("{}.{}", kept.service, kept.number.0);
+            let asked = self.wanted.task.is_empty() || self.wanted.task == id || self.wanted.task == kept.number.0.to_string();
+            if kept.service == self.wanted.service && asked {
+                match Cursor::open(id, &kept, &self.wanted) {
+                    Ok(cursor) => self.cursors.push(cursor),
+                    // The task was forgotten after its log was listed, has not written anything yet, or has put something else in the place
+                    // of its log. The next listing may find the log.
+                    Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidInput) => continue,
+                    Err(error) => return Err(error),
+                }
+            }
+            self.known.insert(kept.number);
+        }
+        Ok(())
+    }
+
+    /// The next lines, oldest first; empty if there are none now.
+    pub fn next_lines(&mut self) -> io::Result<VecDeque<Line>> {
+        let (mut lines, mut bytes) = (VecDeque::new(), 0);
+        while lines.len() < BATCH_LINES && bytes < BATCH_BYTES {
+            let Some(line) = self.next_line()? else { break };
+            bytes += line.text.len();
+            lines.push_back(line);
+        }
+        Ok(lines)
+    }
+
+    /// The oldest line that was not read yet; `None` if there is none now.
+    pub fn next_line(&mut self) -> io::Result<Option<Line>> {
+        let (since, follow) = (self.wanted.since_ms, self.wanted.follow);
+        for cursor in &mut self.cursors {
+            cursor.fill(since, follow)?;
+        }
+        let heads = self.cursors.iter_mut().filter(|cursor| cursor.head.is_some());
+        let earliest = heads.min_by_key(|cursor| cursor.head.as_ref().map(|line| line.at_ms));
+        Ok(earliest.and_then(|cursor| cursor.head.take()))
+    }
+}
+
+struct Cursor {
+    id: String,
+    source: LogFile,
+    file: File,
+    /// The file offset of the first byte that is not in `piece` yet.
+    offset: u64,
+    piece: Vec<u8>,
+    /// How many bytes were deleted before this reader could read them. The reader reports this number in an extra line before it continues.
+    missed: u64,
+    looks: Vec<Look>,
+    head: Option<Line>,
+}
+
+impl Cursor {
+    fn open(id: String, kept: &KeptLog, wanted: &Wanted) -> io::Result<Cursor> {
+        let source = LogFile::in_folder(&kept.folder);
+        let file = plain_file::open(&source.log)?;
+        let (looks, begin) = (source.looks()?, file::begin(&file)?);
+        let mut offset = if wanted.tail == 0 { begin } else { tail(&file, begin, file.metadata()?.len(), wanted.tail)? };
+        // Skip lines that ended before `since_ms`. A `Look` records how long the log was at a certain time. Stop at the first look at or
+        // after `since_ms`, because if the clock was set back, looks further on in the list may have earlier times.
+        if let Some(old) = looks.iter().take_while(|look| look.at_ms < wanted.since_ms).last() {
+            // `+ 1`: if the log ended with a line feed at that look, the next line begins right after it.
+            offset = offset.max(tail(&file, begin, old.length + 1, 1)?);
+        }
+        Ok(Cursor { id, looks, source, file, offset, piece: Vec::new(), missed: 0, head: None })
+    }
+
+    /// Whether the log was deleted and has been read to its end. If so, an unfinished last line will never get its line feed.
+    fn is_over(&self) -> bool {
+        self.head.is_none() && self.file.metadata().is_ok_and(|about| about.nlink() == 0 && about.len() <= self.offset)
+    }
+
+    fn fill(&mut self, since_ms: u64, follow: bool) -> io::Result<()> {
+        while self.head.is_none() {
+            if self.missed > 0 {
+                let deleted = std::mem::take(&mut self.missed);
+                let text = format!("disco: {deleted} bytes of this log were deleted before they were read");
+                let at_ms = self.time_of(self.offset)?;
+                self.head = Some(Line { at_ms, task: self.id.clone(), text: text.into_bytes(), end: self.offset, deleted });
+                return Ok(());
+            }
+            let end = self.piece.iter().take(TASK_LOG_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
+            let (text, rest) = match end {
+                Some(end) => (end, end + 1),
+                None if self.piece.len() >= TASK_LOG_LINE_BYTES_MAX => (TASK_LOG_LINE_BYTES_MAX, TASK_LOG_LINE_BYTES_MAX),
+                None if self.read_more()? => continue,
+                None if follow || self.piece.is_empty() => return Ok(()),
+                None => (self.piece.len(), self.piece.len()),
+            };
+            let ends_at = self.offset - (self.piece.len() - rest) as u64;
+            let at_ms = self.time_of(ends_at)?;
+            if at_ms >= since_ms {
+                self.head = Some(Line { at_ms, task: self.id.clone(), text: self.piece[..text].to_vec(), end: ends_at, deleted: 0 });
+            }
+            self.piece.drain(..rest);
+        }
+        Ok(())
+    }
+
+    fn read_more(&mut self) -> io::Result<bool> {
+        let length = self.file.metadata()?.len();
+        if length < self.offset {
+            // The log was truncated to zero, which happens on file systems that cannot punch holes.
+            (self.offset, self.piece) = (0, Vec::new());
+        }
+        let mut piece = vec![0; PIECE];
+        let read = self.file.read_at(&mut piece, self.offset)?;
+        // Find the log's beginning only after reading. The log's oldest part may be deleted during our read. In that case we have read
+        // zeros, and must discard them.
+        let begin = file::begin(&self.file)?.min(length);
+        if begin > self.offset {
+            self.missed += begin - self.offset + self.piece.len() as u64;
+            (self.offset, self.piece) = (begin, Vec::new());
+            return Ok(true);
+        }
+        self.piece.extend_from_slice(&piece[..read]);
+        self.offset += read as u64;
+        Ok(read > 0)
+    }
+
+    /// Returns the time of the first `Look` at which the log was at least `end` bytes long. Returns the current time if there is no such
+    /// look yet.
+    fn time_of(&mut self, end: u64) -> io::Result<u64> {
+        if self.looks.last().is_none_or(|look| look.length < end) {
+            self.looks = self.source.looks()?;
+        }
+        let after = self.looks.partition_point(|look| look.length < end);
+        Ok(self.looks.get(after).map_or_else(wall_ms, |look| look.at_ms))
+    }
+}
+
+/// Returns the offset at which the last `lines` lines begin. Considers only the part of the file from offset `begin` to offset `length`.
+fn tail(file: &File, begin: u64, length: u64, lines: u32) -> io::Result<u64> {
+    let (mut at, mut left) = (length, u64::from(lines));
+    let mut piece = vec![0; PIECE];
+    while at > begin {
+        let from = at.saturating_sub(PIECE as u64).max(begin);
+        let read = file.read_at(&mut piece[..(at - from) as usize], from)?;
+        for index in (0..read).rev() {
+            let offset = from + index as u64;
+            // The very last line feed ends the newest line; no line begins after it.
+            if piece[index] == b'\n' && offset + 1 < length {
+                left -= 1;
+                if left == 0 {
+                    return Ok(offset + 1);
+                }
+            }
+        }
+        at = from;
+    }
+    Ok(begin)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{fs, path::Path};
+
+    /// Returns the offset at which the reader started, and the lines.
+    fn read(folder: &Path, since_ms: u64, tail: u32) -> (u64, Vec<Line>) {
+        let kept = KeptLog { number: TaskNumber(1), service: "web".into(), folder: folder.to_owned() };
+        let wanted = Wanted { since_ms, tail, ..Wanted::default() };
+        let mut cursor = Cursor::open("web.1".into(), &kept, &wanted).expect("the disk works");
+        let begin = cursor.offset;
+        let mut next = || {
+            cursor.fill(since_ms, false).expect("the disk works");
+            cursor.head.take()
+        };
+        (begin, std::iter::from_fn(&mut next).collect())
+    }
+
+    #[test]
+    fn a_reader_that_the_log_has_outgrown_is_told_how_much_it_has_missed() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let log = LogFile::in_folder(folder.path());
+        fs::write(&log.log, "first\n").expect("the disk works");
+        let kept = KeptLog { number: TaskNumber(1), service: "web".into(), folder: folder.path().to_owned() };
+        let mut cursor = Cursor::open("web.1".into(), &kept, &Wanted::default()).expect("the disk works");
+        fs::write(&log.log, "a line\n".repeat(1_500_000)).expect("the disk works");
+        cursor.fill(0, false).expect("the disk works");
+        let deleted = cursor.head.expect("there is a line").deleted;
+        assert!(deleted > 0 && deleted == log.begin().expect("the disk works"), "{deleted}");
+    }
+
+    #[test]
+    fn lines_since_a_time_are_found_without_reading_older_ones() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let log = LogFile::in_folder(folder.path());
+        let (long, many) = ("x".repeat(TASK_LOG_LINE_BYTES_MAX * 5 / 2), "a line\n".repeat(5_000));
+        // An unfinished line, a line above the maximum length, and a clock that was set back.
+        let grown = [
+            (10, "one\ntwo\n"),
+            (20, "thr"),
+            (30, "ee\nfour\n"),
+            (40, &long),
+            (50, "x\nfive\n"),
+            (45, &many),
+            (60, "six\n\nseven\n"),
+            (70, "8"),
+        ];
+        let mut text = String::new();
+        for (at_ms, more) in grown {
+            text.push_str(more);
+            fs::write(&log.log, &text).expect("the disk works");
+            log.look(at_ms).expect("the disk works");
+        }
+        for tail in [0, 1, 3, 5_003, 5_005] {
+            let (_, all) = read(folder.path(), 0, tail);
+            for since_ms in (0..=75).step_by(5) {
+                let newer: Vec<&Line> = all.iter().filter(|line| line.at_ms >= since_ms).collect();
+                assert!(read(folder.path(), since_ms, tail).1.iter().eq(newer), "the newest {tail} since {since_ms}");
+            }
+        }
+        assert_eq!(read(folder.path(), 0, 0).1[2].text, b"three");
+        assert_eq!(read(folder.path(), 30, 0).0, 8, "reading must start at the line that was unfinished at the previous look");
+        assert!(read(folder.path(), 70, 0).0 > 35_000, "older lines must not be read");
+    }
+}

@@ -1,0 +1,77 @@
+//! Measures, deletes, copies or imports the data of a volume, without starting a container.
+
+use super::{
+    container::volumes,
+    copying, layers,
+    message::Message,
+    storage::{delete, device, disk, look},
+};
+use async_channel::Sender;
+use disco_model::{
+    ids::ClusterId,
+    runner::{VOLUMES, VolumeAnswer, VolumeData, VolumeWork},
+};
+use disco_os::{frame, helpers};
+use smol::Async;
+use std::{
+    fs, io,
+    os::unix::{fs::DirBuilderExt, net::UnixStream},
+    path::Path,
+};
+
+/// Carries out one request and answers it. `runner`: the runner's folder. `name`: the volume's full name. `size`: the size of the new
+/// volume, for `VolumeWork::Fill`.
+///
+/// # Errors
+/// The connection broke, or the process that fills a volume cannot be started.
+pub(super) async fn serve(
+    runner: &Path,
+    stream: &Async<UnixStream>,
+    (cluster, device): (ClusterId, Option<String>),
+    (name, number): (&str, u64),
+    (work, size): (VolumeWork, Option<u64>),
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let folder = runner.join(VOLUMES);
+    let provided = helpers::unblock(move || device::provide(&folder, device.as_deref())).await;
+    let path = match provided.and_then(|()| volumes::path_of(runner, cluster, name, number)) {
+        Ok(path) => path,
+        Err(why) => return frame::send(&mut &*stream, &VolumeAnswer::Refused(why)).await,
+    };
+    let answer = match work {
+        VolumeWork::Look => {
+            helpers::unblock(move || look(&path)).await.map_or_else(|error| VolumeAnswer::Refused(error.to_string()), VolumeAnswer::Data)
+        }
+        VolumeWork::Delete => match helpers::unblock(move || delete(&path)).await {
+            Ok(()) => VolumeAnswer::Data(VolumeData::default()),
+            Err(error) => VolumeAnswer::Refused(error.to_string()),
+        },
+        VolumeWork::Disk => {
+            let order = frame::receive(&mut &*stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let done = helpers::unblock(move || disk::carry_out(&path, &order)).await;
+            done.map_or_else(|error| VolumeAnswer::Refused(error.to_string()), |()| VolumeAnswer::Data(VolumeData::default()))
+        }
+        VolumeWork::Copy => {
+            if let Some(around) = path.parent() {
+                fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
+            }
+            let status = copying::copy(runner, stream, path.into_os_string(), number, messages).await?;
+            // `status` is set only if the copy process failed. The daemon needs no error reply, because it notices that the connection ends
+            // early.
+            if let Some(status) = status {
+                log::warn!("the process that copies volumes has failed ({status:?})");
+            }
+            return Ok(());
+        }
+        VolumeWork::Fill => {
+            if let Some(around) = path.parent() {
+                fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
+            }
+            let arguments = [path.into_os_string()].into_iter().chain(size.map(|bytes| bytes.to_string().into()));
+            let status = layers::hand_over(stream, "__fill", arguments, None).await?;
+            let Some(status) = status else { return Ok(()) };
+            VolumeAnswer::Refused(format!("the process that fills volumes has failed ({status:?})"))
+        }
+    };
+    frame::send(&mut &*stream, &answer).await
+}

@@ -1,0 +1,334 @@
+//! The native functions from which `prelude.js` builds the objects that scripts see: for example timers, `fetch`, `run`, and requests to
+//! the host. The host is the parent process, which started this process to run the script. Boa is the JavaScript engine.
+//!
+//! Each asynchronous request gets a number, and the script gets a promise for it. The `Bridge` stores the promise's resolve and reject
+//! functions under that number. The answer arrives later as an [`Event`] with the same number. So while a request is open, no Rust future
+//! is pending and nothing borrows the engine.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    env,
+    rc::Rc,
+    sync::mpsc::Sender,
+    time::{Duration, Instant},
+};
+
+use boa_engine::{
+    Context, JsArgs, JsError, JsNativeError, JsResult, JsString, JsValue, NativeFunction,
+    builtins::promise::ResolvingFunctions,
+    js_string,
+    object::{
+        FunctionObjectBuilder, JsObject,
+        builtins::{JsFunction, JsPromise},
+    },
+};
+use serde_json::Value;
+
+use super::{
+    console::{self, Console},
+    fetch,
+    jobs::Jobs,
+    lane::Lane,
+    line::{Event, Line},
+    run,
+    trouble::describe,
+};
+use crate::{
+    frame::{Home, Mode, ToHost},
+    spec,
+};
+use disco_model::{
+    duration::duration_ms,
+    limits::{EVERY_MS_MIN, FETCHES_MAX, NODES_MAX, REGISTRATIONS_MAX, SCRIPT_REQUESTS_MAX, SCRIPT_VALUE_DEPTH_MAX, TASKS_MAX},
+};
+
+/// The state that all native functions share. There is one per process, and it is stored in Boa's context, where each function looks it up.
+pub struct Bridge {
+    pub jobs: Rc<Jobs>,
+    pub line: Line,
+    pub mode: Cell<Mode>,
+    pub console: RefCell<Console>,
+    events: Sender<Event>,
+    requests: RefCell<BTreeMap<u64, Request>>,
+    last_request: Cell<u64>,
+    pub fetches: Lane,
+    pub commands: Lane,
+    rehearsal: bool,
+    pub home: Option<Home>,
+    started: Instant,
+}
+
+struct Request {
+    /// The name of the call in error messages, for example `cluster.scale()` or `fetch()`.
+    what: String,
+    resolvers: ResolvingFunctions,
+}
+
+impl Bridge {
+    pub fn new(jobs: Rc<Jobs>, line: Line, events: Sender<Event>, home: Option<Home>, commands_max: usize, rehearsal: bool) -> Bridge {
+        Bridge {
+            jobs,
+            line,
+            mode: Cell::new(Mode::Client),
+            console: RefCell::default(),
+            events,
+            requests: RefCell::default(),
+            last_request: Cell::new(0),
+            fetches: Lane::new(FETCHES_MAX),
+            commands: Lane::new(commands_max),
+            rehearsal,
+            home,
+            started: Instant::now(),
+        }
+    }
+
+    /// Whether the script is waiting for an answer from the host, or for the result of a `fetch` or `run`.
+    pub fn waits_for_requests(&self) -> bool {
+        !self.requests.borrow().is_empty()
+    }
+
+    /// Resolves or rejects the promise of request `id`. Does nothing if the request was forgotten meanwhile.
+    pub fn settle(&self, id: u64, result: Result<Value, String>, context: &mut Context) -> JsResult<()> {
+        let Some(Request { resolvers, .. }) = self.requests.borrow_mut().remove(&id) else { return Ok(()) };
+        let (function, value) = match result {
+            Ok(value) => (resolvers.resolve, JsValue::from_json(&value, context)?),
+            Err(reason) => (resolvers.reject, JsString::from(reason.as_str()).into()),
+        };
+        function.call(&JsValue::undefined(), &[value], context).map(|_| ())
+    }
+
+    /// Forgets all open requests, so that `settle` ignores later answers to them.
+    pub fn forget_requests(&self) {
+        self.requests.take();
+    }
+
+    pub fn show(&self, lines: console::Lines) {
+        for (level, text) in lines {
+            self.line.send(&ToHost::Console { level: level.to_owned(), text });
+        }
+    }
+
+    fn request(&self, what: String, context: &mut Context) -> JsResult<(u64, JsPromise)> {
+        let mut requests = self.requests.borrow_mut();
+        if requests.len() == SCRIPT_REQUESTS_MAX {
+            let first = requests.values().next().map_or("", |r| r.what.as_str());
+            return Err(JsNativeError::range()
+                .with_message(format!(
+                    "{what}: too many calls at once: {SCRIPT_REQUESTS_MAX} others still wait for their result (the first is {first})"
+                ))
+                .into());
+        }
+        let (promise, resolvers) = JsPromise::new_pending(context);
+        self.last_request.set(self.last_request.get() + 1);
+        requests.insert(self.last_request.get(), Request { what, resolvers });
+        Ok((self.last_request.get(), promise))
+    }
+}
+
+/// The function type that Boa requires.
+type Native = fn(&JsValue, &[JsValue], &mut Context) -> JsResult<JsValue>;
+
+fn bridge(context: &Context) -> Rc<Bridge> {
+    context.get_data::<Rc<Bridge>>().expect("engine.rs inserts the bridge before any script runs").clone()
+}
+
+/// Creates the object `native` for `prelude.js`.
+pub fn native(context: &mut Context) -> JsResult<JsObject> {
+    let native = JsObject::with_object_proto(context.intrinsics());
+    let functions: [(&str, Native); 14] = [
+        ("host", host),
+        ("fetch", fetch_url),
+        ("run", run_program),
+        ("set_timer", set_timer),
+        ("clear_timer", clear_timer),
+        ("now", now),
+        ("console", console),
+        ("env", environment),
+        ("mode", mode),
+        ("check_service", check_service),
+        ("check_key", check_key),
+        ("check_backups", check_backups),
+        ("display", display),
+        ("duration_ms", duration),
+    ];
+    for (name, function) in functions {
+        let function = FunctionObjectBuilder::new(context.realm(), NativeFunction::from_fn_ptr(function)).name(js_string!(name)).build();
+        native.set(js_string!(name), function, true, context)?;
+    }
+    for (name, limit) in [("nodes_max", NODES_MAX), ("tasks_max", TASKS_MAX), ("registrations_max", REGISTRATIONS_MAX)] {
+        native.set(js_string!(name), i32::try_from(limit).expect("limits.rs keeps it small"), true, context)?;
+    }
+    native.set(js_string!("every_ms_min"), EVERY_MS_MIN, true, context)?;
+    let bridge = bridge(context);
+    let project = bridge.home.as_ref().map_or("", |home| home.project.as_str());
+    native.set(js_string!("project"), JsString::from(project), true, context)?;
+    Ok(native)
+}
+
+/// `host(op, JSON of the arguments)`: returns a promise of the host's answer.
+fn host(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let (op, bridge) = (string(args, 0, context)?, bridge(context));
+    let args = json(args, 1, context)?;
+    let (id, promise) = bridge.request(format!("{op}()"), context)?;
+    if let Err(e) = bridge.line.try_send(&ToHost::Operation { id, op: op.clone(), args }) {
+        bridge.settle(id, Err(format!("{op}(): {e}")), context)?;
+    }
+    Ok(promise.into())
+}
+
+/// Starts an operation that this process carries out without the host (`fetch`, `run`). Returns a promise of its result.
+fn outside(what: &str, context: &mut Context, begin: impl FnOnce(&Bridge, u64)) -> JsResult<JsValue> {
+    let bridge = bridge(context);
+    let (id, promise) = bridge.request(what.to_owned(), context)?;
+    if bridge.rehearsal {
+        bridge.settle(id, Err(format!("{what} does not run in `disco plan`, because it could change something")), context)?;
+    } else {
+        begin(&bridge, id);
+    }
+    Ok(promise.into())
+}
+
+fn fetch_url(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let request = json(args, 0, context)?;
+    outside("fetch()", context, |bridge, id| {
+        let events = bridge.events.clone();
+        bridge.fetches.start(Box::new(move || fetch::start(request, move |result| drop(events.send(Event::Fetched { id, result })))));
+    })
+}
+
+fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let request = json(args, 0, context)?;
+    outside("run()", context, |bridge, id| {
+        let events = bridge.events.clone();
+        bridge.commands.start(Box::new(move || run::start(request, move |result| drop(events.send(Event::Ran { id, result })))));
+    })
+}
+
+fn set_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let body = args.get_or_undefined(0).as_object().and_then(JsFunction::from_object);
+    let body = body.ok_or_else(|| JsNativeError::typ().with_message("the first argument of a timer must be a function"))?;
+    let ms = args.get_or_undefined(1).to_number(context)?;
+    // NaN and negative numbers mean "now", as in browsers. The longest delay is a year.
+    let delay = Duration::from_secs_f64((ms / 1000.0).clamp(0.0, 366.0 * 86_400.0).max(0.0));
+    bridge(context).jobs.set_timer(body, delay, Instant::now()).map(JsValue::from)
+}
+
+fn clear_timer(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let id = args.get_or_undefined(0).to_u32(context)?;
+    bridge(context).jobs.clear_timer(id);
+    Ok(JsValue::undefined())
+}
+
+/// Milliseconds since the process started, from a monotonic clock.
+fn now(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    Ok(JsValue::from(bridge(context).started.elapsed().as_secs_f64() * 1000.0))
+}
+
+fn console(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let level = match string(args, 0, context)?.as_str() {
+        "info" => "info",
+        "warn" => "warn",
+        "error" => "error",
+        "debug" => "debug",
+        _ => "log",
+    };
+    let bridge = bridge(context);
+    let words: Vec<String> = args.iter().skip(1).map(|value| shown(value, context)).collect();
+    let lines = bridge.console.borrow_mut().handle_line(level, words.join(" "), Instant::now());
+    bridge.show(lines);
+    Ok(JsValue::undefined())
+}
+
+fn shown(value: &JsValue, context: &mut Context) -> String {
+    if let Some(text) = value.as_string() {
+        return text.to_std_string_lossy();
+    }
+    if value.as_object().is_some_and(|object| object.is::<boa_engine::builtins::error::Error>()) {
+        let trouble = describe(JsError::from_opaque(value.clone()), context);
+        return if trouble.stack.is_empty() { trouble.message } else { format!("{}\n{}", trouble.message, trouble.stack) };
+    }
+    value.display().to_string()
+}
+
+fn environment(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let variables = JsObject::with_object_proto(context.intrinsics());
+    for (name, value) in env::vars_os() {
+        // Skip variables whose name or value is not valid UTF-8.
+        if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string()) {
+            variables.create_data_property(JsString::from(name.as_str()), JsString::from(value.as_str()), context)?;
+        }
+    }
+    Ok(variables.into())
+}
+
+/// `client`, `recording` or `live`.
+fn mode(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let mode = match bridge(context).mode.get() {
+        Mode::Client => js_string!("client"),
+        Mode::Recording => js_string!("recording"),
+        Mode::Live => js_string!("live"),
+    };
+    Ok(mode.into())
+}
+
+/// `check_service(name, JSON of the spec)`: throws if the spec is wrong. The check happens while the script's call is still on the stack,
+/// so that the exception points to the script's line. Returns a normalized text, which is identical for equivalent specs.
+fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let (name, spec) = (string(args, 0, context)?, json(args, 1, context)?);
+    let spec = spec::parse(&name, &spec).map_err(|why| JsNativeError::typ().with_message(why))?;
+    Ok(JsString::from(format!("{spec:?}").as_str()).into())
+}
+
+/// `check_backups(JSON)`: throws if the options of `cluster.volume()` or `cluster.backups()` are wrong.
+fn check_backups(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    spec::backups::read(&json(args, 0, context)?).map_err(|why| JsNativeError::typ().with_message(why))?;
+    Ok(JsValue::undefined())
+}
+
+/// `check_key(key)`, `check_key(key, value)`: throws if the key or the value is not allowed.
+fn check_key(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    let key = string(args, 0, context)?;
+    let checked = match args.get(1) {
+        Some(_) => spec::check_value(&key, &string(args, 1, context)?),
+        None => spec::check_key(&key),
+    };
+    checked.map_err(|why| JsNativeError::range().with_message(why))?;
+    Ok(JsValue::undefined())
+}
+
+/// Formats a value as the console shows it.
+fn display(_: &JsValue, args: &[JsValue], _: &mut Context) -> JsResult<JsValue> {
+    Ok(JsString::from(args.get_or_undefined(0).display().to_string().as_str()).into())
+}
+
+/// `duration_ms(text)`: `undefined` if the text is not a duration.
+fn duration(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    Ok(duration_ms(&string(args, 0, context)?).map_or_else(JsValue::undefined, JsValue::from))
+}
+
+fn string(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<String> {
+    Ok(args.get_or_undefined(index).to_string(context)?.to_std_string_lossy())
+}
+
+/// Parses an argument that is JSON text. The nesting depth is checked here, before the value is sent, so that the script gets an exception
+/// that it can catch.
+fn json(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<Value> {
+    let text = string(args, index, context)?;
+    let value = serde_json::from_str(&text).map_err(|e| JsNativeError::typ().with_message(format!("cannot pass these arguments: {e}")))?;
+    check_depth(&value, 0).map_err(|why| JsNativeError::range().with_message(why))?;
+    Ok(value)
+}
+
+/// # Errors
+/// The value is nested deeper than [`SCRIPT_VALUE_DEPTH_MAX`].
+pub fn check_depth(value: &Value, depth: usize) -> Result<(), String> {
+    if depth > SCRIPT_VALUE_DEPTH_MAX {
+        return Err(format!("a value is nested deeper than {SCRIPT_VALUE_DEPTH_MAX} levels"));
+    }
+    match value {
+        Value::Array(items) => items.iter().try_for_each(|item| check_depth(item, depth + 1)),
+        Value::Object(fields) => fields.values().try_for_each(|item| check_depth(item, depth + 1)),
+        _ => Ok(()),
+    }
+}

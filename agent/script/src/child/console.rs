@@ -1,0 +1,141 @@
+//! Limits how much a script may print.
+//!
+//! A person can read about ten lines a second, and a terminal shows about fifty lines at once. But a script in a loop prints ten thousand
+//! lines a second. So only the first [`SCRIPT_CONSOLE_LINES_PER_SECOND_MAX`] lines of each second are passed on. The others are counted,
+//! and the count is printed at the end of the second, or when the run ends. A run is one load of a module or one call of a function. The
+//! total output of a run is also limited in bytes.
+
+use std::time::{Duration, Instant};
+
+use disco_model::limits::{SCRIPT_CONSOLE_BYTES_MAX, SCRIPT_CONSOLE_LINE_BYTES_MAX, SCRIPT_CONSOLE_LINES_PER_SECOND_MAX};
+
+const WINDOW: Duration = Duration::from_secs(1);
+
+/// The output of one run.
+#[derive(Debug, Default)]
+pub struct Console {
+    window_start: Option<Instant>,
+    in_window: usize,
+    dropped: u64,
+    bytes: usize,
+    full: bool,
+}
+
+/// Lines to print, in order.
+pub type Lines = Vec<(&'static str, String)>;
+
+impl Console {
+    pub fn handle_line(&mut self, level: &'static str, mut text: String, now: Instant) -> Lines {
+        let mut lines = Lines::new();
+        if self.window_end().is_none_or(|end| now >= end) {
+            if !self.full {
+                lines.extend(self.take_dropped());
+            }
+            self.window_start = Some(now);
+            self.in_window = 0;
+        }
+        if self.full || self.in_window == SCRIPT_CONSOLE_LINES_PER_SECOND_MAX {
+            self.dropped += 1;
+            return lines;
+        }
+        truncate(&mut text, SCRIPT_CONSOLE_LINE_BYTES_MAX);
+        self.in_window += 1;
+        self.bytes += text.len();
+        if self.bytes > SCRIPT_CONSOLE_BYTES_MAX {
+            self.full = true;
+            self.dropped += 1;
+            lines.push((
+                "warn",
+                format!("… more than {} KiB were printed: the rest of this run's output is dropped", SCRIPT_CONSOLE_BYTES_MAX / 1024),
+            ));
+        } else {
+            lines.push((level, text));
+        }
+        lines
+    }
+
+    /// The time at which `handle_tick` will have a line to print.
+    pub fn poll_deadline(&self) -> Option<Instant> {
+        if self.dropped > 0 && !self.full { self.window_end() } else { None }
+    }
+
+    pub fn handle_tick(&mut self, now: Instant) -> Lines {
+        if self.poll_deadline().is_some_and(|at| now >= at) { self.take_dropped() } else { Lines::new() }
+    }
+
+    /// Ends this run; the next one starts with fresh limits.
+    pub fn finish(&mut self) -> Lines {
+        let last = self.take_dropped();
+        *self = Console::default();
+        last
+    }
+
+    fn window_end(&self) -> Option<Instant> {
+        self.window_start.map(|start| start + WINDOW)
+    }
+
+    fn take_dropped(&mut self) -> Lines {
+        match std::mem::take(&mut self.dropped) {
+            0 => Lines::new(),
+            1 => vec![("warn", "… 1 line dropped".to_owned())],
+            n => vec![("warn", format!("… {} lines dropped", thousands(n)))],
+        }
+    }
+}
+
+/// If the text is longer than `bytes_max` bytes, cuts it to at most that length and appends `…`.
+pub fn truncate(text: &mut String, bytes_max: usize) {
+    if text.len() > bytes_max {
+        let mut end = bytes_max;
+        while !text.is_char_boundary(end) {
+            end -= 1;
+        }
+        text.truncate(end);
+        text.push('…');
+    }
+}
+
+/// Formats a number with separators, for example 9,800.
+fn thousands(n: u64) -> String {
+    let digits = n.to_string();
+    let mut text = String::new();
+    for (i, digit) in digits.chars().enumerate() {
+        if i > 0 && (digits.len() - i).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_lines_are_replaced_by_their_number() {
+        let (mut console, start) = (Console::default(), Instant::now());
+        let shown: usize = (0..10_000).map(|i| console.handle_line("log", format!("line {i}"), start).len()).sum();
+        assert_eq!(shown, SCRIPT_CONSOLE_LINES_PER_SECOND_MAX);
+        assert_eq!(console.handle_tick(start + WINDOW / 2), Lines::new());
+        assert_eq!(console.poll_deadline(), Some(start + WINDOW));
+        assert_eq!(console.handle_tick(start + WINDOW), [("warn", "… 9,800 lines dropped".to_owned())]);
+        assert_eq!(console.handle_line("log", "again".into(), start + WINDOW), [("log", "again".to_owned())]);
+        assert_eq!(console.finish(), Lines::new());
+    }
+
+    #[test]
+    fn the_bytes_of_a_run_and_of_a_line_are_limited() {
+        let (mut console, mut now) = (Console::default(), Instant::now());
+        let mut bytes = 0;
+        for _ in 0..1000 {
+            now += WINDOW;
+            for (level, text) in console.handle_line("log", "ü".repeat(SCRIPT_CONSOLE_LINE_BYTES_MAX), now) {
+                bytes += if level == "log" { text.len() } else { 0 };
+            }
+        }
+        assert!(bytes <= SCRIPT_CONSOLE_BYTES_MAX && bytes > SCRIPT_CONSOLE_BYTES_MAX / 2, "{bytes}");
+        assert!(console.finish()[0].1.ends_with("lines dropped"));
+        assert_eq!(console.handle_line("log", "next run".into(), now).len(), 1);
+    }
+}

@@ -1,0 +1,323 @@
+//! Runs one script in one context of Boa, the JavaScript engine. Loads the module, calls its hooks (exported functions), and reports errors
+//! with their source location.
+//!
+//! A process has one engine and never drops it: Boa frees the memory of a loaded module only when the process ends. Boa also cannot limit
+//! a script's memory and time. So this process runs with a memory limit, and its parent process (the host) limits the time.
+
+use std::{path::Path, rc::Rc};
+
+use boa_engine::{
+    Context, JsError, JsNativeError, JsResult, JsString, JsValue, Source,
+    builtins::promise::PromiseState,
+    context::ContextBuilder,
+    js_string,
+    object::{
+        JsObject,
+        builtins::{JsFunction, JsPromise},
+    },
+    property::PropertyKey,
+};
+use serde_json::Value;
+
+use super::{
+    bindings::{self, Bridge},
+    console,
+    jobs::Hooks,
+    loader::Loader,
+    trouble::{EXPRESSION_NAME, PRELUDE_NAME, Trouble, describe, shortened},
+};
+use crate::frame::{Arg, Mode, Modules, Target};
+use disco_model::limits::SCRIPT_PRINTED_BYTES_MAX;
+
+const PRELUDE: &str = include_str!("prelude.js");
+
+pub struct Engine {
+    context: Context,
+    bridge: Rc<Bridge>,
+    loader: Rc<Loader>,
+    prelude: Prelude,
+    exports: Option<JsObject>,
+    cluster: Option<JsValue>,
+}
+
+/// The functions of `prelude.js` that this engine calls. Scripts do not use them.
+struct Prelude {
+    options_of: JsFunction,
+    encode: JsFunction,
+    declared: JsFunction,
+    registered: JsFunction,
+    plain_cluster: JsFunction,
+    print: JsFunction,
+    named: JsFunction,
+}
+
+/// The state of a load or a call.
+pub enum Progress {
+    Running,
+    Returned(JsValue),
+    Failed(Trouble),
+}
+
+impl Engine {
+    /// # Errors
+    /// `prelude.js` has a bug (which the tests should catch).
+    pub fn new(bridge: Rc<Bridge>, modules: Modules) -> JsResult<Engine> {
+        let loader = Rc::new(Loader::new(modules));
+        let mut context = ContextBuilder::new()
+            .job_executor(Rc::clone(&bridge.jobs))
+            .host_hooks(Rc::new(Hooks(Rc::clone(&bridge.jobs))))
+            .module_loader(Rc::clone(&loader))
+            .can_block(false)
+            .build()?;
+        context.insert_data(Rc::clone(&bridge));
+        let native = bindings::native(&mut context)?;
+        let prelude = context.eval(Source::from_bytes(PRELUDE).with_path(Path::new(PRELUDE_NAME)))?;
+        let made = function(&prelude)?.call(&JsValue::undefined(), &[native.into()], &mut context)?;
+        let made = object(&made)?;
+        let modules = object(&made.get(js_string!("modules"), &mut context)?)?;
+        for key in modules.own_property_keys(&mut context)? {
+            let exports = object(&modules.get(key.clone(), &mut context)?)?;
+            loader.register(&key.to_string(), &exports, &mut context)?;
+        }
+        let mut part = |name: &str| function(&made.get(js_string!(name), &mut context)?);
+        let prelude = Prelude {
+            options_of: part("options_of")?,
+            encode: part("encode")?,
+            declared: part("declared")?,
+            registered: part("registered")?,
+            plain_cluster: part("plain_cluster")?,
+            print: part("print")?,
+            named: part("named")?,
+        };
+        Ok(Engine { context, bridge, loader, prelude, exports: None, cluster: None })
+    }
+
+    /// Starts to evaluate a module. Pass the returned promise to `progress` until it settles; afterwards `hooks` names the exported
+    /// functions.
+    ///
+    /// # Errors
+    /// The file cannot be read or parsed, or a timer's function has thrown an exception.
+    pub fn load(&mut self, file: &str) -> Result<JsPromise, Trouble> {
+        let module = self.loader.load(file, &mut self.context).map_err(|e| describe(e, &mut self.context))?;
+        let promise = module.load_link_evaluate(&mut self.context);
+        self.exports = None;
+        self.cluster = None;
+        self.run_jobs()?;
+        if matches!(promise.state(), PromiseState::Fulfilled(_) | PromiseState::Pending) {
+            self.exports = Some(module.namespace(&mut self.context));
+        }
+        Ok(promise)
+    }
+
+    /// Checks that the `project` exported by cluster.js names the project to which the script was applied. Without this check, a script
+    /// that is applied to the wrong project would replace that project's services.
+    ///
+    /// # Errors
+    /// The exported `project` is not a string, or does not name the project to which cluster.js was applied.
+    pub fn check_project(&mut self) -> Result<(), Trouble> {
+        let (Some(home), Some(exports)) = (self.bridge.home.clone(), &self.exports) else { return Ok(()) };
+        let exported = exports.get(js_string!("project"), &mut self.context).map_err(|e| describe(e, &mut self.context))?;
+        let exported = match exported.as_string() {
+            Some(project) => project.to_std_string_lossy(),
+            None if exported.is_undefined() => String::new(),
+            None => return Err(Trouble::new("`project` must be a string, like `export const project = \"blog\";`")),
+        };
+        if exported == home.project {
+            return Ok(());
+        }
+        let says = if exported.is_empty() { "exports no `project`".to_owned() } else { format!("exports the project `{exported}`") };
+        let to = if home.project.is_empty() { "the cluster's first project".to_owned() } else { format!("project `{}`", home.project) };
+        Err(Trouble::new(format!("cluster.js {says}, but it was applied to {to}")))
+    }
+
+    /// Names of the exported functions of the loaded module.
+    pub fn hooks(&mut self) -> Vec<String> {
+        let Some(exports) = self.exports.clone() else { return Vec::new() };
+        let keys = exports.own_property_keys(&mut self.context).unwrap_or_default();
+        let mut is_function = |key: &PropertyKey| exports.get(key.clone(), &mut self.context).is_ok_and(|v| v.is_callable());
+        keys.iter().filter(|key| matches!(key, PropertyKey::String(_))).filter(|key| is_function(key)).map(ToString::to_string).collect()
+    }
+
+    /// Calls `target`. Call `progress` with the returned promise until the promise settles. Then pass its value to `result`.
+    ///
+    /// # Errors
+    /// A required function is missing, there is no cluster to pass, the expression cannot be parsed, or a function that is not `async` has
+    /// thrown an exception.
+    pub fn call(&mut self, target: &Target, args: Vec<Arg>, mode: Mode) -> Result<JsPromise, Trouble> {
+        let function = match target {
+            Target::Hook(name) => match self.exported(name)? {
+                None if name == "init" && self.is_further_project() => return self.known_cluster(),
+                None if mode == Mode::Client || name == "init" => {
+                    return Err(Trouble::new(format!("there is no exported function {name}()")));
+                }
+                function => function,
+            },
+            Target::Configure => self.exported("configure")?,
+            Target::Registered(number) => Some(self.registered(*number)?),
+            Target::Expression { text, cluster } => return self.evaluate(text, cluster),
+        };
+        let context = &mut self.context;
+        let mut values = Vec::new();
+        for arg in args {
+            values.push(match arg {
+                Arg::Json(json) => {
+                    let value = JsValue::from_json(&json, context).map_err(|e| describe(e, context))?;
+                    self.prelude.named.call(&JsValue::undefined(), &[value], context).map_err(|e| describe(e, context))?
+                }
+                Arg::Handle => self.cluster.clone().ok_or_else(|| Trouble::new("init() has not returned a cluster yet"))?,
+            });
+        }
+        let returned = match function {
+            Some(function) => function.call(&JsValue::undefined(), &values, context).map_err(|e| describe(e, context))?,
+            None => JsValue::undefined(),
+        };
+        JsPromise::resolve(returned, context).map_err(|e| describe(e, context))
+    }
+
+    fn is_further_project(&self) -> bool {
+        self.bridge.home.as_ref().is_some_and(|home| !home.project.is_empty())
+    }
+
+    /// The cluster object for a script without init(). Only the first project may set options of the cluster, so all other projects may
+    /// omit init().
+    fn known_cluster(&mut self) -> Result<JsPromise, Trouble> {
+        let name = self.bridge.home.as_ref().map_or("", |home| home.cluster.as_str());
+        let context = &mut self.context;
+        let cluster = self.prelude.plain_cluster.call(&JsValue::undefined(), &[JsString::from(name).into()], context);
+        cluster.and_then(|cluster| JsPromise::resolve(cluster, context)).map_err(|e| describe(e, context))
+    }
+
+    fn exported(&mut self, name: &str) -> Result<Option<JsFunction>, Trouble> {
+        let exports = self.exports.clone().ok_or_else(|| Trouble::new("no module is loaded"))?;
+        Ok(exports.get(js_string!(name), &mut self.context).ok().and_then(|v| v.as_object()).and_then(JsFunction::from_object))
+    }
+
+    fn registered(&mut self, number: u32) -> Result<JsFunction, Trouble> {
+        let context = &mut self.context;
+        let body = self.prelude.registered.call(&JsValue::undefined(), &[number.into()], context).map_err(|e| describe(e, context))?;
+        function(&body).map_err(|_| Trouble::new("the script registers fewer functions than before"))
+    }
+
+    /// Runs the text as an expression if it can be parsed as one, otherwise as statements (`return` gives their value).
+    fn evaluate(&mut self, text: &str, cluster: &str) -> Result<JsPromise, Trouble> {
+        let context = &mut self.context;
+        let mut names = vec!["cluster".to_owned()];
+        let mut values = vec![match &self.cluster {
+            Some(cluster) => cluster.clone(),
+            None => {
+                let name = JsString::from(cluster).into();
+                self.prelude.plain_cluster.call(&JsValue::undefined(), &[name], context).map_err(|e| describe(e, context))?
+            }
+        }];
+        if let Some(exports) = &self.exports {
+            for key in exports.own_property_keys(context).map_err(|e| describe(e, context))? {
+                let PropertyKey::String(name) = &key else { continue };
+                let name = name.to_std_string_lossy();
+                // Skip exports whose names cannot be parameter names, as in `export { x as class }`.
+                if name != "cluster" && context.eval(Source::from_bytes(&format!("(async ({name}) => 0)"))).is_ok() {
+                    values.push(exports.get(key.clone(), context).map_err(|e| describe(e, context))?);
+                    names.push(name);
+                }
+            }
+        }
+        let names = names.join(", ");
+        let mut parse = |source: String| context.eval(Source::from_bytes(&source).with_path(Path::new(EXPRESSION_NAME)));
+        let function = match parse(format!("(async ({names}) => (\n{text}\n))")) {
+            Ok(expression) => Ok(expression),
+            Err(_) => parse(format!("(async ({names}) => {{\n{text}\n}})")),
+        };
+        let function = function.map_err(|e| describe(e, context)).map_err(|trouble| misspelt(trouble, text))?;
+        let function = self::function(&function).map_err(|e| describe(e, context))?;
+        let returned = function.call(&JsValue::undefined(), &values, context).map_err(|e| describe(e, context))?;
+        JsPromise::resolve(returned, context).map_err(|e| describe(e, context))
+    }
+
+    /// Runs everything that can run now, then reports the state of `own`, the promise of the current load or call. Also reports `Failed` if
+    /// another promise was rejected and has no handler.
+    pub fn progress(&mut self, own: &JsPromise) -> Progress {
+        if let Err(trouble) = self.run_jobs() {
+            return Progress::Failed(trouble);
+        }
+        if let Some(reason) = self.bridge.jobs.take_unhandled(Some(own)) {
+            let mut trouble = describe(JsError::from_opaque(reason), &mut self.context);
+            trouble.message = format!("a promise was rejected and nothing handles it (is an `await` missing?): {}", trouble.message);
+            return Progress::Failed(trouble);
+        }
+        match own.state() {
+            PromiseState::Pending => Progress::Running,
+            PromiseState::Fulfilled(value) => Progress::Returned(value),
+            PromiseState::Rejected(reason) => Progress::Failed(describe(JsError::from_opaque(reason), &mut self.context)),
+        }
+    }
+
+    /// Converts a call's result to JSON. Returns null if there is no result or the host does not use it. For init(), the result is the
+    /// options of the returned cluster, and the engine keeps the cluster itself for [`Arg::Handle`].
+    ///
+    /// # Errors
+    /// init() returned something other than a cluster, or the value cannot be written as JSON.
+    pub fn result(&mut self, target: &Target, value: JsValue, mode: Mode) -> Result<Value, Trouble> {
+        let is_init = matches!(target, Target::Hook(name) if name == "init");
+        let encoder = match target {
+            Target::Hook(_) if is_init => &self.prelude.options_of,
+            Target::Hook(_) if mode == Mode::Client => &self.prelude.encode,
+            Target::Configure => &self.prelude.declared,
+            Target::Expression { .. } => &self.prelude.print,
+            Target::Hook(_) | Target::Registered(_) => return Ok(Value::Null),
+        };
+        let text = encoder
+            .call(&JsValue::undefined(), std::slice::from_ref(&value), &mut self.context)
+            .map_err(|e| describe(e, &mut self.context))?;
+        let text = text.as_string().map(|text| text.to_std_string_lossy());
+        if let Target::Expression { .. } = target {
+            let mut printed = text.unwrap_or_default();
+            console::truncate(&mut printed, SCRIPT_PRINTED_BYTES_MAX);
+            return Ok(printed.into());
+        }
+        if is_init {
+            if text.is_none() {
+                return Err(Trouble::new(format!("init() must return a Cluster, not {}", shortened(value.display().to_string()))));
+            }
+            self.cluster = Some(value);
+        }
+        let json: Value = serde_json::from_str(text.as_deref().unwrap_or("null"))
+            .map_err(|e| Trouble::new(format!("the result cannot be converted to JSON: {e}")))?;
+        bindings::check_depth(&json, 0).map_err(Trouble::new)?;
+        Ok(json)
+    }
+
+    /// Resolves or rejects the promise of request `id`.
+    pub fn settle(&mut self, id: u64, result: Result<Value, String>) -> Result<(), Trouble> {
+        let bridge = Rc::clone(&self.bridge);
+        bridge.settle(id, result, &mut self.context).map_err(|e| describe(e, &mut self.context))
+    }
+
+    fn run_jobs(&mut self) -> Result<(), Trouble> {
+        let jobs = Rc::clone(&self.bridge.jobs);
+        jobs.run(&mut self.context).map_err(|e| describe(e, &mut self.context))
+    }
+}
+
+/// Corrects the line number of a syntax error in an expression. `evaluate` wraps the expression in a function, which adds one line before
+/// it.
+fn misspelt(trouble: Trouble, text: &str) -> Trouble {
+    let place = trouble.message.rsplit_once(" at line ").and_then(|(what, place)| {
+        let (line, column) = place.split_once(", col ")?;
+        Some((what.trim_end_matches(','), line.parse::<usize>().ok()?.checked_sub(1)?, column))
+    });
+    match place {
+        Some((_, line, _)) if line > text.lines().count() => Trouble::new("SyntaxError: the expression is not complete"),
+        Some((what, 1, column)) => Trouble::new(format!("{what} (column {column})")),
+        Some((what, line, column)) => Trouble::new(format!("{what} (line {line}, column {column})")),
+        None => trouble,
+    }
+}
+
+fn object(value: &JsValue) -> JsResult<JsObject> {
+    value.as_object().ok_or_else(|| JsNativeError::typ().with_message("prelude.js: an object was expected").into())
+}
+
+fn function(value: &JsValue) -> JsResult<JsFunction> {
+    object(value).and_then(|f| {
+        JsFunction::from_object(f).ok_or_else(|| JsNativeError::typ().with_message("prelude.js: a function was expected").into())
+    })
+}

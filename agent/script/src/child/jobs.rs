@@ -1,0 +1,182 @@
+//! The jobs that a script still has to run: promise reactions, module loads and timers. This file also tracks rejected promises that have
+//! no handler.
+//!
+//! Boa, the JavaScript engine, only enqueues jobs, and a job executor runs them. Boa's own job executor busy-waits while a job is pending.
+//! Our executor runs all jobs that are ready and then returns, so that the process can sleep until the next timer or event. We never have
+//! to wait for one of Boa's futures, because Boa uses futures only to load modules, and a load completes at its first poll. Slow operations
+//! (requests to the parent process, `fetch`, `run`) use no futures. Each of them returns a promise, which is resolved when the event with
+//! its result arrives.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, VecDeque},
+    pin::pin,
+    rc::Rc,
+    task::{Context as TaskContext, Poll, Waker},
+    time::{Duration, Instant},
+};
+
+use boa_engine::{
+    Context, JsError, JsNativeError, JsResult, JsValue,
+    builtins::promise::{OperationType, Promise, PromiseState},
+    context::HostHooks,
+    job::{GenericJob, Job, JobExecutor, NativeAsyncJob, PromiseJob},
+    object::{
+        JsObject,
+        builtins::{JsFunction, JsPromise},
+    },
+};
+
+use disco_model::limits::SCRIPT_TIMERS_MAX;
+
+/// How many rejected promises we keep. We report only one of them, and a script that rejects thousands of promises must not fill our
+/// memory.
+const REJECTIONS_KEPT: usize = 64;
+
+#[derive(Default)]
+pub struct Jobs {
+    reactions: RefCell<VecDeque<PromiseJob>>,
+    generic: RefCell<VecDeque<GenericJob>>,
+    loads: RefCell<VecDeque<NativeAsyncJob>>,
+    /// Sorted by time, then by the order in which they were set.
+    timers: RefCell<BTreeMap<(Instant, u32), JsFunction>>,
+    last_timer: Cell<u32>,
+    rejections: RefCell<Vec<JsObject<Promise>>>,
+}
+
+impl JobExecutor for Jobs {
+    fn enqueue_job(self: Rc<Self>, job: Job, _: &mut Context) {
+        match job {
+            Job::PromiseJob(job) => self.reactions.borrow_mut().push_back(job),
+            Job::GenericJob(job) => self.generic.borrow_mut().push_back(job),
+            Job::AsyncJob(job) => self.loads.borrow_mut().push_back(job),
+            // Ignore all other kinds of jobs. Clean-up jobs never complete, and Boa itself creates no timer jobs: scripts set timers with
+            // `set_timer`.
+            _ => {}
+        }
+    }
+
+    fn run_jobs(self: Rc<Self>, context: &mut Context) -> JsResult<()> {
+        self.run_ready(context)
+    }
+}
+
+impl Jobs {
+    /// Runs until no job is left that can run now. With an endless promise chain, `run` never returns, and the host kills the process
+    /// after a time limit.
+    ///
+    /// # Errors
+    /// A timer's callback threw an exception. The script cannot catch such an exception outside the callback.
+    pub fn run(&self, context: &mut Context) -> JsResult<()> {
+        loop {
+            self.run_ready(context)?;
+            let Some(due) = self.take_due() else { return Ok(()) };
+            due.call(&JsValue::undefined(), &[], context)?;
+        }
+    }
+
+    fn run_ready(&self, context: &mut Context) -> JsResult<()> {
+        loop {
+            // Take the job out in a separate statement, so that the borrow of the queue ends before the job runs: the job may enqueue more
+            // jobs.
+            let reaction = self.reactions.borrow_mut().pop_front();
+            if let Some(job) = reaction {
+                job.call(context)?;
+                continue;
+            }
+            let load = self.loads.borrow_mut().pop_front();
+            if let Some(job) = load {
+                poll_load(job, context)?;
+                continue;
+            }
+            let generic = self.generic.borrow_mut().pop_front();
+            if let Some(job) = generic {
+                job.call(context)?;
+                continue;
+            }
+            context.clear_kept_objects();
+            return Ok(());
+        }
+    }
+
+    // ---- timers
+
+    /// Calls `body` after `delay`. Returns an id with which the timer can be cancelled.
+    ///
+    /// # Errors
+    /// A `RangeError` if too many timers are pending.
+    pub fn set_timer(&self, body: JsFunction, delay: Duration, now: Instant) -> JsResult<u32> {
+        let mut timers = self.timers.borrow_mut();
+        if timers.len() == SCRIPT_TIMERS_MAX {
+            return Err(JsNativeError::range().with_message(format!("more than {SCRIPT_TIMERS_MAX} timers are pending")).into());
+        }
+        self.last_timer.set(self.last_timer.get().wrapping_add(1));
+        let id = self.last_timer.get();
+        timers.insert((now + delay, id), body);
+        Ok(id)
+    }
+
+    pub fn clear_timer(&self, id: u32) {
+        self.timers.borrow_mut().retain(|(_, known), _| *known != id);
+    }
+
+    pub fn poll_deadline(&self) -> Option<Instant> {
+        self.timers.borrow().keys().next().map(|(at, _)| *at)
+    }
+
+    fn take_due(&self) -> Option<JsFunction> {
+        let mut timers = self.timers.borrow_mut();
+        let first = timers.first_entry()?;
+        (first.key().0 <= Instant::now()).then(|| first.remove())
+    }
+
+    // ---- rejections
+
+    /// If a promise was rejected and has no handler, returns the rejection reason. Call this only when no pending job could still add a
+    /// handler. Skips the promise `own`, because the caller checks it.
+    pub fn take_unhandled(&self, own: Option<&JsPromise>) -> Option<JsValue> {
+        self.rejections.take().into_iter().map(JsObject::upcast).find_map(|object| {
+            let promise = JsPromise::from_object(object).ok()?;
+            if own.is_some_and(|own| JsObject::equals(own, &promise)) {
+                return None;
+            }
+            match promise.state() {
+                PromiseState::Rejected(reason) => Some(reason),
+                _ => None,
+            }
+        })
+    }
+
+    /// Deletes all jobs. Called when a load or a call has ended, so that none of its jobs runs during the next one.
+    pub fn clear(&self) {
+        self.reactions.take();
+        self.generic.take();
+        self.loads.take();
+        self.timers.take();
+        self.rejections.take();
+    }
+}
+
+/// Runs a module load, which completes at its first poll (see the top of this file).
+fn poll_load(job: NativeAsyncJob, context: &mut Context) -> JsResult<()> {
+    let context = RefCell::new(context);
+    let future = pin!(job.call(&context));
+    match future.poll(&mut TaskContext::from_waker(Waker::noop())) {
+        Poll::Ready(result) => result.map(|_| ()),
+        Poll::Pending => Err(JsError::from(JsNativeError::error().with_message("a module load did not complete immediately"))),
+    }
+}
+
+/// Tells [`Jobs`] about rejected promises. If a handler is added later, the promise is removed from the list of rejections.
+pub struct Hooks(pub Rc<Jobs>);
+
+impl HostHooks for Hooks {
+    fn promise_rejection_tracker(&self, promise: &JsObject<Promise>, operation: OperationType, _: &mut Context) {
+        let mut rejections = self.0.rejections.borrow_mut();
+        match operation {
+            OperationType::Handle => rejections.retain(|known| !JsObject::equals(known, promise)),
+            OperationType::Reject if rejections.len() < REJECTIONS_KEPT => rejections.push(promise.clone()),
+            OperationType::Reject => {}
+        }
+    }
+}

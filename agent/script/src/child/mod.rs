@@ -1,0 +1,300 @@
+//! The executor is the child process that runs a script. Its parent process is called the host. The executor answers the host's requests,
+//! and exits when it is idle.
+//!
+//! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread reads the socket. When the host exits,
+//! that thread notices the closed socket and ends the executor, even while the script is in an endless loop. The executor limits its
+//! address space and lowers its priority before it runs the first line of a script.
+
+mod bindings;
+mod console;
+mod engine;
+mod fetch;
+mod jobs;
+mod lane;
+mod line;
+mod loader;
+mod run;
+mod trouble;
+
+use std::{
+    fs, io,
+    os::unix::net::UnixStream,
+    panic, process,
+    rc::Rc,
+    sync::mpsc::{self, Receiver, RecvTimeoutError, Sender},
+    thread,
+    time::{Duration, Instant},
+};
+
+use boa_engine::{JsValue, object::builtins::JsPromise};
+
+use self::{
+    bindings::Bridge,
+    engine::{Engine, Progress},
+    jobs::Jobs,
+    line::{Event, Line, THREAD_STACK_BYTES, end_all},
+    trouble::Trouble,
+};
+use crate::{
+    frame,
+    frame::{Mode, Target, ToChild, ToHost},
+};
+use disco_os::{syscall, syscall::Resource};
+
+/// When a script has waited this long, the executor releases memory. Such a script may wait much longer, for example for a machine to boot
+/// or for the user to answer a question.
+const REST_AFTER: Duration = Duration::from_millis(300);
+/// A script that is called frequently never waits as long as `REST_AFTER`. So the executor also releases memory after a call, but at most
+/// once in this interval.
+const CODE_KEPT: Duration = Duration::from_secs(1);
+/// Scripts have a lower priority than normal processes (nice(2)).
+const NICE: i32 = 10;
+
+/// The main function of `disco` and `discod` when their first argument is `__script`. It never returns. The process exits with 0 when it is
+/// idle or its host has ended, with 1 if the executor cannot start, and with 2 if no host started it. Otherwise it ends only by a signal,
+/// which the host turns into an error message.
+pub fn child_main() -> ! {
+    let Some(descriptor) = syscall::take_descriptor_3() else {
+        eprintln!("error: `__script` is an internal command: disco and discod use it to start their script executor");
+        process::exit(2);
+    };
+    // Use only one malloc arena. A separate arena for the second thread would reserve 64 MiB of the address space that we are about to
+    // limit.
+    syscall::tune_memory();
+    // Split the memory mapping of the binary into small blocks, so that each page fault maps fewer pages. This step only saves memory, and
+    // scripts also work without it.
+    syscall::give_back_memory();
+    panic::set_hook(Box::new(|info| {
+        // The host reads this text after this process has died.
+        eprintln!("panic: {info}");
+        process::abort();
+    }));
+    harmless();
+    let socket = UnixStream::from(descriptor);
+    match Executor::start(socket) {
+        Ok(executor) => executor.run(),
+        Err(e) => {
+            eprintln!("cannot start the script executor: {e}");
+            process::exit(1)
+        }
+    }
+}
+
+/// Closes stray descriptors, makes this process the first victim of the OOM killer, and disables core dumps. Failures are ignored, because
+/// scripts also run without these settings. `Executor::start` sets the limits that matter.
+fn harmless() {
+    let _ = syscall::close_descriptors_from(4);
+    let _ = syscall::set_oom_score(1000);
+    let _ = syscall::set_soft_limit(Resource::Core, Some(0));
+}
+
+fn read_frames(socket: &UnixStream, events: &Sender<Event>) -> ! {
+    while let Ok(Some(frame)) = frame::read(socket) {
+        if events.send(Event::Frame(frame)).is_err() {
+            break;
+        }
+    }
+    end_all()
+}
+
+struct Executor {
+    engine: Engine,
+    bridge: Rc<Bridge>,
+    events: Receiver<Event>,
+    current: Option<(Task, JsPromise)>,
+    idle: Duration,
+    /// When memory was last released after a call.
+    released: Instant,
+}
+
+enum Task {
+    Load,
+    Call { target: Target, mode: Mode },
+}
+
+impl Executor {
+    fn start(socket: UnixStream) -> io::Result<Executor> {
+        let first = frame::read(&socket)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let ToChild::Start { modules, home, memory_bytes, idle_ms, commands_max, rehearsal } = first else {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the first frame is not `start`"));
+        };
+        let (sender, events) = mpsc::channel();
+        let (reading, to_main) = (socket.try_clone()?, sender.clone());
+        thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || read_frames(&reading, &to_main))?;
+        let line = Line::new(socket);
+        let bridge = Rc::new(Bridge::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal));
+        let engine = Engine::new(Rc::clone(&bridge), modules).map_err(|e| io::Error::other(e.to_string()))?;
+        // Limit the address space to its current size plus `memory_bytes`. Set only the soft limit, so that the script's `run()` can lift
+        // the limit for the programs that it starts.
+        syscall::set_soft_limit(Resource::As, Some(address_space()?.saturating_add(memory_bytes)))?;
+        // Unmap the code pages, because much of the code that created the engine will not run again.
+        let _ = syscall::release_code_pages();
+        // Lower the priority only now: on a busy machine, starting at low priority could exceed the host's timeout. Ignore a failure, as
+        // in `harmless`.
+        let _ = syscall::lower_priority(NICE);
+        bridge.line.send(&ToHost::Ready);
+        Ok(Executor { engine, bridge, events, current: None, idle: Duration::from_millis(idle_ms), released: Instant::now() })
+    }
+
+    fn run(mut self) -> ! {
+        loop {
+            if let Some((task, promise)) = self.current.take() {
+                let progress = self.engine.progress(&promise);
+                self.advance(task, promise, progress);
+            }
+            match self.wait() {
+                Some(event) => self.handle_event(event),
+                None if self.current.is_none() && !self.bridge.line.is_busy() => process::exit(0),
+                None => {}
+            }
+        }
+    }
+
+    fn handle_event(&mut self, event: Event) {
+        let settled = match event {
+            Event::Frame(ToChild::Load { file, mode }) => {
+                self.bridge.mode.set(mode);
+                let begun = self.engine.load(&file);
+                return self.begin(Task::Load, begun);
+            }
+            Event::Frame(ToChild::Call { target, args, mode }) => {
+                self.bridge.mode.set(mode);
+                let begun = self.engine.call(&target, args, mode);
+                return self.begin(Task::Call { target, mode }, begun);
+            }
+            Event::Frame(ToChild::Answer { id, result }) => self.engine.settle(id, result),
+            Event::Frame(ToChild::Start { .. }) => Ok(()),
+            Event::Fetched { id, result } => {
+                self.bridge.fetches.handle_finished();
+                self.engine.settle(id, result)
+            }
+            Event::Ran { id, result } => {
+                self.bridge.commands.handle_finished();
+                self.engine.settle(id, result)
+            }
+        };
+        if let Err(trouble) = settled {
+            self.finish(Err(trouble));
+        }
+    }
+
+    fn begin(&mut self, task: Task, begun: Result<JsPromise, Trouble>) {
+        match begun {
+            Ok(promise) => self.current = Some((task, promise)),
+            Err(trouble) => self.finish(Err(trouble)),
+        }
+    }
+
+    fn advance(&mut self, task: Task, promise: JsPromise, progress: Progress) {
+        let waits = self.bridge.waits_for_requests();
+        match progress {
+            Progress::Failed(trouble) => self.finish(Err(trouble)),
+            // A hook ends only when all its requests have ended. This ensures that a call like `cluster.scale(3)` is carried out even
+            // without `await`.
+            Progress::Returned(_) | Progress::Running if waits => self.current = Some((task, promise)),
+            Progress::Returned(value) => {
+                let answer = self.answer(&task, value);
+                self.finish(answer);
+            }
+            Progress::Running if self.bridge.jobs.poll_deadline().is_some() => self.current = Some((task, promise)),
+            Progress::Running => {
+                self.finish(Err(Trouble {
+                    message: "it waits for a promise that never resolves: no timer and no request is pending".to_owned(),
+                    stack: String::new(),
+                }));
+            }
+        }
+    }
+
+    fn answer(&mut self, task: &Task, value: JsValue) -> Result<ToHost, Trouble> {
+        match task {
+            Task::Load => {
+                self.engine.check_project()?;
+                Ok(ToHost::Loaded { hooks: self.engine.hooks() })
+            }
+            Task::Call { target, mode } => Ok(ToHost::Done { value: self.engine.result(target, value, *mode)? }),
+        }
+    }
+
+    /// Ends the current task and sends its answer. Also drops the task's remaining jobs and requests.
+    fn finish(&mut self, answer: Result<ToHost, Trouble>) {
+        self.current = None;
+        self.bridge.jobs.clear();
+        self.bridge.forget_requests();
+        self.bridge.fetches.clear();
+        self.bridge.commands.clear();
+        let last = self.bridge.console.borrow_mut().finish();
+        self.bridge.show(last);
+        let failed = |trouble: Trouble| ToHost::Failed { message: trouble.message, stack: trouble.stack };
+        let answer = answer.unwrap_or_else(failed);
+        if let Err(e) = self.bridge.line.try_send(&answer) {
+            self.bridge.line.send(&ToHost::Failed { message: format!("the result is too large: {e}"), stack: String::new() });
+        }
+        // The host stops measuring the script's run time when it gets the answer, so it needs no `Waiting` frame.
+        self.bridge.line.note_busy(false);
+        if self.released.elapsed() >= CODE_KEPT {
+            self.released = Instant::now();
+            rest();
+        }
+    }
+
+    /// Sleeps until an event arrives, and returns it. Returns `None` if a deadline comes first: a timer is due, the console must report
+    /// dropped lines, or the idle timeout has expired.
+    fn wait(&mut self) -> Option<Event> {
+        let deadline = match self.current {
+            None => Some(Instant::now() + self.idle),
+            Some(_) => {
+                self.bridge.line.set_busy(false);
+                let console = self.bridge.console.borrow().poll_deadline();
+                self.bridge.jobs.poll_deadline().into_iter().chain(console).min()
+            }
+        };
+        let event = self.receive(deadline);
+        if self.current.is_some() {
+            self.bridge.line.set_busy(true);
+            let lines = self.bridge.console.borrow_mut().handle_tick(Instant::now());
+            self.bridge.show(lines);
+        } else {
+            // An event now means a new load or call. The host started measuring the run time when it sent that request, so it needs no
+            // `Busy` frame.
+            self.bridge.line.note_busy(event.is_ok());
+        }
+        match event {
+            Ok(event) => Some(event),
+            Err(RecvTimeoutError::Timeout) => None,
+            // Does not happen in practice: the reader thread ends the whole process instead of dropping its sender.
+            Err(RecvTimeoutError::Disconnected) => end_all(),
+        }
+    }
+
+    fn receive(&self, deadline: Option<Instant>) -> Result<Event, RecvTimeoutError> {
+        let rests_at = Instant::now() + REST_AFTER;
+        if deadline.is_none_or(|at| at > rests_at) {
+            match self.events.recv_timeout(REST_AFTER) {
+                Err(RecvTimeoutError::Timeout) => rest(),
+                other => return other,
+            }
+        }
+        match deadline {
+            None => self.events.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            Some(at) => self.events.recv_timeout(at.saturating_duration_since(Instant::now())),
+        }
+    }
+}
+
+/// Releases memory that a waiting script does not need: garbage (Boa itself collects only once a megabyte has accumulated), free
+/// heap memory, stack pages that only deep calls needed, and pages of the interpreter's code.
+fn rest() {
+    boa_gc::force_collect();
+    syscall::trim_allocator();
+    // Ignore a failure: then the process only uses more memory.
+    let _ = syscall::release_stack();
+    let _ = syscall::release_code_pages();
+}
+
+/// The size of the address space in use, in bytes (proc_pid_status(5)).
+fn address_space() -> io::Result<u64> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let size = status.lines().find_map(|line| line.strip_prefix("VmSize:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    size.map(|kb| kb.saturating_mul(1024)).ok_or_else(|| io::Error::other("cannot find the memory size in /proc/self/status"))
+}

@@ -1,0 +1,181 @@
+//! Implements `run` for scripts: runs a native program without a shell, with limits on time and output.
+//!
+//! The program must not inherit the script's limit on address space, so we lift that limit for our own process while the program starts.
+//! The script cannot exploit the lifted limit, because the script's own thread is busy starting the program during that time.
+//!
+//! Each program has a process group of its own. When the program ends, the rest of its group is killed. All groups are in the session of
+//! this process, the executor. When the parent process ends the executor, it kills the whole session. So the script's programs end with the
+//! executor.
+
+use std::{
+    io::{self, Read, Write},
+    os::{
+        fd::{AsFd, BorrowedFd},
+        unix::process::{CommandExt, ExitStatusExt},
+    },
+    process::{Child, ChildStdin, Command, ExitStatus, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::line::THREAD_STACK_BYTES;
+use crate::error::seconds;
+use disco_model::limits::{EXTERNAL_COMMAND_OUTPUT_BYTES_MAX, EXTERNAL_COMMAND_TIMEOUT_MS};
+use disco_os::{
+    syscall,
+    syscall::{ProcessHandle, Ready, Resource, SIGKILL},
+};
+
+/// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX PIPE_BUF).
+const PIPE_BUF: usize = 4096;
+/// How long to keep reading output after a program has ended. After that, only a process that has left the program's group can still have
+/// the output open.
+const LAST_OUTPUT: Duration = Duration::from_millis(100);
+
+#[derive(Deserialize)]
+struct Request {
+    program: String,
+    args: Vec<String>,
+    stdin: Option<String>,
+    cwd: Option<String>,
+    timeout_ms: Option<u64>,
+}
+
+/// Starts the program that `prelude.js` described. `done` gets `{ status, signal, stdout, stderr }`, or the reason why there is no result.
+pub fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
+    let request: Request = match serde_json::from_value(request) {
+        Ok(request) => request,
+        Err(e) => return done(Err(format!("run(): {e}"))),
+    };
+    let child = match spawn(&request) {
+        Ok(child) => child,
+        Err(e) => return done(Err(format!("cannot run `{}`: {e}", request.program))),
+    };
+    let (spare, program) = (done.clone(), request.program.clone());
+    let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
+        let timeout = Duration::from_millis(request.timeout_ms.unwrap_or(EXTERNAL_COMMAND_TIMEOUT_MS));
+        done(watch(child, request.stdin.unwrap_or_default().into_bytes(), timeout).map_err(|why| format!("`{}` {why}", request.program)));
+    });
+    if let Err(e) = spawned {
+        spare(Err(format!("cannot watch `{program}`: {e}")));
+    }
+}
+
+fn spawn(request: &Request) -> io::Result<Child> {
+    let mut command = Command::new(&request.program);
+    command.args(&request.args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    if let Some(folder) = &request.cwd {
+        command.current_dir(folder);
+    }
+    command.process_group(0);
+    let own_limit = syscall::limit(Resource::As);
+    syscall::set_soft_limit(Resource::As, own_limit.maximum)?;
+    let child = command.spawn();
+    syscall::set_soft_limit(Resource::As, own_limit.current)?;
+    child
+}
+
+fn watch(mut child: Child, input: Vec<u8>, timeout: Duration) -> Result<Value, String> {
+    let result = talk(&mut child, &input, Instant::now() + timeout).and_then(|output| Ok((output, end(&mut child)?)));
+    match result {
+        Ok(((stdout, stderr), status)) => {
+            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+            Ok(json!({ "status": status.code(), "signal": status.signal(), "stdout": text(&stdout), "stderr": text(&stderr) }))
+        }
+        Err(trouble) => {
+            let _ = end(&mut child);
+            Err(match trouble {
+                Trouble::TooLong => format!("took longer than {} and was stopped", seconds(timeout)),
+                Trouble::TooMuch => format!("wrote more than {} KiB and was stopped", EXTERNAL_COMMAND_OUTPUT_BYTES_MAX / 1024),
+                Trouble::Io(e) => format!("could not be watched: {e}"),
+            })
+        }
+    }
+}
+
+/// Kills all remaining processes in the program's group, and reaps the program.
+fn end(child: &mut Child) -> io::Result<ExitStatus> {
+    kill_group(child);
+    child.wait()
+}
+
+/// Kills the program's process group. The program is not reaped yet, so its pid cannot have been reused as the id of another group.
+fn kill_group(child: &Child) {
+    let _ = syscall::signal_group(child.id(), SIGKILL);
+}
+
+enum Trouble {
+    TooLong,
+    TooMuch,
+    Io(io::Error),
+}
+
+impl From<io::Error> for Trouble {
+    fn from(e: io::Error) -> Trouble {
+        Trouble::Io(e)
+    }
+}
+
+/// Writes the program's input and reads its output at the same time, until the program has ended. Then reads the rest of the output, for at
+/// most [`LAST_OUTPUT`].
+fn talk(child: &mut Child, mut input: &[u8], deadline: Instant) -> Result<(Vec<u8>, Vec<u8>), Trouble> {
+    let (mut stdin, mut out, mut err) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut process = Some(ProcessHandle::of_child(child.id())?);
+    let mut until = deadline;
+    while process.is_some() || out.is_some() || err.is_some() {
+        if input.is_empty() {
+            stdin = None;
+        }
+        let left = until.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return if process.is_some() { Err(Trouble::TooLong) } else { Ok((stdout, stderr)) };
+        }
+        let can_write = stdin.as_ref().map(|s| (s.as_fd(), Ready::Write));
+        let wanted = [can_write, readable(out.as_ref()), readable(err.as_ref()), readable(process.as_ref())];
+        let [can_write, out_ready, err_ready, ended] = syscall::poll(wanted, left)?;
+        if can_write {
+            feed(&mut stdin, &mut input);
+        }
+        if out_ready {
+            drain(&mut out, &mut stdout)?;
+        }
+        if err_ready {
+            drain(&mut err, &mut stderr)?;
+        }
+        if stdout.len() + stderr.len() > EXTERNAL_COMMAND_OUTPUT_BYTES_MAX {
+            return Err(Trouble::TooMuch);
+        }
+        if ended {
+            kill_group(child);
+            (process, until) = (None, Instant::now() + LAST_OUTPUT);
+        }
+    }
+    Ok((stdout, stderr))
+}
+
+fn readable<P: AsFd>(pipe: Option<&P>) -> Option<(BorrowedFd<'_>, Ready)> {
+    pipe.map(|pipe| (pipe.as_fd(), Ready::Read))
+}
+
+/// A program may stop reading before its input ends (`head -1`). Then we stop writing, and that is not an error.
+fn feed(stdin: &mut Option<ChildStdin>, input: &mut &[u8]) {
+    let Some(pipe) = stdin else { return };
+    match pipe.write(&input[..input.len().min(PIPE_BUF)]) {
+        Ok(written) => *input = &input[written..],
+        Err(_) => *stdin = None,
+    }
+}
+
+fn drain(pipe: &mut Option<impl Read>, into: &mut Vec<u8>) -> io::Result<()> {
+    let Some(open) = pipe else { return Ok(()) };
+    let mut buffer = [0; 8192];
+    match open.read(&mut buffer)? {
+        0 => *pipe = None,
+        n => into.extend_from_slice(&buffer[..n]),
+    }
+    Ok(())
+}

@@ -1,0 +1,225 @@
+//! The messages between the child process that runs a script and its parent process, the host. On the socket, each message is one frame: a
+//! length (u32, little endian) followed by JSON.
+//!
+//! We use JSON because JavaScript values convert to it directly, and because the frames are readable when debugging. The
+//! size of a frame is limited, so neither side can make the other buffer more than [`SCRIPT_FRAME_BYTES_MAX`].
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Read},
+    path::PathBuf,
+};
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use disco_model::limits::SCRIPT_FRAME_BYTES_MAX;
+
+/// Where a script's modules come from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Modules {
+    /// Files in this folder and below it. `run` also starts programs there.
+    Folder(PathBuf),
+    /// Module name (`cluster.js`, `lib/web.js`) to source text.
+    Memory(BTreeMap<String, String>),
+}
+
+impl Modules {
+    pub fn has(&self, name: &str) -> bool {
+        match self {
+            Modules::Folder(folder) => folder.join(name).exists(),
+            Modules::Memory(texts) => texts.contains_key(name),
+        }
+    }
+}
+
+/// The cluster and the project that cluster.js is applied to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Home {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The project that the modules belong to; empty: the cluster's first project.
+    pub project: String,
+}
+
+/// An argument of a hook.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Arg {
+    Json(Value),
+    /// A placeholder for the cluster object that `init()` returned. That object exists only in the child, which replaces the placeholder
+    /// with it.
+    Handle,
+}
+
+/// What the script may do while it runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// client.js: the script may call the bootstrap functions.
+    Client,
+    /// cluster.js while it loads, in `init()` and in `configure()`: its declarations are collected, and nothing changes yet.
+    Recording,
+    /// cluster.js after `configure()`: its calls take effect at once.
+    Live,
+}
+
+/// The function or expression to run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Target {
+    /// An exported function. In `Live` mode it may be missing, and its return value is ignored.
+    Hook(String),
+    /// `configure(cluster)`, if the script exports it. The answer contains everything declared since the module started to load.
+    Configure,
+    /// A function that the script registered, for example with `every` or `on`. The functions are numbered in the order of registration.
+    Registered(u32),
+    /// An expression, or statements, with the module's exports in scope. The answer is the printed value. Without a module,
+    /// the expression sees a cluster that is named by the field `cluster` and has no options.
+    Expression { text: String, cluster: String },
+}
+
+/// From the host to the child.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToChild {
+    /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal` is set, the child refuses the script's
+    /// calls of `run` and `fetch`.
+    Start { modules: Modules, home: Option<Home>, memory_bytes: u64, idle_ms: u64, commands_max: usize, rehearsal: bool },
+    /// Evaluate this module. The answer is `Loaded` or `Failed`.
+    Load { file: String, mode: Mode },
+    /// Call this target. The answer is `Done` or `Failed`.
+    Call { target: Target, args: Vec<Arg>, mode: Mode },
+    /// The answer to the `Operation` with the same id.
+    Answer { id: u64, result: Result<Value, String> },
+}
+
+/// From the child to the host.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ToHost {
+    /// The engine is ready and the limits are in force. The child has not loaded a script yet.
+    Ready,
+    /// The script has resumed running.
+    Busy,
+    /// The script cannot continue until a timer fires, one of its own requests completes, or the host answers.
+    Waiting,
+    Console {
+        level: String,
+        text: String,
+    },
+    Operation {
+        id: u64,
+        op: String,
+        args: Value,
+    },
+    Loaded {
+        hooks: Vec<String>,
+    },
+    Done {
+        value: Value,
+    },
+    /// `stack`: the stack lines that refer to the user's own files, `    at name (file:line:column)`, innermost first.
+    Failed {
+        message: String,
+        stack: String,
+    },
+}
+
+/// # Errors
+/// `InvalidData`: the frame is too large (the text says how large it is).
+pub fn encode(frame: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; 4];
+    serde_json::to_writer(&mut bytes, frame).map_err(io::Error::other)?;
+    let size = bytes.len() - 4;
+    if size > SCRIPT_FRAME_BYTES_MAX {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("a message may have at most {SCRIPT_FRAME_BYTES_MAX} bytes, not {size}"),
+        ));
+    }
+    let length = u32::try_from(size).expect("SCRIPT_FRAME_BYTES_MAX fits in 32 bits").to_le_bytes();
+    bytes[..4].copy_from_slice(&length);
+    Ok(bytes)
+}
+
+/// Waits for one frame and reads it. `None`: the other side has closed the socket.
+///
+/// # Errors
+/// An error of the socket; `InvalidData` if the frame is too long or its text is not valid.
+pub fn read<F: DeserializeOwned>(mut from: impl Read) -> io::Result<Option<F>> {
+    let mut length = [0; 4];
+    match from.read_exact(&mut length) {
+        Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        other => other?,
+    }
+    let mut body = vec![0; body_length(length)?];
+    from.read_exact(&mut body)?;
+    decode(&body).map(Some)
+}
+
+/// Collects bytes as they arrive, and decodes each complete frame. So a reader may be interrupted after any byte without losing data.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    buffer: Vec<u8>,
+}
+
+impl Decoder {
+    pub fn handle_bytes(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// `None`: the next frame is not complete yet.
+    ///
+    /// # Errors
+    /// As [`read`]. After an error the stream cannot be used any more.
+    pub fn poll_frame<F: DeserializeOwned>(&mut self) -> io::Result<Option<F>> {
+        let Some(length) = self.buffer.first_chunk::<4>() else { return Ok(None) };
+        let end = 4 + body_length(*length)?;
+        let Some(body) = self.buffer.get(4..end) else { return Ok(None) };
+        let frame = decode(body)?;
+        self.buffer.drain(..end);
+        // Release the memory that one large frame needed.
+        self.buffer.shrink_to(64 * 1024);
+        Ok(Some(frame))
+    }
+}
+
+fn body_length(length: [u8; 4]) -> io::Result<usize> {
+    let length = u32::from_le_bytes(length) as usize;
+    if length > SCRIPT_FRAME_BYTES_MAX {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is too long")));
+    }
+    Ok(length)
+}
+
+fn decode<F: DeserializeOwned>(body: &[u8]) -> io::Result<F> {
+    serde_json::from_slice(body).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frames_arrive_whole_however_the_bytes_are_cut() {
+        let frames = [ToHost::Ready, ToHost::Console { level: "log".into(), text: "é\n".repeat(50) }, ToHost::Done { value: Value::Null }];
+        let bytes: Vec<u8> = frames.iter().flat_map(|f| encode(f).expect("the frame is small enough")).collect();
+        for cut in [1, 3, 7, bytes.len()] {
+            let (mut decoder, mut seen) = (Decoder::default(), Vec::new());
+            for piece in bytes.chunks(cut) {
+                decoder.handle_bytes(piece);
+                while let Some(frame) = decoder.poll_frame::<ToHost>().expect("the frames are complete") {
+                    seen.push(format!("{frame:?}"));
+                }
+            }
+            assert_eq!(seen, frames.iter().map(|f| format!("{f:?}")).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn a_frame_that_is_too_long_is_refused_on_both_sides() {
+        let long = ToHost::Console { level: "log".into(), text: "x".repeat(SCRIPT_FRAME_BYTES_MAX) };
+        assert!(encode(&long).expect_err("a long value is refused").to_string().contains("a message may have at most"));
+        let mut decoder = Decoder::default();
+        decoder.handle_bytes(&[0xff; 8]);
+        assert!(decoder.poll_frame::<ToHost>().is_err());
+        assert!(read::<ToHost>(&[0xff_u8; 8][..]).is_err());
+    }
+}

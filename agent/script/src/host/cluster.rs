@@ -1,0 +1,166 @@
+//! Runs cluster.js for a node: configure(), then its hooks and the functions that it registered.
+//!
+//! The script runs in a child process, the executor, and this code runs in the parent, the host. The executor may end between two calls.
+//! Then the functions that the script passed to `every` and `on` are lost. So the next call starts a new executor and evaluates the module
+//! again, which registers the functions again. The host ignores the console output and the declarations of this second evaluation. The host
+//! identifies each function by its position in the order of registration. So a script must register the same functions in the same order
+//! each time, or the host cannot call them.
+
+use std::{pin::Pin, time::Duration};
+
+use serde_json::Value;
+
+use super::{
+    Break, ScriptHost,
+    declared::Declared,
+    executor::State,
+    options::{HostOps, ScriptOptions},
+};
+use crate::{
+    error::{Place, ScriptError, seconds},
+    frame::{Arg, Mode, Target},
+};
+use disco_model::script::RegistrationKind;
+
+pub const FILE: &str = "cluster.js";
+
+impl ScriptHost {
+    /// Creates a host for cluster.js. Starts no process yet.
+    pub fn for_cluster(options: ScriptOptions) -> ScriptHost {
+        ScriptHost { options, executor: None, file: Some(FILE.to_owned()), declared: None, exports: None }
+    }
+
+    /// Evaluates the modules and calls init() and configure(). Any functions registered during this evaluation replace all earlier ones.
+    /// Returns the name of the cluster that init() returned, and everything that was declared.
+    pub async fn configure(&mut self, ops: &dyn HostOps) -> Result<(String, Declared), ScriptError> {
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            self.make_fresh();
+            match self.configure_once(ops).await {
+                Err(Break::Idled) if attempt == 1 => self.stop(),
+                Err(Break::Idled) => return Err(self.gone_error(Some("configure()".into()))),
+                Err(Break::Error(e)) => return Err(e),
+                Ok((name, declared)) => {
+                    self.declared = Some(declared.clone());
+                    return Ok((name, declared));
+                }
+            }
+        }
+    }
+
+    /// Calls `leader(cluster, node)` or another hook. Does nothing if the script does not export it.
+    pub async fn hook(&mut self, name: &str, argument: Value, ops: &dyn HostOps) -> Result<(), ScriptError> {
+        if self.exports.as_ref().is_some_and(|exports| !exports.has(name)) {
+            // The exports are known from the last load, so we need not start a process.
+            return Ok(());
+        }
+        let args = vec![Arg::Handle, Arg::Json(argument)];
+        self.live(Target::Hook(name.to_owned()), args, State::Configured, ops).await.map(drop)
+    }
+
+    /// Calls the function that was registered as `number`. Timers get no argument.
+    pub async fn registered(&mut self, number: u32, argument: Value, ops: &dyn HostOps) -> Result<(), ScriptError> {
+        let is_timer = matches!(self.kind(number), Some(RegistrationKind::Every { .. }));
+        let args = if is_timer { Vec::new() } else { vec![Arg::Json(argument)] };
+        self.live(Target::Registered(number), args, State::Configured, ops).await.map(drop)
+    }
+
+    /// Evaluates an expression (or statements) and returns the printed value. Without a cluster.js, the expression sees a cluster that is
+    /// named by the argument `cluster` and has no options.
+    pub async fn evaluate(&mut self, text: &str, cluster: &str, ops: &dyn HostOps) -> Result<String, ScriptError> {
+        let target = Target::Expression { text: text.to_owned(), cluster: cluster.to_owned() };
+        let needed = if self.options.modules.has(FILE) { State::Initialized } else { State::Fresh };
+        let value = self.live(target, Vec::new(), needed, ops).await?;
+        Ok(value.as_str().unwrap_or_default().to_owned())
+    }
+
+    async fn live(&mut self, target: Target, args: Vec<Arg>, needed: State, ops: &dyn HostOps) -> Result<Value, ScriptError> {
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            let outcome = match self.get_ready(needed, ops).await {
+                Ok(()) => self.call_target(target.clone(), args.clone(), Mode::Live, ops).await,
+                Err(why) => Err(why),
+            };
+            match outcome {
+                Err(Break::Idled) if attempt == 1 => self.stop(),
+                Err(Break::Idled) => return Err(self.gone_error(None)),
+                Err(Break::Error(e)) => return Err(e),
+                Ok(value) => return Ok(value),
+            }
+        }
+    }
+
+    /// Makes sure that an executor is running and has reached at least the state `needed`.
+    async fn get_ready(&mut self, needed: State, ops: &dyn HostOps) -> Result<(), Break> {
+        let quiet = Quiet(ops);
+        if needed == State::Fresh {
+            if self.state().is_none_or(|state| state == State::Working) {
+                self.stop();
+                self.spawn().await.map_err(Break::Error)?;
+            }
+            return Ok(());
+        }
+        if self.state().is_some_and(|state| state == State::Working) {
+            self.stop();
+        }
+        if needed < State::Configured {
+            return self.prepare(needed, Mode::Recording, &quiet).await.map_err(Break::Error);
+        }
+        if self.state() == Some(State::Configured) {
+            return Ok(());
+        }
+        // If the executor has loaded the module but has not finished configure(), the script may have registered some of its functions
+        // already. So start a new executor.
+        self.make_fresh();
+        let (_, declared) = self.configure_once(&quiet).await?;
+        let known = self.declared.get_or_insert_with(|| declared.clone());
+        if known.registrations == declared.registrations {
+            return Ok(());
+        }
+        self.stop();
+        let place = Place { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
+        Err(Break::Error(ScriptError::Failed { place, message: OTHER_REGISTRATIONS.to_owned(), stack: String::new() }))
+    }
+
+    async fn configure_once(&mut self, ops: &dyn HostOps) -> Result<(String, Declared), Break> {
+        self.prepare(State::Loaded, Mode::Recording, ops).await.map_err(Break::Error)?;
+        let options = self.call_target(Target::Hook("init".to_owned()), Vec::new(), Mode::Recording, ops).await?;
+        let value = self.call_target(Target::Configure, vec![Arg::Handle], Mode::Recording, ops).await?;
+        let declared = Declared::read(&value, &options).map_err(|message| {
+            let place = Place { file: FILE.to_owned(), hook: Some("configure()".to_owned()) };
+            Break::Error(ScriptError::Failed { place, message, stack: String::new() })
+        })?;
+        Ok((options["name"].as_str().unwrap_or_default().to_owned(), declared))
+    }
+
+    fn kind(&self, number: u32) -> Option<&RegistrationKind> {
+        self.declared.as_ref()?.registrations.get(number as usize)?.as_ref()
+    }
+
+    /// The registration as the script's author wrote it, for error messages.
+    pub(super) fn label(&self, number: u32) -> String {
+        match self.kind(number) {
+            Some(RegistrationKind::Every { interval_ms }) => format!("every({})", seconds(Duration::from_millis(*interval_ms))),
+            Some(RegistrationKind::On { event }) => format!("on(\"{event}\")"),
+            Some(RegistrationKind::Key { name }) => format!("key(\"{name}\").on(\"change\")"),
+            None => format!("registration {number}"),
+        }
+    }
+}
+
+const OTHER_REGISTRATIONS: &str = "it registered different functions than last time (every, on): \
+    the script executor has restarted meanwhile, and Disco finds the functions again by their order, so this order must always be the same";
+
+/// Discards console output. Used when a script is evaluated again to restore its registered functions. The first evaluation has already
+/// printed the same output.
+struct Quiet<'a>(&'a dyn HostOps);
+
+impl HostOps for Quiet<'_> {
+    fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
+        self.0.call(op, args)
+    }
+
+    fn console(&self, _: &str, _: &str) {}
+}

@@ -1,0 +1,94 @@
+//! Reads what `configure()` declared. The executor (the child process that runs the script) has already validated the declarations. This
+//! process validates them again, because the user's script may have tampered with them.
+
+use serde_json::Value;
+
+use crate::spec;
+use disco_model::{
+    certificate::CertificateAuthority,
+    dns::DnsProvider,
+    limits::REGISTRATIONS_MAX,
+    script::{Declaration, Registration, RegistrationKind},
+    settings::{BelowMin, SettingsChange},
+};
+
+/// Everything that one load of cluster.js declared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Declared {
+    pub declaration: Declaration,
+    /// In the order in which they were registered; `None` stands for a timer that the script has stopped.
+    pub registrations: Vec<Option<RegistrationKind>>,
+}
+
+impl Declared {
+    /// `value` is the executor's answer to `configure`, `options` its answer to `init`.
+    ///
+    /// # Errors
+    /// A declaration is invalid. The message names the mistake.
+    pub fn read(value: &Value, options: &Value) -> Result<Declared, String> {
+        let mut declaration = Declaration { settings: settings(options), ..Declaration::default() };
+        for (name, service) in value["services"].as_object().into_iter().flatten() {
+            declaration.services.insert(name.clone(), spec::parse(name, service)?);
+        }
+        for (key, value) in value["keys"].as_object().into_iter().flatten() {
+            let value = value.as_str().ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
+            declaration.keys.insert(key.clone(), value.to_owned());
+        }
+        declaration.backups = spec::backups::read(value)?;
+        let registrations = value["registrations"].as_array().map_or(&[][..], Vec::as_slice);
+        if registrations.len() > REGISTRATIONS_MAX {
+            return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));
+        }
+        let kinds = registrations.iter().map(|one| registration(one).ok_or_else(|| "a registration is malformed".to_owned()));
+        Ok(Declared { declaration, registrations: kinds.collect::<Result<_, _>>()? })
+    }
+
+    /// The registrations that were not stopped, with their numbers.
+    pub fn to_be_called(&self) -> Vec<Registration> {
+        let numbered = (0..).zip(&self.registrations);
+        numbered.filter_map(|(number, kind)| Some(Registration { number, kind: kind.clone()? })).collect()
+    }
+}
+
+fn registration(value: &Value) -> Option<Option<RegistrationKind>> {
+    Some(match value["kind"].as_str()? {
+        "every" if value["stopped"] == true => None,
+        "every" => Some(RegistrationKind::Every { interval_ms: value["interval_ms"].as_u64()? }),
+        "on" => Some(RegistrationKind::On { event: value["event"].as_str()?.to_owned() }),
+        "key" => Some(RegistrationKind::Key { name: value["key"].as_str()?.to_owned() }),
+        _ => return None,
+    })
+}
+
+fn certificates(value: &Value) -> Option<CertificateAuthority> {
+    Some(CertificateAuthority::new(value["url"].as_str()?, value["root"].as_str().map(str::to_owned)))
+}
+
+/// Reads the cluster's settings from the options. The result contains only the settings that the script has set. `prelude.js` has already
+/// checked their types. The cluster's state checks later whether the numbers are allowed.
+fn settings(options: &Value) -> SettingsChange {
+    let number = |field: &str| options.get(field)?.as_u64().and_then(|number| u32::try_from(number).ok());
+    SettingsChange {
+        managers: number("managers"),
+        min_nodes: number("min_nodes"),
+        max_nodes: number("max_nodes"),
+        max_launches_per_hour: number("max_launches_per_hour"),
+        // Null means never.
+        replace_after_ms: options.get("replace_after").map(|ms| ms.as_u64().unwrap_or(0)),
+        below_min: match options.get("below_min").and_then(Value::as_str) {
+            Some("stop") => Some(BelowMin::Stop),
+            Some("pause") => Some(BelowMin::Pause),
+            Some("keep") => Some(BelowMin::Keep),
+            _ => None,
+        },
+        launch: None,
+        dns: options.get("dns").map(|dns| match dns.as_str() {
+            Some("route53") => DnsProvider::Route53,
+            Some(_) => DnsProvider::Script,
+            None => DnsProvider::People,
+        }),
+        certificates: options.get("certificates").and_then(certificates),
+        // Null turns notifications off.
+        notify: options.get("notify").map(|url| url.as_str().unwrap_or_default().to_owned()),
+    }
+}

@@ -1,0 +1,299 @@
+//! Controls the executor, which is the child process that runs a script. Starts the executor, exchanges messages (frames) with it, enforces
+//! time limits and cleans up after it.
+
+use std::{
+    io::{self, Read},
+    os::{
+        fd::OwnedFd,
+        unix::{net::UnixStream, process::CommandExt},
+    },
+    pin::Pin,
+    process::{Child, Command, ExitStatus, Stdio},
+    task::Poll,
+    time::{Duration, Instant},
+};
+
+use async_io::{Async, Timer};
+use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt, future};
+use serde_json::Value;
+
+use super::{
+    clock::{Clock, Look, Verdict},
+    options::{HostOps, ScriptOptions},
+};
+use crate::{
+    frame,
+    frame::{Decoder, Modules, ToChild, ToHost},
+};
+use disco_model::limits::SCRIPT_REQUESTS_MAX;
+use disco_os::{process, syscall, syscall::ChildSetup};
+
+/// How long a new executor may take to report that it is ready, and how long any executor may take to read a frame.
+const START_MAX: Duration = Duration::from_secs(10);
+/// How much of a dead executor's stderr is read.
+const STDERR_BYTES_MAX: usize = 4096;
+
+/// What the executor has done so far. If a caller drops a call before it is done, the state stays `Working`, and the executor cannot be
+/// used any more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    /// No module is loaded yet.
+    Fresh,
+    Loaded,
+    /// The module is loaded, and init() has returned its cluster.
+    Initialized,
+    /// In addition, configure() has registered the functions that are called later.
+    Configured,
+    Working,
+}
+
+/// The process and the socket to it.
+pub struct Executor {
+    child: Child,
+    /// The exit status, once we have reaped the process.
+    ended: Option<ExitStatus>,
+    socket: Async<UnixStream>,
+    decoder: Decoder,
+    pub state: State,
+}
+
+/// Why the executor must be killed and reaped.
+pub enum Ended {
+    Gone,
+    Bound(Verdict),
+    Talk(io::Error),
+}
+
+impl From<io::Error> for Ended {
+    fn from(e: io::Error) -> Ended {
+        match e.kind() {
+            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => Ended::Gone,
+            _ => Ended::Talk(e),
+        }
+    }
+}
+
+enum Step {
+    Frame(io::Result<Option<ToHost>>),
+    Answer(u64, Result<Value, String>),
+    Late(Verdict),
+}
+
+type Operation<'a> = (u64, Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>>);
+
+impl Executor {
+    /// # Errors
+    /// The script's folder does not exist, or the process cannot be started.
+    pub fn spawn(options: &ScriptOptions) -> io::Result<Executor> {
+        let (own_end, child_end) = UnixStream::pair()?;
+        let mut command = Command::new(&options.exe);
+        command.arg("__script").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        // The name that `ps` shows.
+        command.arg0("disco-script");
+        if let Modules::Folder(folder) = &options.modules {
+            if !folder.is_dir() {
+                // Without this check, the error message would say that the binary is missing.
+                return Err(io::Error::new(io::ErrorKind::NotFound, format!("there is no folder {}", folder.display())));
+            }
+            command.current_dir(folder);
+        }
+        if let Some(environment) = &options.environment {
+            command.env_clear().envs(environment);
+        }
+        syscall::prepare_child(&mut command, ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true });
+        // Do this before the spawn. If it failed after the spawn, we would return without an `Executor`, and nothing would end the new
+        // process.
+        let socket = Async::new(own_end)?;
+        Ok(Executor { child: command.spawn()?, ended: None, socket, decoder: Decoder::default(), state: State::Fresh })
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// The current time, and the CPU time used so far.
+    pub fn look(&self) -> Look {
+        Look { now: Instant::now(), cpu: syscall::processor_time(self.pid()).unwrap_or_default() }
+    }
+
+    /// Sends the start frame and waits until the executor's limits are in force.
+    ///
+    /// # Errors
+    /// The executor died, or took longer than `START_MAX`.
+    pub async fn handshake(&mut self, start: &ToChild) -> io::Result<()> {
+        let hello = async {
+            self.send(start).await?;
+            match self.next_frame().await? {
+                Some(ToHost::Ready) => Ok(()),
+                _ => Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
+            }
+        };
+        let timeout = async {
+            Timer::after(START_MAX).await;
+            Err(io::Error::from(io::ErrorKind::TimedOut))
+        };
+        hello.or(timeout).await
+    }
+
+    /// Resolves when the executor has closed its end of the socket.
+    pub async fn gone(&mut self) {
+        while self.next_frame().await.is_ok_and(|frame| frame.is_some()) {}
+    }
+
+    /// Sends a request, and answers the script's calls until the result arrives.
+    ///
+    /// # Errors
+    /// The executor cannot be used any more: it must be killed and reaped.
+    pub async fn serve<'a>(&mut self, request: &ToChild, clock: &mut Clock, ops: &'a dyn HostOps) -> Result<ToHost, Ended> {
+        let mut operations: Vec<Operation<'a>> = Vec::new();
+        self.send_in_time(request).await?;
+        loop {
+            let timeout = timeout(clock.poll_deadline());
+            let frame = async { Step::Frame(self.next_frame().await) };
+            // Read frames first. If a frame is already waiting at the deadline, the executor must not be treated as hung.
+            let step = frame.or(answered(&mut operations)).or(timeout).await;
+            let look = self.look();
+            match step {
+                // The script may have used less CPU time than the wall time that has passed, so check again with the new measurement.
+                Step::Late(verdict) if clock.is_over(look) => return Err(Ended::Bound(verdict)),
+                Step::Late(_) => {}
+                Step::Frame(Err(e)) => return Err(e.into()),
+                Step::Frame(Ok(None)) => return Err(Ended::Gone),
+                Step::Frame(Ok(Some(frame))) => match frame {
+                    ToHost::Busy => clock.handle_busy(look),
+                    ToHost::Waiting => clock.handle_waiting(look),
+                    ToHost::Console { level, text } => ops.console(&level, &text),
+                    ToHost::Operation { id, .. } if operations.len() == SCRIPT_REQUESTS_MAX => {
+                        self.answer(id, Err("too many calls at once".to_owned())).await?;
+                    }
+                    ToHost::Operation { id, op, args } => {
+                        operations.push((id, Box::pin(async move { ops.call(&op, args).await })));
+                    }
+                    answer @ (ToHost::Loaded { .. } | ToHost::Done { .. } | ToHost::Failed { .. }) => return Ok(answer),
+                    ToHost::Ready => return Err(Ended::Talk(io::ErrorKind::InvalidData.into())),
+                },
+                Step::Answer(id, result) => {
+                    self.answer(id, result).await?;
+                    clock.handle_busy(look);
+                }
+            }
+            clock.handle_asked(!operations.is_empty(), look.now);
+        }
+    }
+
+    async fn answer(&mut self, id: u64, result: Result<Value, String>) -> Result<(), Ended> {
+        match self.send_in_time(&ToChild::Answer { id, result }).await {
+            Err(Ended::Talk(e)) if e.kind() == io::ErrorKind::InvalidData => {
+                self.send_in_time(&ToChild::Answer { id, result: Err(format!("the answer is too large: {e}")) }).await
+            }
+            other => other,
+        }
+    }
+
+    /// Sends a frame, and fails if the executor does not read it in time. The executor has a separate thread that reads frames even while
+    /// the script is busy. So a timeout means that the process is stopped or dead.
+    async fn send_in_time(&mut self, frame: &ToChild) -> Result<(), Ended> {
+        let timeout = async {
+            Timer::after(START_MAX).await;
+            Err(Ended::Bound(Verdict::Hung))
+        };
+        let send = async { self.send(frame).await.map_err(Ended::from) };
+        send.or(timeout).await
+    }
+
+    async fn send(&mut self, frame: &ToChild) -> io::Result<()> {
+        self.socket.write_all(&frame::encode(frame)?).await
+    }
+
+    /// The next frame; `None` when the executor is gone. Dropping this future at any time loses no bytes.
+    async fn next_frame(&mut self) -> io::Result<Option<ToHost>> {
+        loop {
+            if let Some(frame) = self.decoder.poll_frame()? {
+                return Ok(Some(frame));
+            }
+            let mut buffer = [0; 4096];
+            match self.socket.read(&mut buffer).await? {
+                0 => return Ok(None),
+                n => self.decoder.handle_bytes(&buffer[..n]),
+            }
+        }
+    }
+
+    /// Kills the whole session. Returns the executor's exit status and the end of its output on stderr.
+    pub fn reap(mut self) -> (ExitStatus, String) {
+        let status = self.end();
+        let mut words = Vec::new();
+        if let Some(mut stderr) = self.child.stderr.take() {
+            // This read does not block, because no process has the other end of the pipe open any more. The script's programs have their
+            // own pipes.
+            // The read is bounded by the pipe's small capacity. Keep the end, because the last line says why the executor has ended.
+            let _ = stderr.read_to_end(&mut words);
+            words.drain(..words.len().saturating_sub(STDERR_BYTES_MAX));
+        }
+        (status, String::from_utf8_lossy(&words).trim().to_owned())
+    }
+
+    /// Kills the whole session and reaps the executor. Only the first call does this.
+    fn end(&mut self) -> ExitStatus {
+        *self.ended.get_or_insert_with(|| {
+            let _ = self.child.kill();
+            // The script's programs are in the same session. We have not reaped the executor yet, so its pid cannot have been reused as the
+            // id of another session.
+            process::end_session(self.child.id());
+            self.child.wait().unwrap_or_default()
+        })
+    }
+}
+
+/// The future of a call may be dropped at any time, even while the executor is starting. Dropping std's `Child` would leave the process
+/// running, so we end the process here.
+impl Drop for Executor {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// Resolves with the verdict at the deadline.
+async fn timeout(deadline: Option<(Instant, Verdict)>) -> Step {
+    match deadline {
+        None => future::pending().await,
+        Some((at, verdict)) => {
+            Timer::at(at).await;
+            Step::Late(verdict)
+        }
+    }
+}
+
+/// Resolves with the first answer that is ready, and removes its operation.
+async fn answered(operations: &mut Vec<Operation<'_>>) -> Step {
+    future::poll_fn(|context| {
+        for i in 0..operations.len() {
+            if let Poll::Ready(result) = operations[i].1.as_mut().poll(context) {
+                let (id, _) = operations.swap_remove(i);
+                return Poll::Ready(Step::Answer(id, result));
+            }
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{collections::BTreeMap, path::Path};
+
+    #[test]
+    fn dropping_an_executor_during_its_start_ends_its_process() {
+        // `yes` runs, but it never reports that it is ready.
+        let options = ScriptOptions { exe: "yes".into(), ..ScriptOptions::new(Modules::Memory(BTreeMap::new())) };
+        let mut executor = Executor::spawn(&options).expect("yes(1) is everywhere");
+        let process = format!("/proc/{}", executor.pid());
+        let start =
+            ToChild::Start { modules: options.modules.clone(), home: None, memory_bytes: 0, idle_ms: 0, commands_max: 0, rehearsal: false };
+        let greeting = future::block_on(future::poll_once(executor.handshake(&start)));
+        assert!(greeting.is_none() && Path::new(&process).exists());
+        drop(executor);
+        assert!(!Path::new(&process).exists(), "the process should have been killed and reaped");
+    }
+}

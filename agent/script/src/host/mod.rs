@@ -1,0 +1,302 @@
+//! The interface through which the rest of the program loads a script and calls its hooks (exported functions). Each call returns a value
+//! or an error message for the user.
+//!
+//! The script runs in a child process, the executor. The executor may end at any time, because it was idle, it was killed, or its script
+//! crashed it. A call uses the running process, or starts a new one and evaluates the module again.
+
+mod clock;
+mod cluster;
+mod declared;
+mod executor;
+mod options;
+
+pub use declared::Declared;
+pub use options::{HostOps, Limits, ScriptOptions};
+
+use std::{io, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
+
+use serde_json::Value;
+
+use self::{
+    clock::{Bounds, Clock, Verdict},
+    executor::{Ended, Executor, State},
+};
+use super::{
+    error::{Place, ScriptError},
+    frame::{Arg, Mode, Target, ToChild, ToHost},
+};
+use disco_os::syscall;
+
+/// Names of the functions that the module exports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Exports {
+    pub hooks: Vec<String>,
+}
+
+impl Exports {
+    pub fn has(&self, hook: &str) -> bool {
+        self.hooks.iter().any(|known| known == hook)
+    }
+}
+
+/// One script, and its executor process if one is running.
+pub struct ScriptHost {
+    options: ScriptOptions,
+    executor: Option<Executor>,
+    file: Option<String>,
+    /// The declarations of the last configure() of cluster.js.
+    declared: Option<Declared>,
+    /// The exports found by the last load.
+    exports: Option<Exports>,
+}
+
+/// Why there is no answer.
+enum Break {
+    /// The executor reached its idle timeout and exited before it read the request.
+    Idled,
+    Error(ScriptError),
+}
+
+impl ScriptHost {
+    /// Starts the executor, so that a binary that can't be executed is reported before anything else happens.
+    ///
+    /// # Errors
+    /// [`ScriptError::Start`].
+    pub async fn start(options: ScriptOptions) -> Result<ScriptHost, ScriptError> {
+        let mut host = ScriptHost { options, executor: None, file: None, declared: None, exports: None };
+        host.spawn().await?;
+        Ok(host)
+    }
+
+    /// Evaluates the module `file` (a name inside the modules: `client.js`).
+    ///
+    /// # Errors
+    /// Any [`ScriptError`]. The next call then starts a new executor.
+    pub async fn load(&mut self, file: &str, ops: &dyn HostOps) -> Result<Exports, ScriptError> {
+        self.file = Some(file.to_owned());
+        self.make_fresh();
+        self.load_again(Mode::Client, ops).await
+    }
+
+    /// Calls the exported function `hook`. If the executor has ended since the last call, this function first evaluates the module again.
+    /// If the hook takes the cluster as an argument, init() is then called again too. So scripts must keep their state in the cluster, not
+    /// in variables.
+    ///
+    /// Returns the hook's result as JSON; for `init`, the options of the cluster that it returned.
+    ///
+    /// # Errors
+    /// Any [`ScriptError`]. The next call then starts a new executor, except after [`ScriptError::Failed`].
+    ///
+    /// # Panics
+    /// If no module was loaded before.
+    pub async fn call(&mut self, hook: &str, args: Vec<Arg>, ops: &dyn HostOps) -> Result<Value, ScriptError> {
+        assert!(self.file.is_some(), "load() must be called before call()");
+        let needed = if args.contains(&Arg::Handle) { State::Initialized } else { State::Loaded };
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            self.prepare(needed, Mode::Client, ops).await?;
+            let target = Target::Hook(hook.to_owned());
+            match self.call_target(target, args.clone(), Mode::Client, ops).await {
+                Err(Break::Idled) if attempt == 1 => self.stop(),
+                Err(Break::Idled) => return Err(self.gone_error(Some(format!("{hook}()")))),
+                Err(Break::Error(e)) => return Err(e),
+                Ok(value) => return Ok(value),
+            }
+        }
+    }
+
+    /// Process id of the executor, while there is one.
+    pub fn pid(&self) -> Option<u32> {
+        self.executor.as_ref().map(Executor::pid)
+    }
+
+    /// Resolves when the executor has ended by itself (idle, or killed), and reaps it. Resolves at once if there is none.
+    pub async fn gone(&mut self) {
+        if let Some(executor) = &mut self.executor {
+            executor.gone().await;
+        }
+        self.stop();
+    }
+
+    /// Kills the executor and the programs that it started.
+    pub fn stop(&mut self) {
+        if let Some(executor) = self.executor.take() {
+            executor.reap();
+        }
+    }
+
+    fn state(&self) -> Option<State> {
+        self.executor.as_ref().map(|executor| executor.state)
+    }
+
+    /// Ends the executor if it has already loaded something, because an executor can load only one module graph.
+    fn make_fresh(&mut self) {
+        if self.state().is_some_and(|state| state != State::Fresh) {
+            self.stop();
+        }
+    }
+
+    /// Makes sure that an executor is running and has loaded the module. Also calls init() if `needed` requires it.
+    async fn prepare(&mut self, needed: State, mode: Mode, ops: &dyn HostOps) -> Result<(), ScriptError> {
+        if self.state() == Some(State::Working) {
+            self.stop();
+        }
+        if self.state().is_none_or(|state| state == State::Fresh) {
+            self.load_again(mode, ops).await?;
+        }
+        if needed >= State::Initialized && self.state() == Some(State::Loaded) {
+            match self.call_target(Target::Hook("init".to_owned()), Vec::new(), mode, ops).await {
+                Ok(_) => {}
+                // The executor has just exited because it was idle. The next call notices this too, and retries once.
+                Err(Break::Idled) => {}
+                Err(Break::Error(e)) => return Err(e),
+            }
+        }
+        Ok(())
+    }
+
+    async fn load_again(&mut self, mode: Mode, ops: &dyn HostOps) -> Result<Exports, ScriptError> {
+        let file = self.file.clone().expect("load() or for_cluster() set it");
+        let bounds = self.bounds(mode, Some(self.options.limits.init));
+        let mut attempt = 0;
+        loop {
+            attempt += 1;
+            if self.executor.is_none() {
+                self.spawn().await?;
+            }
+            match self.exchange(ToChild::Load { file: file.clone(), mode }, bounds, None, ops).await {
+                Ok(ToHost::Loaded { hooks }) => {
+                    self.set_state(State::Loaded);
+                    let exports = Exports { hooks };
+                    self.exports = Some(exports.clone());
+                    return Ok(exports);
+                }
+                Ok(_) => return Err(self.unexpected_answer(None)),
+                Err(Break::Idled) if attempt == 1 => self.stop(),
+                Err(Break::Idled) => return Err(self.gone_error(None)),
+                Err(Break::Error(e)) => {
+                    // A module that failed to evaluate cannot be evaluated again in the same context.
+                    self.stop();
+                    return Err(e);
+                }
+            }
+        }
+    }
+
+    async fn call_target(&mut self, target: Target, args: Vec<Arg>, mode: Mode, ops: &dyn HostOps) -> Result<Value, Break> {
+        let label = match &target {
+            Target::Hook(name) => format!("{name}()"),
+            Target::Configure => "configure()".to_owned(),
+            Target::Registered(number) => self.label(*number),
+            Target::Expression { .. } => "eval".to_owned(),
+        };
+        let before = self.state().unwrap_or(State::Fresh);
+        let (whole, after) = match (&target, mode) {
+            (Target::Hook(name), _) if name == "init" => (Some(self.options.limits.init), State::Initialized),
+            (Target::Configure, _) => (Some(self.options.limits.configure), State::Configured),
+            (_, Mode::Client) => (None, before),
+            _ => (Some(self.options.limits.hook), before),
+        };
+        let bounds = self.bounds(mode, whole);
+        match self.exchange(ToChild::Call { target, args, mode }, bounds, Some(label.clone()), ops).await {
+            Ok(ToHost::Done { value }) => {
+                self.set_state(after);
+                Ok(value)
+            }
+            Ok(_) => Err(Break::Error(self.unexpected_answer(Some(label)))),
+            Err(Break::Error(e @ ScriptError::Failed { .. })) => {
+                self.set_state(before);
+                Err(Break::Error(e))
+            }
+            Err(other) => Err(other),
+        }
+    }
+
+    /// Sends a request, and serves the executor until it answers or must be stopped.
+    async fn exchange(&mut self, request: ToChild, bounds: Bounds, hook: Option<String>, ops: &dyn HostOps) -> Result<ToHost, Break> {
+        let place = self.place(hook);
+        let Some(executor) = self.executor.as_mut() else { return Err(Break::Idled) };
+        executor.state = State::Working;
+        let mut clock = Clock::new(bounds, executor.look());
+        let ended = match executor.serve(&request, &mut clock, ops).await {
+            Ok(ToHost::Failed { message, stack }) => return Err(Break::Error(ScriptError::Failed { place, message, stack })),
+            Ok(answer) => return Ok(answer),
+            Err(ended) => ended,
+        };
+        let (status, words) = self.executor.take().map(Executor::reap).unwrap_or_default();
+        Err(match ended {
+            Ended::Bound(Verdict::Hung) => Break::Error(ScriptError::Hung { place, limit: bounds.busy }),
+            Ended::Bound(Verdict::Greedy) => Break::Error(ScriptError::Greedy { place, limit: bounds.total }),
+            Ended::Bound(Verdict::TooLong) => Break::Error(ScriptError::TooLong { place, limit: bounds.whole.unwrap_or_default() }),
+            Ended::Talk(source) => Break::Error(ScriptError::Talk { place, source }),
+            Ended::Gone => exit_reason(place, status, words, self.options.limits.memory_bytes),
+        })
+    }
+
+    async fn spawn(&mut self) -> Result<(), ScriptError> {
+        let failed = |source| ScriptError::Start { exe: self.options.exe.display().to_string(), source };
+        let limits = &self.options.limits;
+        let start = ToChild::Start {
+            modules: self.options.modules.clone(),
+            home: self.options.home.clone(),
+            memory_bytes: limits.memory_bytes,
+            idle_ms: u64::try_from(limits.idle.as_millis()).unwrap_or(u64::MAX),
+            commands_max: limits.commands_max,
+            rehearsal: self.options.rehearsal,
+        };
+        let mut executor = Executor::spawn(&self.options).map_err(failed)?;
+        if let Err(e) = executor.handshake(&start).await {
+            let (status, words) = executor.reap();
+            return Err(failed(io::Error::new(e.kind(), format!("{e} ({status}) {words}"))));
+        }
+        self.executor = Some(executor);
+        Ok(())
+    }
+
+    fn bounds(&self, mode: Mode, whole: Option<Duration>) -> Bounds {
+        Bounds { busy: self.options.limits.busy, total: self.options.limits.total, whole, asking_counts: mode != Mode::Client }
+    }
+
+    fn set_state(&mut self, state: State) {
+        if let Some(executor) = &mut self.executor {
+            executor.state = state;
+        }
+    }
+
+    fn place(&self, hook: Option<String>) -> Place {
+        Place { file: self.file.clone().unwrap_or_default(), hook }
+    }
+
+    fn unexpected_answer(&mut self, hook: Option<String>) -> ScriptError {
+        self.stop();
+        ScriptError::Talk { place: self.place(hook), source: io::Error::new(io::ErrorKind::InvalidData, "it answered a different request") }
+    }
+
+    fn gone_error(&mut self, hook: Option<String>) -> ScriptError {
+        ScriptError::Talk {
+            place: self.place(hook),
+            source: io::Error::new(io::ErrorKind::UnexpectedEof, "it exits immediately after starting"),
+        }
+    }
+}
+
+impl Drop for ScriptHost {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Turns a dead executor's exit status and its output on stderr into an error.
+fn exit_reason(place: Place, status: ExitStatus, words: String, limit_bytes: u64) -> Break {
+    // Rust prints one of these texts when memory runs out. "capacity overflow" comes from a collection that gets too large, and the other
+    // two come from the allocator.
+    let out_of_memory = ["memory allocation of", "capacity overflow", "out of memory"].iter().any(|sign| words.contains(sign));
+    Break::Error(match status.signal() {
+        None if status.success() => return Break::Idled,
+        _ if out_of_memory => ScriptError::Memory { place, limit_bytes },
+        _ if words.contains("overflowed its stack") => ScriptError::Stack { place },
+        Some(signal @ (syscall::SIGKILL | syscall::SIGTERM | syscall::SIGINT | syscall::SIGHUP)) => ScriptError::Killed { place, signal },
+        _ => ScriptError::Crashed { place, status, words: words.lines().last().unwrap_or("no error message").to_owned() },
+    })
+}

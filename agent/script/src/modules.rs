@@ -1,0 +1,115 @@
+//! Which modules a script may import: files in its own folder by relative name, and Disco's own modules.
+//!
+//! Everything that a script needs must be in its folder, because users share scripts, and because `disco` sends a script to the leader
+//! together with the files that it imports. An import that leaves the folder, by `..` or by a link, is an error that names the path.
+//! Disco's classes can be imported from `"disco"` or from the three `@disco/` modules; either way, a script gets the same objects that it
+//! also has as globals.
+
+use std::{
+    fs,
+    io::{self, Read},
+    path::{Component, Path, PathBuf},
+};
+
+use disco_model::limits::SCRIPT_SOURCE_BYTES_MAX;
+
+/// The module that exports the environment variables of the `disco apply` process: `import { TAG } from "disco/env"`. `disco` generates
+/// this module and sends it with the others.
+pub const CALLERS_ENV: &str = "disco/env";
+
+/// Whether this is one of Disco's built-in modules, which are not read from a folder.
+pub fn is_built_in(specifier: &str) -> bool {
+    matches!(specifier, "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster")
+}
+
+/// Resolves an import: returns the name of the module to which `specifier` refers. `from` is the importing module.
+///
+/// # Errors
+/// The specifier is not a relative name, or it leaves the folder. The message is meant for the user.
+pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, String> {
+    if is_built_in(specifier) || specifier == CALLERS_ENV {
+        return Ok(specifier.to_owned());
+    }
+    let importer = from.map_or("<eval>".into(), |p| p.display().to_string());
+    if !(specifier.starts_with("./") || specifier.starts_with("../")) {
+        return Err(format!(
+            "{importer} cannot import \"{specifier}\": a module is \"disco\", \"@disco/provider\", \"@disco/storage\", \"@disco/cluster\" or a file by its relative name (\"./{specifier}\")"
+        ));
+    }
+    let leaves = || format!("{importer} cannot import \"{specifier}\": it is outside the script's folder");
+    let mut name = from.and_then(Path::parent).map(Path::to_path_buf).unwrap_or_default();
+    for part in Path::new(specifier).components() {
+        match part {
+            Component::CurDir => {}
+            Component::ParentDir => {
+                if !name.pop() {
+                    return Err(leaves());
+                }
+            }
+            Component::Normal(part) => name.push(part),
+            Component::RootDir | Component::Prefix(_) => return Err(leaves()),
+        }
+    }
+    name.into_os_string().into_string().map_err(|_| leaves())
+}
+
+/// Reads the module `name` from a folder. Stops one byte after `SCRIPT_SOURCE_BYTES_MAX`, the limit for all modules of a script together.
+///
+/// # Errors
+/// The file is not readable UTF-8 text, or it is a link that leaves the folder. The message is meant for the user.
+pub fn read_file(folder: &Path, name: &str) -> Result<String, String> {
+    let cannot = |e: io::Error| format!("cannot read {name}: {}", reason(&e));
+    // Resolve links first, so that we check the same path that we read.
+    let root: PathBuf = folder.canonicalize().map_err(cannot)?;
+    let path = root.join(name).canonicalize().map_err(cannot)?;
+    if !path.starts_with(&root) {
+        return Err(format!("cannot read {name}: it is a link that leaves the script's folder"));
+    }
+    // Accept only regular files. Reading a FIFO could block for ever, and a device could return endless data.
+    if !fs::metadata(&path).map_err(cannot)?.is_file() {
+        return Err(format!("cannot read {name}: it is not a file"));
+    }
+    let mut text = String::new();
+    // Read one byte more than allowed, so that the caller can detect a file that is too large.
+    fs::File::open(&path).and_then(|file| file.take(SCRIPT_SOURCE_BYTES_MAX as u64 + 1).read_to_string(&mut text)).map_err(cannot)?;
+    Ok(text)
+}
+
+fn reason(e: &io::Error) -> String {
+    match e.kind() {
+        io::ErrorKind::NotFound => "there is no such file".to_owned(),
+        io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
+        io::ErrorKind::InvalidData => "it is not UTF-8 text".to_owned(),
+        _ => e.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_specifier_names_a_module_inside_the_folder_or_nothing() {
+        let table = [
+            ("disco", "client.js", Ok("disco")),
+            ("@disco/cluster", "lib/a.js", Ok("@disco/cluster")),
+            ("disco/env", "lib/a.js", Ok("disco/env")),
+            ("./a.js", "client.js", Ok("a.js")),
+            ("./lib/a.js", "client.js", Ok("lib/a.js")),
+            ("../b.js", "lib/a.js", Ok("b.js")),
+            ("./../lib/./c.js", "lib/a.js", Ok("lib/c.js")),
+            ("../b.js", "client.js", Err("outside the script's folder")),
+            ("./lib/../../b.js", "client.js", Err("outside the script's folder")),
+            ("/etc/passwd", "client.js", Err("by its relative name")),
+            ("lodash", "client.js", Err("client.js cannot import \"lodash\"")),
+            ("@disco/other", "client.js", Err("cannot import")),
+        ];
+        for (specifier, from, expected) in table {
+            match (resolve(specifier, Some(Path::new(from))), expected) {
+                (Ok(name), Ok(expected)) => assert_eq!(name, expected),
+                (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
+                (got, expected) => panic!("{specifier} from {from}: {got:?}, not {expected:?}"),
+            }
+        }
+    }
+}

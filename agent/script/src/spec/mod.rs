@@ -1,0 +1,208 @@
+//! Parses and strictly validates the services and keys that a script declares.
+//!
+//! A spec is the object that declares a service. An unknown field in it is probably a typo, which would be hard to find if we ignored it.
+//! So we refuse the field, and name it in the error. We also refuse fields that only later versions support. The child process that runs
+//! the script checks each spec as soon as the script declares it, so that an error can point to the line in the script. The parent process
+//! then checks the spec again. Each part of a spec has its own file.
+
+mod after;
+pub mod backups;
+mod container;
+mod fields;
+mod health;
+mod links;
+mod placement;
+mod ports;
+mod process;
+mod public;
+mod resources;
+mod restart;
+mod schedule;
+mod secrets;
+mod surroundings;
+mod update;
+
+use serde_json::Value;
+
+use self::fields::{Fields, cut};
+use disco_model::{
+    codec,
+    limits::{KEY_BYTES_MAX, NAME_BYTES_MAX, SERVICE_SPEC_BYTES_MAX, VALUE_BYTES_MAX},
+    service,
+    service::ServiceSpec,
+};
+
+/// The fields that every service may have. `container::KNOWN` lists the additional fields of services with an image.
+const KNOWN: &[&str] = &[
+    "command", "cwd", "user", "stop", "env", "replicas", "ports", "memory", "cpus", "place", "restart", "health", "update", "after",
+    "links", "external", "schedule", "public", "reserve",
+];
+/// Documented fields that only later versions support.
+const LATER: &[&str] = &[];
+
+/// # Errors
+/// The spec is invalid. The message names the service, the field, and the field's allowed values.
+pub fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
+    if !service::is_new_name(name) {
+        let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
+        return Err(format!("a service's name must have {rule}, not `{}`", cut(name)));
+    }
+    let known = [KNOWN, container::KNOWN].concat();
+    let spec = Fields::of(value, "", &known, LATER).and_then(|fields| read(&fields)).and_then(|spec| match codec::encode(&spec).len() {
+        bytes if bytes > SERVICE_SPEC_BYTES_MAX => Err(format!("it has {bytes} bytes, but at most {SERVICE_SPEC_BYTES_MAX} are allowed")),
+        _ => Ok(spec),
+    });
+    spec.map_err(|why| format!("service `{name}`: {why}"))
+}
+
+/// # Errors
+/// The key is invalid. The message says which keys are allowed.
+pub fn check_key(key: &str) -> Result<(), String> {
+    if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
+        return Err(format!("a key must have 1 to {KEY_BYTES_MAX} printable bytes, not `{}`", cut(&key.escape_debug().to_string())));
+    }
+    Ok(())
+}
+
+/// # Errors
+/// The value is too long.
+pub fn check_value(key: &str, value: &str) -> Result<(), String> {
+    if value.len() > VALUE_BYTES_MAX {
+        return Err(format!("key `{}`: a value may have at most {VALUE_BYTES_MAX} bytes, not {}", cut(key), value.len()));
+    }
+    Ok(())
+}
+
+fn read(fields: &Fields) -> Result<ServiceSpec, String> {
+    let mut spec = ServiceSpec::default();
+    process::read(fields, &mut spec)?;
+    ports::read(fields, &mut spec)?;
+    resources::read(fields, &mut spec)?;
+    placement::read(fields, &mut spec)?;
+    restart::read(fields, &mut spec)?;
+    schedule::read(fields, &mut spec)?;
+    health::read(fields, &mut spec)?;
+    update::read(fields, &mut spec)?;
+    after::read(fields, &mut spec)?;
+    links::read(fields, &mut spec)?;
+    public::read(fields, &mut spec)?;
+    container::read(fields, &mut spec)?;
+    if spec.container.as_ref().is_some_and(|container| container.is_of_compose()) {
+        // To Compose, a limit is only a ceiling, and an update never runs two copies of a single program.
+        spec.reserve.get_or_insert_default();
+        if fields.get("update").and_then(|update| update.get("order")).is_none() {
+            spec.update.start_first = !spec.has_one_task() || spec.public.is_some();
+        }
+    }
+    Ok(spec)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_model::service::{PortSpec, Replicas, Restart, RestartPolicy, Update};
+    use serde_json::json;
+    use std::collections::BTreeMap;
+
+    fn with(more: &Value) -> Value {
+        let mut spec = json!({ "command": ["/bin/web"] });
+        spec.as_object_mut().expect("the spec is an object").extend(more.as_object().expect("the spec is an object").clone());
+        spec
+    }
+
+    #[test]
+    fn the_fields_for_running_a_program_are_read() {
+        let spec = json!({
+            "command": ["/bin/web", "-p", ""], "cwd": "/srv", "user": "www", "stop": { "signal": "SIGINT", "timeout": "2.5s" },
+            "env": { "A": "1", "B": "" }, "replicas": 3, "ports": [80, { "port": 53, "public": 5353, "protocol": "udp" }],
+            "memory": "64MiB", "cpus": 0.25, "place": { "labels": { "disk": "ssd" }, "spread": "node", "avoid": ["db"] },
+            "restart": { "policy": "on-failure", "backoff": "1s", "max": 5 },
+            "update": { "order": "stop-first", "parallel": 2, "rollback": true, "deadline": "10m" },
+        });
+        let map = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+        let expected = ServiceSpec {
+            command: vec!["/bin/web".into(), "-p".into(), String::new()],
+            cwd: Some("/srv".into()),
+            user: Some("www".into()),
+            stop_signal: 2,
+            stop_timeout_ms: 2_500,
+            env: BTreeMap::from([map("A", "1"), map("B", "")]),
+            replicas: Replicas::Count(3),
+            ports: vec![PortSpec { port: 80, public: None, udp: false }, PortSpec { port: 53, public: Some(5353), udp: true }],
+            memory: Some(64 << 20),
+            cpus_milli: Some(250),
+            labels: BTreeMap::from([map("disk", "ssd")]),
+            avoid: vec!["db".into()],
+            restart: Restart { policy: RestartPolicy::OnFailure, backoff_ms: 1_000, max: Some(5) },
+            update: Update { start_first: false, parallel: 2, rollback: true, deadline_ms: 600_000 },
+            ..ServiceSpec::default()
+        };
+        assert_eq!(parse("web", &spec), Ok(expected));
+        assert_eq!(parse("web", &with(&json!({}))), Ok(ServiceSpec { command: vec!["/bin/web".into()], ..ServiceSpec::default() }));
+        let never = parse("web", &with(&json!({ "restart": "never" }))).expect("the short form");
+        assert_eq!(never.restart, Restart { policy: RestartPolicy::Never, ..ServiceSpec::default().restart });
+        assert_eq!(parse("web", &with(&json!({ "replicas": "every-node" }))).map(|spec| spec.replicas), Ok(Replicas::EveryNode));
+    }
+
+    #[test]
+    fn an_error_names_the_field_and_the_allowed_values() {
+        let table = [
+            (json!("web"), "service `web`: the spec must be an object with command, cwd, user,"),
+            (json!({}), "service `web`: `command` is missing: list the program and its arguments, or name an `image`"),
+            (json!({ "command": "web" }), "`command` must be a list of strings, not \"web\""),
+            (json!({ "command": [] }), "`command` must have 1 to 128 parts; the first one is the program"),
+            (json!({ "command": ["web", 8080] }), "`command[1]` must be a string, not 8080"),
+            (json!({ "command": ["a\u{0}b"] }), "`command[0]` contains a NUL character"),
+            (with(&json!({ "replica": 3 })), "the spec has no field `replica` (it knows command, cwd,"),
+            (with(&json!({ "replicas": 2.5 })), "`replicas` must be a whole number from 0 to 1024, or \"every-node\", not 2.5"),
+            (with(&json!({ "replicas": -1 })), "`replicas` must be"),
+            (with(&json!({ "replicas": null })), "`replicas` must be a whole number from 0 to 1024, or \"every-node\", not null"),
+            (with(&json!({ "env": { "PORT": 8080 } })), "`env.PORT` must be a string, not 8080"),
+            (with(&json!({ "env": { "A=B": "" } })), "`env` has a variable `A=B`"),
+            (
+                with(&json!({ "env": { "DISCO_TASK": "x" } })),
+                "`env.DISCO_TASK` cannot be set: the node sets all variables that begin with DISCO_",
+            ),
+            (with(&json!({ "env": { "PORT": "1" }, "ports": [80] })), "`env.PORT` cannot be set: the node sets it to the first of `ports`"),
+            (with(&json!({ "ports": [0] })), "`ports[0]` must be a whole number from 1 to 65535, not 0"),
+            (with(&json!({ "ports": [80, { "port": 80 }] })), "`ports` has port 80 twice"),
+            (with(&json!({ "ports": [{ "public": 80 }] })), "`ports[0].port` is missing"),
+            (
+                with(&json!({ "ports": [{ "port": 80, "protocol": "sctp" }] })),
+                "`ports[0].protocol` must be one of \"tcp\", \"udp\", not \"sctp\"",
+            ),
+            (with(&json!({ "memory": "64MB" })), "`memory` must be a size like \"64MiB\" or a number of bytes, not \"64MB\""),
+            (with(&json!({ "memory": 0 })), "`memory` must be a size"),
+            (with(&json!({ "cpus": 0 })), "`cpus` must be a number of cores like 0.5 or 2, not 0"),
+            (with(&json!({ "cwd": "work" })), "`cwd` must be an absolute path, not work"),
+            (with(&json!({ "stop": { "signal": "SIGFOO" } })), "`stop.signal` must be one of SIGHUP, SIGINT,"),
+            (
+                with(&json!({ "stop": { "timeout": "ten" } })),
+                "`stop.timeout` must be a duration like \"30s\" or a number of milliseconds, not \"ten\"",
+            ),
+            (with(&json!({ "stop": { "timeout": "1.s" } })), "`stop.timeout` must be a duration"),
+            (with(&json!({ "stop": 5 })), "`stop` must be an object with signal, timeout, not 5"),
+            (with(&json!({ "stop": { "after": 5 } })), "`stop` has no field `after` (it knows signal, timeout)"),
+            (with(&json!({ "place": { "spread": "zone" } })), "`place.spread` \"zone\" is not available yet in this version"),
+            (
+                with(&json!({ "restart": { "policy": "sometimes" } })),
+                "`restart.policy` must be one of \"always\", \"on-failure\", \"never\"",
+            ),
+            (with(&json!({ "restart": "no" })), "`restart` must be one of \"always\", \"on-failure\", \"never\", not \"no\""),
+            (with(&json!({ "update": { "parallel": 0 } })), "`update.parallel` must be a whole number from 1 to 1024, not 0"),
+            (with(&json!({ "update": { "rollback": "yes" } })), "`update.rollback` must be true or false, not \"yes\""),
+        ];
+        let long = with(&json!({ "env": { "A": "x".repeat(SERVICE_SPEC_BYTES_MAX) } }));
+        assert!(parse("web", &long).expect_err("a long value is refused").starts_with("service `web`: it has 164"));
+        assert!(
+            parse("w b", &with(&json!({})))
+                .expect_err("a name with a space is refused")
+                .starts_with("a service's name must have 1 to 64 letters")
+        );
+        assert!(parse("-x", &with(&json!({}))).expect_err("`disco` would take it for a flag").contains("not begin with `-`, not `-x`"));
+        for (spec, expected) in table {
+            let error = parse("web", &spec).expect_err(expected);
+            assert!(error.contains(expected), "{spec}\n--- gave\n{error}\n--- not\n{expected}");
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads the fields that describe the process that each task runs: its program, folder, user and environment, and how to stop it.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::{
+    fields::{Fields, cut, duration, shown, text},
+    secrets::{contents, words},
+};
+use disco_model::{
+    container::Content,
+    limits::COMMAND_ARGUMENTS_MAX,
+    service::{STOP_SIGNALS, ServiceSpec},
+};
+
+pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+    // `command` is optional in two cases: an image has a default command, and an external service runs no program.
+    let has_image = fields.get("image").or(fields.get("build")).or(fields.get("external")).is_some();
+    match fields.get("command") {
+        Some(command) => {
+            for (at, argument) in words("command", command)?.into_iter().enumerate() {
+                let text = match argument {
+                    Content::Text(text) => text,
+                    Content::Secret(secret) => {
+                        spec.command_secrets.get_or_insert_default().insert(at as u32, secret);
+                        String::new()
+                    }
+                };
+                spec.command.push(text);
+            }
+        }
+        None if has_image => {}
+        None => return Err("`command` is missing: list the program and its arguments, or name an `image`".into()),
+    }
+    if (spec.command.first().is_none_or(String::is_empty) && !has_image) || spec.command.len() > COMMAND_ARGUMENTS_MAX {
+        return Err(format!("`command` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));
+    }
+    spec.cwd = fields.read("cwd", text)?;
+    if let Some(cwd) = spec.cwd.as_ref().filter(|cwd| !cwd.starts_with('/')) {
+        return Err(format!("`cwd` must be an absolute path, not {}", cut(cwd)));
+    }
+    spec.user = fields.read("user", text)?;
+    let mut secrets = BTreeMap::new();
+    for (name, content) in fields.read("env", environment)?.unwrap_or_default() {
+        match content {
+            Content::Text(text) => spec.env.insert(name, text),
+            Content::Secret(secret) => secrets.insert(name, secret),
+        };
+    }
+    spec.env_secrets = (!secrets.is_empty()).then_some(secrets);
+    if let Some(stop) = fields.inner("stop", &["signal", "timeout"], &[])? {
+        spec.stop_signal = stop.read("signal", signal)?.unwrap_or(spec.stop_signal);
+        spec.stop_timeout_ms = stop.read("timeout", duration)?.unwrap_or(spec.stop_timeout_ms);
+    }
+    Ok(())
+}
+
+fn environment(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
+    let variables = contents(at, value)?;
+    // environ(7): the name ends at the first `=`.
+    match variables.keys().find(|name| name.is_empty() || name.contains(['=', '\0'])) {
+        Some(name) => Err(format!("`{at}` has a variable `{}`: a name must not be empty or contain `=`", cut(name))),
+        None => match variables.keys().find(|name| name.starts_with("DISCO_")) {
+            Some(name) => Err(format!("`{at}.{}` cannot be set: the node sets all variables that begin with DISCO_", cut(name))),
+            None => Ok(variables),
+        },
+    }
+}
+
+fn signal(at: &str, value: &Value) -> Result<u32, String> {
+    let name = value.as_str().unwrap_or_default();
+    let is_it = |known: &str| name == known || Some(name) == known.strip_prefix("SIG");
+    let number = STOP_SIGNALS.iter().find(|(known, _)| is_it(known)).map(|(_, number)| *number);
+    number.ok_or_else(|| {
+        let known = STOP_SIGNALS.map(|(name, _)| name);
+        format!("`{at}` must be one of {}, not {}", known.join(", "), shown(value))
+    })
+}

@@ -1,0 +1,34 @@
+//! Reads the fields `memory`, `cpus` and `reserve` of a service's spec.
+
+use serde_json::Value;
+
+use super::fields::{Fields, shown, with_unit};
+use disco_model::service::{Reserve, ServiceSpec};
+
+const CPUS_MAX: f64 = 1024.0;
+
+pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+    spec.memory = fields.read("memory", size)?;
+    spec.cpus_milli = fields.read("cpus", cpus)?;
+    if let Some(reserve) = fields.inner("reserve", &["memory", "cpus"], &[])? {
+        spec.reserve = Some(Reserve { memory: reserve.read("memory", size)?, cpus_milli: reserve.read("cpus", cpus)? });
+    }
+    Ok(())
+}
+
+/// Reads a size, and returns it in bytes.
+pub fn size(at: &str, value: &Value) -> Result<u64, String> {
+    const KIB: f64 = 1024.0;
+    const UNITS: [(&str, f64); 4] = [("KiB", KIB), ("MiB", KIB * KIB), ("GiB", KIB * KIB * KIB), ("TiB", KIB * KIB * KIB * KIB)];
+    // Above 2^53 a JavaScript number is no longer exact.
+    let bytes = value.as_f64().or_else(|| with_unit(value.as_str()?, &UNITS)).filter(|bytes| (1.0..9e15).contains(bytes));
+    bytes
+        .map(|bytes| bytes.round() as u64)
+        .ok_or_else(|| format!("`{at}` must be a size like \"64MiB\" or a number of bytes, not {}", shown(value)))
+}
+
+/// Reads a number of cores, and returns it in thousandths of a core.
+fn cpus(at: &str, value: &Value) -> Result<u32, String> {
+    let milli = value.as_f64().map(|cpus| (cpus * 1000.0).round()).filter(|milli| (1.0..=CPUS_MAX * 1000.0).contains(milli));
+    milli.map(|milli| milli as u32).ok_or_else(|| format!("`{at}` must be a number of cores like 0.5 or 2, not {}", shown(value)))
+}

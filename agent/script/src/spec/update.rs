@@ -1,0 +1,41 @@
+//! Reads the field `update` of a service's spec: how tasks of a new version replace those of the old version.
+
+use super::fields::{Fields, boolean, duration, integer, one_of};
+use disco_model::{
+    health::Check,
+    limits::TASKS_MAX,
+    service::{ServiceSpec, Update},
+};
+
+pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+    // Roll back by default only if the service declares a health check, because a failing check reliably shows that a version does not
+    // work.
+    spec.update.rollback = spec.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != Check::Off);
+    let Some(update) = fields.inner("update", &["order", "parallel", "rollback", "deadline"], &[])? else { return Ok(()) };
+    let order = update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;
+    spec.update = Update {
+        start_first: order.map_or(spec.update.start_first, |order| order == "start-first"),
+        parallel: update.read("parallel", |at, value| integer(at, value, 1, TASKS_MAX as u32))?.unwrap_or(spec.update.parallel),
+        rollback: update.read("rollback", boolean)?.unwrap_or(spec.update.rollback),
+        deadline_ms: update.read("deadline", duration)?.unwrap_or(spec.update.deadline_ms),
+    };
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn a_service_with_a_health_check_rolls_back_by_default() {
+        for (health, update, wanted) in [
+            (json!({ "tcp": 80 }), json!({}), true),
+            (json!({ "tcp": 80 }), json!({ "rollback": false }), false),
+            (json!({ "grace": "1s" }), json!({}), false),
+            (json!(false), json!({}), false),
+        ] {
+            let spec = super::super::parse("web", &json!({ "command": ["x"], "health": health, "update": update }));
+            assert_eq!(spec.map(|spec| spec.update.rollback), Ok(wanted), "{health}, {update}");
+        }
+    }
+}

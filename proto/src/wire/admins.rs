@@ -1,0 +1,38 @@
+//! Converts the list of administrators between protobuf and `model`.
+
+use super::refusal::refuse;
+use crate::v1;
+use disco_model::{
+    admin::{Admins, PublicKey},
+    codec,
+    command::Command,
+    ids::RequestId,
+    query::{Op, Request as Ask},
+};
+use tonic::Status;
+
+/// Builds the request that asks the replica to add an administrator. This function does not check the certificate request, because the node
+/// that first received the call has already done so.
+///
+/// # Errors
+/// `invalid`: `by` cannot be decoded.
+pub fn question(issue: v1::AdminIssue) -> Result<Ask, Status> {
+    let by = codec::decode(&issue.by).map_err(|why| refuse("invalid", format!("`by`: {why}")))?;
+    let id = RequestId { client: issue.client, sequence: issue.sequence };
+    Ok(Ask::Write { id, op: Op::Command(Command::AdminIssue { name: issue.name, key: PublicKey(issue.key), by }) })
+}
+
+/// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list yet. In that case it accepts
+/// administrators even though they are not listed, so `unlisted_until_ms` has its maximum value.
+pub fn listing(admins: Option<Admins>) -> v1::Admins {
+    let Some(admins) = admins else { return v1::Admins { listed: Vec::new(), unlisted_until_ms: u64::MAX } };
+    let listed = admins.listed.into_iter().map(|admin| v1::Admin {
+        name: admin.name,
+        key: admin.key.0,
+        issued_by: admin.issued_by,
+        issued_ms: admin.issued_ms,
+        renewed_ms: admin.renewed_ms,
+        expires_ms: admin.expires_ms,
+    });
+    v1::Admins { listed: listed.collect(), unlisted_until_ms: admins.unlisted_until_ms }
+}

@@ -1,0 +1,291 @@
+//! Converts requests, and parts of other nodes' answers, from protobuf to `model`.
+//!
+//! Incoming data is parsed once, here. The code behind the gRPC services sees only the model's types.
+
+use super::{
+    projects,
+    refusal::{invalid, refuse},
+    tokens,
+};
+use crate::v1;
+use disco_model::{
+    authority::{CertificateStatus, NextKeys, Stage},
+    certificate::CertificateAuthority,
+    codec,
+    command::Command,
+    container::Image,
+    ids::{MemberId, NodeId, RequestId},
+    instance::InstanceDesired,
+    limits,
+    node::{Role, TaskUsers},
+    query::{Op, Peer, Principal, Query, Report},
+    settings::{BelowMin, SettingsChange},
+    volume::VolumeChange,
+};
+use std::collections::{BTreeMap, HashMap};
+use tonic::Status;
+
+/// Parses a write request into its id and its operation. `new_keys` creates the keys of a new CA, if the request asks for one.
+///
+/// # Errors
+/// `invalid`, naming the field.
+pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKeys, Status>) -> Result<(RequestId, Op), Status> {
+    use v1::write_request::Op as Wire;
+    if request.client == 0 {
+        // 0 means that the caller has not set a client id. If we accepted it, the requests of two such callers would look like one repeated
+        // request.
+        return Err(refuse("invalid", "`client` cannot be 0: choose a random number once, and increase `sequence` with each write"));
+    }
+    let id = RequestId { client: request.client, sequence: request.sequence };
+    let op = match request.op.ok_or_else(|| invalid("op", "missing"))? {
+        Wire::Scale(scale) => Op::Command(Command::Scale(scale.nodes)),
+        Wire::Configure(change) => Op::Command(Command::Configure(settings(change)?)),
+        Wire::KvSet(set) => Op::Command(Command::KvSet { key: set.key, value: set.value }),
+        Wire::KvDelete(delete) => Op::Command(Command::KvDelete(delete.key)),
+        Wire::TokenCreate(create) => tokens::create(role(&create.role)?, &create),
+        Wire::TokenRevoke(revoke) => Op::Command(Command::TokenRevoke(revoke.id)),
+        Wire::NodeRemove(remove) => Op::NodeRemove(remove.node),
+        Wire::InstanceSet(set) => Op::Command(Command::InstanceSet { id: set.instance, desired: desired(&set.desired)? }),
+        Wire::Destroy(v1::Destroy {}) => Op::Command(Command::Destroy),
+        Wire::ModulesPut(put) => Op::Command(Command::ModulesPut(put.files.into_iter().collect())),
+        Wire::ModulesRollback(v1::ModulesRollback {}) => Op::Command(Command::ModulesRollback),
+        Wire::ServiceScale(scale) => Op::Command(Command::ServiceScale { name: scale.name, replicas: scale.replicas }),
+        Wire::ServiceRestart(service) => Op::Command(Command::ServiceRestart(service.name)),
+        Wire::ServiceRollback(service) => Op::Command(Command::ServiceRollback(service.name)),
+        Wire::ServiceRemove(service) => Op::Command(Command::ServiceRemove(service.name)),
+        Wire::NodeDrain(drain) => Op::NodeDrain { node: drain.node, drain: drain.drain },
+        Wire::CaRotate(v1::CaRotate {}) => Op::CaRotate(Box::new(new_keys()?)),
+        Wire::CaAdvance(advance) => Op::Command(Command::CaAdvance { from: stage(&advance.from)?, force: advance.force }),
+        Wire::NodePrefer(prefer) => Op::NodePrefer { node: prefer.node, role: role(&prefer.role)? },
+        Wire::Project(write) => projects::write(write)?,
+        Wire::UpgradeFinish(v1::UpgradeFinish {}) => Op::UpgradeFinish,
+        Wire::VolumeRemove(remove) => volume(VolumeChange::Remove { name: remove.name, used: remove.used }),
+        Wire::VolumeRestore(v1::VolumeRestore { number, replace, import }) => volume(VolumeChange::Restore { number, replace, import }),
+        Wire::VolumeImport(new) => {
+            volume(VolumeChange::Import { name: new.name, node: node_id(&new.node)?, import: new.import, replace: new.replace })
+        }
+        Wire::VolumeMove(v1::VolumeMove { name, node }) => volume(VolumeChange::Move { name, node: node_id(&node)? }),
+        Wire::VolumeDelete(v1::VolumeDelete { number }) => volume(VolumeChange::Delete { number, early: true }),
+        Wire::VolumeCopy(v1::VolumeCopy { name, node }) => {
+            let node = if node.is_empty() { None } else { Some(node_id(&node)?) };
+            volume(VolumeChange::Copy { name, node, is_planned: false })
+        }
+        Wire::VolumeFromCopy(v1::VolumeFromCopy { name, node, repository, import, at_ms }) => {
+            volume(VolumeChange::FromCopy { name, node: node_id(&node)?, repository, import, at_ms })
+        }
+        Wire::ImageSet(set) => {
+            let digest = set.digest.parse().map_err(|why: String| refuse("invalid", why))?;
+            Op::Command(Command::ImageSet { name: set.name, digest, bytes: set.bytes })
+        }
+        Wire::ServiceRun(service) => Op::Command(Command::ServiceRun(service.name)),
+        Wire::ServiceImage(v1::ServiceImage { service, name, digest }) => {
+            let digest = digest.parse().map_err(|why: String| refuse("invalid", why))?;
+            Op::Command(Command::ServiceImage { service, image: Image { name, digest: Some(digest) } })
+        }
+        Wire::ImageRemove(remove) => Op::Command(Command::ImageRemove(remove.name)),
+        Wire::StateCheck(v1::StateCheck {}) => Op::Command(Command::StateCheck),
+        Wire::AdminRevoke(revoke) => Op::Command(Command::AdminRevoke { name: revoke.name, last: revoke.last }),
+    };
+    Ok((id, op))
+}
+
+/// # Errors
+/// `invalid`: no query.
+pub fn query(request: v1::ReadRequest) -> Result<Query, Status> {
+    use v1::read_request::Query as Wire;
+    Ok(match request.query.ok_or_else(|| invalid("query", "missing"))? {
+        Wire::Status(v1::StatusQuery {}) => Query::Status,
+        Wire::KvGet(get) => Query::KvGet(get.key),
+        Wire::KvList(list) => Query::KvList { prefix: list.prefix, after: list.after, limit: list.limit },
+        Wire::Tokens(v1::TokenList {}) => Query::Tokens,
+        Wire::Events(events) => Query::Events { after: events.after, limit: events.limit },
+        Wire::Member(v1::MemberQuery {}) => Query::Member,
+        Wire::Project(read) => projects::query(read)?,
+        Wire::Admins(v1::AdminList {}) => Query::Admins,
+    })
+}
+
+fn volume(change: VolumeChange) -> Op {
+    Op::Command(Command::Volume(change))
+}
+
+/// Converts a node's report. `from` is the node named in the caller's certificate.
+///
+/// # Errors
+/// `denied` if the report is for another node, `invalid` if the report's node id cannot be parsed.
+pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status> {
+    let node = node_id(&request.node)?;
+    if node != from {
+        return Err(refuse("denied", format!("node {from} may not report for node {node}")));
+    }
+    Ok(Report {
+        node,
+        boot: request.boot,
+        address: request.address,
+        cpus: request.cpus,
+        memory: request.memory,
+        commands_known: request.commands_known,
+        member: member(request.member),
+        tasks: records("tasks", &request.tasks)?,
+        round_trip_ms: request.round_trip_ms,
+        certificate_status: CertificateStatus {
+            newest_trusted_ca: request.believes,
+            newest_signing_ca: request.certified,
+            server_ca: request.shows,
+        },
+        wall_ms: request.wall_ms,
+        task_users: TaskUsers::parse(&request.task_users),
+        time_zone: request.time_zone,
+        name: request.name,
+        labels: request.labels.into_iter().collect(),
+        unreached: request.unreached,
+        applied: request.applied,
+        leads: request.leads,
+        doubled: request.doubled,
+    })
+}
+
+/// Decodes a list of replicated records from the format that nodes exchange. Empty input decodes to an empty list.
+///
+/// # Errors
+/// `invalid`, naming the field.
+pub fn records<T: for<'b> minicbor::Decode<'b, ()> + Default>(field: &str, bytes: &[u8]) -> Result<T, Status> {
+    if bytes.is_empty() {
+        return Ok(T::default());
+    }
+    codec::decode(bytes).map_err(|why| refuse("invalid", format!("`{field}`: {why}")))
+}
+
+/// Parses the original caller of a forwarded request: `admin`, `node:<id>`, `deploy:<project>` or `joiner`.
+///
+/// # Errors
+/// `invalid`; the message contains the text.
+pub fn principal(text: &str) -> Result<Principal, Status> {
+    match text {
+        "admin" => Ok(Principal::Admin),
+        "joiner" => Ok(Principal::Joiner),
+        other => match other.split_once(':') {
+            Some(("node", id)) => Ok(Principal::Node(node_id(id)?)),
+            Some(("deploy", project)) => Ok(Principal::Deploy(projects::named(project)?)),
+            _ => Err(invalid("principal", other)),
+        },
+    }
+}
+
+/// # Errors
+/// `invalid`; the message contains the text.
+pub fn node_id(text: &str) -> Result<NodeId, Status> {
+    text.parse().map_err(|_| invalid("node", text))
+}
+
+/// Parses a Raft member number. On the wire, 0 means none.
+pub fn member(number: u64) -> Option<MemberId> {
+    (number != 0).then_some(MemberId(number))
+}
+
+/// # Errors
+/// `invalid`: an id cannot be parsed.
+pub fn peers(wire: Vec<v1::PeerAddress>) -> Result<Vec<Peer>, Status> {
+    let parse = |peer: v1::PeerAddress| Ok(Peer { node: node_id(&peer.node)?, address: peer.address, public_key: peer.public_key });
+    wire.into_iter().take(limits::MANAGERS_MAX * 2).map(parse).collect()
+}
+
+fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
+    let below_min = match change.below_min.as_deref() {
+        None => None,
+        Some("stop") => Some(BelowMin::Stop),
+        Some("pause") => Some(BelowMin::Pause),
+        Some("keep") => Some(BelowMin::Keep),
+        Some(other) => return Err(invalid("below_min", other)),
+    };
+    Ok(SettingsChange {
+        managers: change.managers,
+        min_nodes: change.min_nodes,
+        max_nodes: change.max_nodes,
+        max_launches_per_hour: change.max_launches_per_hour,
+        replace_after_ms: change.replace_after_ms,
+        below_min,
+        notify: change.notify,
+        // client.js cannot set `dns`, because only cluster.js can define the functions that manage DNS records.
+        dns: None,
+        launch: (!change.launch.is_empty()).then(|| launch(change.launch)).transpose()?,
+        certificates: change.certificates.map(|authority| CertificateAuthority::new(&authority.url, authority.root)),
+    })
+}
+
+fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Status> {
+    if wire.len() > limits::LAUNCH_PARAMETERS_MAX {
+        return Err(refuse(
+            "invalid",
+            format!("a launch may have at most {} parameters, not {}", limits::LAUNCH_PARAMETERS_MAX, wire.len()),
+        ));
+    }
+    for (name, value) in &wire {
+        if name.is_empty() || name.len() > limits::NAME_BYTES_MAX {
+            return Err(invalid("launch", name));
+        }
+        if value.len() > limits::LAUNCH_PARAMETER_BYTES_MAX {
+            return Err(invalid(name, value));
+        }
+    }
+    Ok(wire.into_iter().collect())
+}
+
+fn role(text: &str) -> Result<Role, Status> {
+    [Role::Manager, Role::Worker].into_iter().find(|role| role.as_str() == text).ok_or_else(|| invalid("role", text))
+}
+
+fn stage(text: &str) -> Result<Stage, Status> {
+    [Stage::Introduced, Stage::Certifying, Stage::Showing]
+        .into_iter()
+        .find(|stage| stage.as_str() == text)
+        .ok_or_else(|| invalid("from", text))
+}
+
+fn desired(text: &str) -> Result<InstanceDesired, Status> {
+    use InstanceDesired::{Running, Stopped, Terminated};
+    [Running, Stopped, Terminated].into_iter().find(|desired| desired.as_str() == text).ok_or_else(|| invalid("desired", text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{refusal::code_of, to_proto};
+
+    #[test]
+    fn unknown_values_are_refused_by_name() {
+        use v1::write_request::Op as Wire;
+        let cases = [
+            (None, "op"),
+            (Some(Wire::TokenCreate(v1::TokenCreate { role: "king".into(), ..Default::default() })), "king"),
+            (Some(Wire::InstanceSet(v1::InstanceSet { instance: "i-1".into(), desired: "gone".into() })), "gone"),
+            (Some(Wire::Configure(v1::ConfigureRequest { below_min: Some("run".into()), ..Default::default() })), "run"),
+        ];
+        for (op, named) in cases {
+            let status = write(v1::WriteRequest { client: 1, sequence: 2, op }, || unreachable!("none asks for keys"))
+                .expect_err("an invalid message is refused");
+            assert_eq!(code_of(&status), "invalid");
+            assert!(status.message().contains(named), "`{}` must name {named}", status.message());
+        }
+        let op = Some(Wire::Destroy(v1::Destroy {}));
+        let nobody = write(v1::WriteRequest { client: 0, sequence: 2, op }, || unreachable!("none asks for keys"));
+        assert!(nobody.expect_err("the client number 0 is refused").message().contains("`client`"));
+        assert!(query(v1::ReadRequest::default()).is_err());
+        assert!(principal("node:12").is_err());
+    }
+
+    #[test]
+    fn a_follower_forwards_the_caller_unchanged() {
+        let deploys = ["", "blog"].map(|name| Principal::Deploy(projects::named(name).expect("a valid name")));
+        for known in [Principal::Admin, Principal::Joiner, Principal::Node(NodeId(0xabc))].into_iter().chain(deploys) {
+            assert_eq!(principal(&to_proto::principal(&known)).expect("a message of this release is valid"), known);
+        }
+    }
+
+    #[test]
+    fn a_node_reports_only_for_itself() {
+        let request = v1::ReportRequest { node: NodeId(1).to_string(), ..Default::default() };
+        assert_eq!(code_of(&report(request.clone(), NodeId(2)).expect_err("a report for another node is refused")), "denied");
+        assert_eq!(report(request, NodeId(1)).expect("a node's own report is accepted").member, None);
+    }
+}

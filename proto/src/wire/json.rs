@@ -1,0 +1,217 @@
+//! The status as JSON. cluster.js, client.js and `disco --json` all get this form.
+//!
+//! `docs/json.md` lists the fields, and `docs/disco.d.ts` has their types. Every field is always present; it is `null` if unknown.
+
+use crate::v1;
+use disco_model::project::Project;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// Returns the output of `disco status --json`.
+pub fn status(status: &v1::Status) -> Value {
+    json!({
+        "cluster": {
+            "id": status.cluster_id,
+            "name": status.cluster,
+            "nodes": status.desired_nodes,
+            "managers": status.managers,
+            "voters": status.voters.len(),
+        },
+        "leader": status.leader,
+        "nodes": nodes(status),
+        "instances": status.instances.iter().map(instance).collect::<Vec<_>>(),
+        "services": status.services.iter().map(service).collect::<Vec<_>>(),
+        "projects": status.projects.iter().map(project).collect::<Vec<_>>(),
+        "volumes": status.volumes.iter().map(volume).collect::<Vec<_>>(),
+        "certificates": status.certificates.iter().map(certificate).collect::<Vec<_>>(),
+        "images": status.images.iter().map(image).collect::<Vec<_>>(),
+        "script": { "version": status.script_version, "applied": status.script_applied, "error": some(&status.script_error) },
+        "events": status.events.iter().map(event).collect::<Vec<_>>(),
+        "problems": status.problems,
+        "notes": status.notes,
+        "term": status.term,
+        "answered_by": status.answered_by,
+    })
+}
+
+/// Returns the value that a script gets from `cluster.nodes()`.
+pub fn nodes(status: &v1::Status) -> Vec<Value> {
+    status.nodes.iter().map(node).collect()
+}
+
+/// Returns the value that a script gets from `cluster.leader()`: the node, or `null`.
+pub fn leader(status: &v1::Status) -> Value {
+    status.nodes.iter().find(|node| node.leader).map_or(Value::Null, node)
+}
+
+/// Returns the value that a script gets from `cluster.services()`. It lists only the services of the script's project, and their names have
+/// no project prefix.
+pub fn services_of(status: &v1::Status, project: &Project) -> Vec<Value> {
+    let own = status.services.iter().filter(|service| project.owns(&service.name));
+    let shortened = |service: &v1::Service| {
+        let short = project.short_name(&service.name).into_owned();
+        let mut shown = self::service(service);
+        for (shown, task) in shown["tasks"].as_array_mut().into_iter().flatten().zip(&service.tasks) {
+            shown["id"] = project.short_name(&task.id).into();
+            shown["service"] = short.as_str().into();
+        }
+        shown["name"] = short.into();
+        shown
+    };
+    own.map(shortened).collect()
+}
+
+pub fn node(node: &v1::Node) -> Value {
+    let labels: BTreeMap<_, _> = node.labels.iter().collect();
+    json!({
+        "id": node.id,
+        "name": node.name,
+        "address": node.address,
+        "role": node.role,
+        "state": node.state,
+        "leader": node.leader,
+        "cpus": node.cpus,
+        "memory": node.memory,
+        "labels": labels,
+        "instance": node.instance,
+        "joined_ms": node.joined_ms,
+        "since_ms": node.since_ms,
+        "reason": some(&node.reason),
+        "preference": some(&node.preference),
+        "clock_ahead_ms": node.clock_ahead_ms,
+        "task_users": some(&node.task_users),
+    })
+}
+
+pub fn instance(instance: &v1::Instance) -> Value {
+    json!({
+        "id": instance.id,
+        "address": instance.address,
+        "private_address": instance.private_address,
+        "state": instance.state,
+        "desired": some(&instance.desired),
+        "node": some(&instance.node),
+        "problem": some(&instance.problem),
+    })
+}
+
+pub fn project(project: &v1::Project) -> Value {
+    json!({
+        "name": if project.name.is_empty() { "/" } else { &project.name },
+        "version": project.version,
+        "applied": project.applied,
+        "error": some(&project.error),
+        "keys": project.keys,
+    })
+}
+
+pub fn volume(volume: &v1::Volume) -> Value {
+    let deleted_ms = (volume.deleted_ms > 0).then_some(volume.deleted_ms);
+    let v1::Volume { name, node, made_ms, used_by, number, copies, .. } = volume;
+    let copies = copies.iter().map(|copies| {
+        json!({
+            "node": some(&copies.node), "bucket": some(&copies.bucket),
+            "at_ms": (copies.at_ms > 0).then_some(copies.at_ms), "bytes": copies.bytes, "snapshot": some(&copies.snapshot),
+            "proved_ms": (copies.proved_ms > 0).then_some(copies.proved_ms),
+            "due": copies.due, "problem": some(&copies.problem),
+        })
+    });
+    let copies: Vec<Value> = copies.collect();
+    let disk =
+        volume.disk.as_ref().map(|disk| json!({ "id": some(&disk.id), "bytes": disk.bytes, "zone": disk.zone, "state": disk.state }));
+    json!({
+        "name": name, "node": node, "made_ms": made_ms, "used_by": used_by, "number": number, "deleted_ms": deleted_ms, "copies": copies,
+        "moves_to": some(&volume.moves_to), "size": volume.size, "disk": disk,
+    })
+}
+
+pub fn certificate(certificate: &v1::Certificate) -> Value {
+    let v1::Certificate { name, state, until_ms, problem } = certificate;
+    json!({ "name": name, "state": state, "until_ms": until_ms, "problem": some(problem) })
+}
+
+pub fn image(image: &v1::PushedImage) -> Value {
+    json!({
+        "name": image.name, "digest": image.digest, "bytes": image.bytes, "pushed_ms": image.pushed_ms, "used_by": image.used_by,
+    })
+}
+
+/// Converts a service to JSON. The field `name` holds the full name, including the project prefix.
+pub fn service(service: &v1::Service) -> Value {
+    json!({
+        "name": service.name,
+        "project": Project::of(&service.name).to_string(),
+        "desired": service.desired,
+        "running": service.running,
+        "healthy": service.healthy,
+        "version": service.version,
+        "command": service.command,
+        "image": some(&service.image),
+        "roll": service.roll,
+        "roll_problem": some(&service.roll_problem),
+        "unplaced": service.unplaced,
+        "scaled_by_hand": service.scaled_by_hand,
+        "public": service.public,
+        "schedule": some(&service.schedule),
+        "next_run_ms": Some(service.next_run_ms).filter(|at| *at != 0),
+        "runs": service.runs.iter().map(run).collect::<Vec<_>>(),
+        "tasks": service.tasks.iter().map(|t| task(&service.name, t)).collect::<Vec<_>>(),
+    })
+}
+
+fn run(run: &v1::Run) -> Value {
+    let ended_ms = Some(run.ended_ms).filter(|at| *at != 0);
+    json!({ "task": run.task, "due_ms": run.due_ms, "ended_ms": ended_ms, "failure": some(&run.failure) })
+}
+
+fn task(service: &str, task: &v1::Task) -> Value {
+    let exit = match (task.exit_code, task.exit_signal) {
+        (None, None) => Value::Null,
+        (code, signal) => json!({ "code": code, "signal": signal }),
+    };
+    let ports: BTreeMap<_, _> = task.ports.iter().collect();
+    json!({
+        "id": task.id,
+        "service": service,
+        "node": task.node,
+        "state": task.state,
+        "exit": exit,
+        "last_error": some(&task.last_error),
+        "address": some(&task.address),
+        "ports": ports,
+        "version": task.version,
+        "restarts": task.restarts,
+        "pid": Some(task.pid).filter(|pid| *pid != 0),
+        "wanted": task.wanted,
+        "fetched": task.fetched,
+    })
+}
+
+pub fn event(event: &v1::Event) -> Value {
+    json!({ "id": event.id, "at_ms": event.at_ms, "name": event.name, "subject": event.subject, "text": event.text })
+}
+
+fn some(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_sees_its_own_services_by_their_short_names() {
+        let service = |name: &str| v1::Service {
+            name: name.into(),
+            tasks: vec![v1::Task { id: format!("{name}.3"), ..Default::default() }],
+            ..Default::default()
+        };
+        let status = v1::Status { services: vec![service("web"), service("blog/web")], ..Default::default() };
+        for (name, shown) in [("web", "/"), ("blog/web", "blog")] {
+            let services = services_of(&status, &Project::of(name));
+            let [only] = services.as_slice() else { panic!("{services:?}") };
+            assert_eq!((&only["name"], &only["project"]), (&json!("web"), &json!(shown)));
+            assert_eq!((&only["tasks"][0]["id"], &only["tasks"][0]["service"]), (&json!("web.3"), &json!("web")));
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Converts project-related messages between protobuf and `model`.
+
+use super::refusal::invalid;
+use crate::v1;
+use disco_model::{
+    change::LinkTarget,
+    command::{Command, ProjectChange},
+    project::Project,
+    query::{Op, ProjectView, Query, SecretView},
+    secret::SecretValue,
+};
+use tonic::Status;
+
+/// # Errors
+/// `invalid`: the text is not a valid project name.
+pub fn named(text: &str) -> Result<Project, Status> {
+    Project::parse(text).ok_or_else(|| invalid("project", text))
+}
+
+/// # Errors
+/// `invalid`, naming the field.
+pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
+    use v1::project_write::Change as Wire;
+    let project = named(&write.project)?;
+    let change = match write.change.ok_or_else(|| invalid("change", "missing"))? {
+        Wire::KvSet(set) => ProjectChange::KvSet { key: set.key, value: set.value },
+        Wire::KvDelete(delete) => ProjectChange::KvDelete(delete.key),
+        Wire::ModulesPut(put) => ProjectChange::ModulesPut(put.files.into_iter().collect()),
+        Wire::ModulesRollback(v1::ModulesRollback {}) => ProjectChange::ModulesRollback,
+        Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
+        Wire::SecretSet(set) => return Ok(Op::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
+        Wire::SecretRemove(remove) => ProjectChange::SecretRemove(remove.name),
+        Wire::Links(change) => {
+            ProjectChange::Links { service: change.service, links: change.links.into_iter().map(link).collect::<Result<_, _>>()? }
+        }
+    };
+    Ok(Op::Command(Command::Project { project, change }))
+}
+
+fn link(v1::LinkChange { name, target, port }: v1::LinkChange) -> Result<(String, Option<LinkTarget>), Status> {
+    let port = port.map(|port| u16::try_from(port).map_err(|_| invalid("port", &port.to_string()))).transpose()?;
+    Ok((name, (!target.is_empty()).then_some(LinkTarget { service: target, port })))
+}
+
+/// # Errors
+/// `invalid`, naming the field.
+pub fn query(read: v1::ProjectRead) -> Result<Query, Status> {
+    use v1::project_read::Query as Wire;
+    let project = named(&read.project)?;
+    Ok(match read.query.ok_or_else(|| invalid("query", "missing"))? {
+        Wire::KvGet(get) => Query::ProjectKey { project, key: get.key },
+        Wire::KvList(list) => Query::ProjectKeys { project, prefix: list.prefix, after: list.after, limit: list.limit },
+        Wire::Secrets(v1::SecretList {}) => Query::Secrets(project),
+    })
+}
+
+pub fn secrets(secrets: Vec<SecretView>) -> v1::Secrets {
+    let info = |SecretView { name, changed_ms, used_by }| v1::SecretInfo { name, changed_ms, used_by };
+    v1::Secrets { secrets: secrets.into_iter().map(info).collect() }
+}
+
+pub fn status(view: ProjectView) -> v1::Project {
+    v1::Project {
+        name: view.project.name().to_owned(),
+        version: view.version,
+        applied: view.applied,
+        error: view.error,
+        keys: view.keys.try_into().unwrap_or(u32::MAX),
+    }
+}

@@ -1,0 +1,117 @@
+//! How a node reports a refusal: a gRPC status, a message for the user, and a stable, machine-readable code in the `disco-code` metadata.
+
+use disco_model::{ids::NodeId, query::Answer};
+use tonic::{
+    Code, Status,
+    metadata::{MetadataMap, MetadataValue},
+};
+
+/// Metadata key of the machine-readable code.
+pub const CODE: &str = "disco-code";
+
+/// Builds a refusal. `code` must stay the same in later versions, because programs rely on it.
+pub fn refuse(code: &'static str, why: impl Into<String>) -> Status {
+    let mut metadata = MetadataMap::new();
+    metadata.insert(CODE, MetadataValue::from_static(code));
+    Status::with_metadata(grpc_code(code), why, metadata)
+}
+
+/// Builds the refusal for a request field that has an invalid value. The message names the field and the value.
+pub fn invalid(field: &str, value: &str) -> Status {
+    let shown: String = value.chars().take(64).collect();
+    refuse("invalid", format!("`{field}` cannot be `{shown}`"))
+}
+
+/// Builds the refusal to send when the replica's answer does not match the request. Only a bug can cause such an answer.
+pub fn wrong_reply() -> Status {
+    refuse("internal", "internal error: the answer belongs to another request")
+}
+
+/// Builds the refusal that a node returns until it has joined or created a cluster. The message contains the node's id.
+pub fn unformed(node: NodeId) -> Status {
+    refuse("unformed", format!("node {node} belongs to no cluster yet"))
+}
+
+/// Reads the node's id from a refusal that `unformed` built.
+pub fn unformed_id(status: &Status) -> Option<NodeId> {
+    status.message().split(' ').nth(1)?.parse().ok()
+}
+
+/// Returns the `disco-code` of a status. The result is empty if the status has no such code. In that case, the status comes from the
+/// transport layer.
+pub fn code_of(status: &Status) -> &str {
+    status.metadata().get(CODE).and_then(|value| value.to_str().ok()).unwrap_or("")
+}
+
+/// Metadata key for refusals of forwarded requests. If the key is present, the request was refused only because the node that forwarded it
+/// is no longer a manager. The original caller is not at fault, and can ask another node.
+const OF_FORWARDING_NODE: &str = "disco-messenger";
+
+/// Marks a refusal as caused by the forwarding node, not by the original caller.
+pub fn of_forwarding_node(mut status: Status) -> Status {
+    status.metadata_mut().insert(OF_FORWARDING_NODE, MetadataValue::from_static("refused"));
+    status
+}
+
+pub fn is_of_forwarding_node(status: &Status) -> bool {
+    status.metadata().contains_key(OF_FORWARDING_NODE)
+}
+
+/// Converts an answer to an error status. Call this if the answer is not the expected result, that is, if it is a refusal or a result of
+/// the wrong type.
+pub fn into_status(answer: Answer) -> Status {
+    match answer {
+        Answer::Refused { code, why } => refuse(code, why),
+        Answer::Busy => refuse("busy", "this node is too busy now; nothing was changed"),
+        Answer::Unavailable { why } => refuse("unavailable", why),
+        Answer::AskLeader { leader, address } => refuse("elsewhere", format!("node {leader} at {address} is the leader")),
+        Answer::Written { .. }
+        | Answer::Read { .. }
+        | Answer::Joined(_)
+        | Answer::Reported { .. }
+        | Answer::Leaderless { .. }
+        | Answer::Planned { .. }
+        | Answer::Evaluated { .. }
+        | Answer::Recover(_)
+        | Answer::Backup(_)
+        | Answer::TaskSecrets(_)
+        | Answer::RegistryLogin(_)
+        | Answer::CopiesSecret(_)
+        | Answer::ImageSources(_) => refuse("internal", "internal error: the answer belongs to another request"),
+    }
+}
+
+fn grpc_code(code: &str) -> Code {
+    match code {
+        "invalid" => Code::InvalidArgument,
+        "not_found" => Code::NotFound,
+        "exists" => Code::AlreadyExists,
+        "unauthenticated" | "revoked" => Code::Unauthenticated,
+        "busy" | "limit" => Code::ResourceExhausted,
+        // Another node may be able to answer: on `Unavailable`, clients try the next address.
+        "unavailable" | "elsewhere" | "not_a_manager" | "unlisted" => Code::Unavailable,
+        "internal" => Code::Internal,
+        code if code == "denied" || code.starts_with("token_") => Code::PermissionDenied,
+        _ => Code::FailedPrecondition,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_refusal_keeps_its_code_and_words() {
+        for (code, grpc) in [
+            ("not_found", Code::NotFound),
+            ("token_expired", Code::PermissionDenied),
+            ("denied", Code::PermissionDenied),
+            ("limit", Code::ResourceExhausted),
+            ("elsewhere", Code::Unavailable),
+            ("removed", Code::FailedPrecondition),
+        ] {
+            let status = into_status(Answer::Refused { code, why: "because".into() });
+            assert_eq!((code_of(&status), status.code(), status.message()), (code, grpc, "because"));
+        }
+    }
+}

@@ -1,0 +1,432 @@
+//! Converts `model` to protobuf: answers to requests, and the messages that this node sends to other nodes.
+
+use super::{admins, projects, tokens};
+use crate::v1;
+use disco_model::{
+    authority::Authorities,
+    certificate::CertificateView,
+    codec,
+    container::Image,
+    copies::{MoveStep, Repository},
+    disk::{DiskRecord, WantedDisks},
+    event::Event,
+    ids::{ClusterId, MemberId, NodeId},
+    image::ImageView,
+    instance::InstanceRecord,
+    local_files::WantedFiles,
+    node::{NodeRecord, NodeState, Role, TaskUsers, UNREACHABLE},
+    open_port,
+    open_port::OpenPort,
+    public::PublicName,
+    query::{Peer, PlannedChange, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
+    schedule::{Run, Schedule},
+    service::{Rollout, single_of},
+    task::{Exit, Orders, TaskRecord, TaskState},
+    volume::{GivenUpVolume, VolumeRecord, VolumeView},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+pub fn principal(principal: &Principal) -> String {
+    match principal {
+        Principal::Admin => "admin".into(),
+        Principal::Joiner => "joiner".into(),
+        Principal::Deploy(project) => format!("deploy:{}", project.name()),
+        Principal::Node(node) => format!("node:{node}"),
+        Principal::Script { term, .. } => format!("script:{term}"),
+    }
+}
+
+pub fn write_reply(index: u64, result: Written) -> v1::WriteReply {
+    use v1::write_reply::Result as Wire;
+    let result = match result {
+        Written::Done => None,
+        Written::TokenCreated { id, token } => Some(Wire::TokenCreated(v1::TokenCreated { id, token })),
+        Written::Existed(existed) => Some(Wire::Existed(v1::Existed { existed })),
+        Written::AdminIssued { name, stamp_ms } => Some(Wire::AdminIssued(v1::AdminIssued { name, stamp_ms })),
+    };
+    v1::WriteReply { index, result }
+}
+
+pub fn read_reply(index: u64, view: View) -> v1::ReadReply {
+    use v1::read_reply::Result as Wire;
+    let result = match view {
+        View::Status(view) => Wire::Status(status(*view)),
+        View::Kv { value, version } => Wire::KvValue(v1::KvValue { value, version }),
+        View::KvPage { entries, more } => {
+            let entries = entries.into_iter().map(|(key, value, version)| v1::KvEntry { key, value, version }).collect();
+            Wire::KvPage(v1::KvPage { entries, more })
+        }
+        View::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
+        View::Admins(admins) => Wire::Admins(admins::listing(admins)),
+        View::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
+        View::Events(events) => Wire::Events(v1::Events { events: events.into_iter().map(event).collect() }),
+        View::Member(view) => Wire::Member(v1::Member {
+            member: view.member,
+            term: view.term,
+            commit: view.commit,
+            applied: view.applied,
+            digest: view.digest,
+            role: view.role.into(),
+            leader_member: view.leader_member,
+            checked_index: view.checked.unwrap_or_default().0,
+            checked_digest: view.checked.unwrap_or_default().1,
+        }),
+    };
+    v1::ReadReply { index, result: Some(result) }
+}
+
+pub fn report_reply(
+    leader: NodeId,
+    address: String,
+    managers: Vec<Peer>,
+    removed: Vec<NodeId>,
+    orders: &Orders,
+    authorities: &Authorities,
+    leave_seat: Option<MemberId>,
+) -> v1::ReportReply {
+    v1::ReportReply {
+        log: Vec::new(),
+        calls_back: false,
+        leader: leader.to_string(),
+        leader_address: address,
+        managers: peers(managers),
+        removed: removed.into_iter().map(|node| node.to_string()).collect(),
+        orders: codec::encode(orders),
+        authorities: codec::encode(authorities),
+        leave_seat: leave_seat.map_or(0, |seat| seat.0),
+    }
+}
+
+pub fn report(report: &Report) -> v1::ReportRequest {
+    v1::ReportRequest {
+        node: report.node.to_string(),
+        boot: report.boot,
+        address: report.address.clone(),
+        cpus: report.cpus,
+        memory: report.memory,
+        commands_known: report.commands_known,
+        member: report.member.map_or(0, |member| member.0),
+        applied: report.applied,
+        leads: report.leads,
+        doubled: report.doubled,
+        tasks: codec::encode(&report.tasks),
+        round_trip_ms: report.round_trip_ms,
+        believes: report.certificate_status.newest_trusted_ca,
+        certified: report.certificate_status.newest_signing_ca,
+        shows: report.certificate_status.server_ca,
+        wall_ms: report.wall_ms,
+        task_users: report.task_users.as_str().into(),
+        time_zone: report.time_zone.clone(),
+        name: report.name.clone(),
+        labels: report.labels.clone().into_iter().collect(),
+        unreached: report.unreached.clone(),
+    }
+}
+
+pub fn peers(peers: Vec<Peer>) -> Vec<v1::PeerAddress> {
+    let out = |peer: Peer| v1::PeerAddress { node: peer.node.to_string(), address: peer.address, public_key: peer.public_key };
+    peers.into_iter().map(out).collect()
+}
+
+pub fn status(view: StatusView) -> v1::Status {
+    let StatusView { leader, voters, volume_sizes, disks, .. } = view;
+    let with_size = |volume: v1::Volume| match disks.get(&volume.number) {
+        Some(disk) => with_disk(volume, disk),
+        None => v1::Volume { size: volume_sizes.get(&volume.name).copied(), ..volume },
+    };
+    let first = view.projects.first().cloned().unwrap_or_default();
+    let places: BTreeMap<_, _> = view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
+    let shown = |record: NodeRecord| {
+        let why = view.unreachable.get(&record.id);
+        let node = node(record, leader, &voters, &view.wrong_clocks, &view.task_users);
+        with_reach(node, why)
+    };
+    v1::Status {
+        cluster: view.cluster_name,
+        cluster_id: view.cluster.to_string(),
+        leader: leader.map(|node| node.to_string()),
+        desired_nodes: view.desired_nodes,
+        managers: view.managers,
+        nodes: view.nodes.into_iter().map(shown).collect(),
+        instances: view.instances.into_iter().map(instance).collect(),
+        launch: view.provider.launch.into_iter().collect(),
+        public_address: view.provider.cluster_address,
+        public_node_addresses: view.provider.node_addresses.into_iter().map(|(node, address)| (node.to_string(), address)).collect(),
+        events: view.events.into_iter().map(event).collect(),
+        term: view.term,
+        problems: view.problems,
+        notes: view.notes,
+        answered_by: view.answered_by.to_string(),
+        voters: voters.into_iter().map(|member| member.0).collect(),
+        learners: view.learners.into_iter().map(|member| member.0).collect(),
+        open_ports: Some(open_ports(open_port::open_ports(view.services.iter().map(|service| service.record.spec())))),
+        services: view.services.into_iter().map(|service| self::service(service, &places)).collect(),
+        ending_tasks: view.ending_tasks,
+        script_version: first.version,
+        script_applied: first.applied,
+        script_error: first.error,
+        projects: view.projects.into_iter().map(projects::status).collect(),
+        volumes: view.volumes.into_iter().map(|one| with_size(volume(one, view.cluster))).collect(),
+        given_up_volumes: view.given_up_volumes.into_iter().map(given_up_volume).map(with_size).collect(),
+        images: view.images.into_iter().map(image).collect(),
+        certificates: view.certificates.into_iter().map(certificate).collect(),
+        ca: view.rotation.map(|rotation| v1::CaStatus { stage: rotation.stage.as_str().into(), waits_for: rotation.waits_for }),
+    }
+}
+
+fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
+    let VolumeRecord { node, made_ms, number, .. } = view.record;
+    let copies = view.copies.into_iter().map(|one| copies(one, cluster)).collect();
+    let moves_to = view.moves.map(|(to, _)| to.to_string()).unwrap_or_default();
+    let move_step = view.moves.map_or("", |(_, step)| match step {
+        MoveStep::Early => "early",
+        MoveStep::Last => "last",
+        MoveStep::Fill => "fill",
+    });
+    v1::Volume {
+        name: view.name,
+        node: node.to_string(),
+        made_ms,
+        used_by: view.used_by,
+        number,
+        copies,
+        moves_to,
+        move_step: move_step.into(),
+        ..Default::default()
+    }
+}
+
+fn with_disk(volume: v1::Volume, disk: &DiskRecord) -> v1::Volume {
+    let (id, bytes) = (disk.id.clone().unwrap_or_default(), u64::from(disk.gib) << 30);
+    let moves_to = disk.moves_to.map(|to| to.to_string()).unwrap_or_default();
+    v1::Volume { disk: Some(v1::Disk { id, bytes, zone: disk.zone.clone(), state: disk.step.as_str().into() }), moves_to, ..volume }
+}
+
+fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::VolumeCopies {
+    let node = copies.node().map(|node| node.to_string()).unwrap_or_default();
+    let bucket = copies.folder(cluster, repository).map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path)).unwrap_or_default();
+    let earlier = copies.earlier.iter().map(|copy| v1::EarlierCopy { at_ms: copy.at_ms, snapshot: copy.snapshot() }).collect();
+    let Repository { newest, is_due: due, problem, changed_ms, proved_ms, damaged_ms, .. } = copies;
+    let (snapshot, at_ms, bytes) = newest.map(|copy| (copy.snapshot, copy.at_ms, copy.bytes)).unwrap_or_default();
+    let (proved_ms, damaged) = (proved_ms.unwrap_or_default(), damaged_ms.is_some());
+    v1::VolumeCopies { repository, node, bucket, at_ms, bytes, snapshot, due, problem, changed_ms, proved_ms, earlier, damaged }
+}
+
+fn given_up_volume(volume: GivenUpVolume) -> v1::Volume {
+    let deleted_ms = volume.deleted_ms().unwrap_or_default();
+    let VolumeRecord { node, made_ms, number, .. } = volume.record;
+    v1::Volume {
+        name: volume.name,
+        node: node.to_string(),
+        made_ms,
+        number,
+        deleted_ms,
+        import: volume.import,
+        from_copy: volume.copy.is_some(),
+        replaced: volume.is_replaced,
+        ..Default::default()
+    }
+}
+
+fn certificate(view: CertificateView) -> v1::Certificate {
+    let CertificateView { name, state, until_ms, problem } = view;
+    v1::Certificate { name, state: state.as_str().into(), until_ms, problem: problem.unwrap_or_default() }
+}
+
+fn image(view: ImageView) -> v1::PushedImage {
+    let ImageView { name, record, used_by } = view;
+    v1::PushedImage { name, digest: record.digest.to_string(), bytes: record.bytes, pushed_ms: record.pushed_ms, used_by }
+}
+
+fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
+    let ServiceView { record, desired, tasks, unplaced } = view;
+    let running = tasks.iter().filter(|task| task.wanted && task.seen.state == TaskState::Running).count() as u32;
+    let tasks: Vec<v1::Task> = tasks.into_iter().map(|task| self::task(task, places)).collect();
+    let (roll, roll_problem) = match &record.roll {
+        Rollout::InProgress => ("going", record.went_back.clone().unwrap_or_default()),
+        Rollout::Done => ("done", record.went_back.clone().unwrap_or_default()),
+        Rollout::Stopped(why) => ("stopped", why.clone()),
+    };
+    let image = record.spec().container.as_ref().map(|container| &container.image);
+    let runs = record.runs.as_deref();
+    v1::Service {
+        schedule: record.spec().schedule.as_deref().map(Schedule::to_string).unwrap_or_default(),
+        next_run_ms: runs.and_then(|runs| runs.next_ms).unwrap_or_default(),
+        public: record.spec().public.iter().flat_map(|public| &public.names).map(PublicName::to_string).collect(),
+        runs: runs.map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect()).unwrap_or_default(),
+        held_files: record.held_files.iter().flatten().map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() }).collect(),
+        restart_with: record.spec().restart_with.clone().unwrap_or_default(),
+        desired,
+        running,
+        healthy: tasks.iter().filter(|task| task.wanted && task.healthy()).count() as u32,
+        version: record.version,
+        tasks,
+        roll: roll.into(),
+        roll_problem,
+        unplaced,
+        scaled_by_hand: record.replicas_by_hand.is_some() && single_of(&record.name).is_none(),
+        command: record.spec().command.clone(),
+        image: image.map(Image::to_string).unwrap_or_default(),
+        image_name: image.map(|image| image.name.clone()).unwrap_or_default(),
+        image_digest: image.and_then(|image| image.digest).map(|digest| digest.to_string()).unwrap_or_default(),
+        name: record.name,
+    }
+}
+
+fn run(service: &str, run: &Run) -> v1::Run {
+    let (ended_ms, failure) = run.ended.as_ref().map_or((0, None), |end| (end.at_ms, end.failure.clone()));
+    v1::Run { task: format!("{service}.{}", run.task.0), due_ms: run.due_ms, ended_ms, failure: failure.unwrap_or_default() }
+}
+
+fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Task {
+    let place = places.get(&record.node);
+    let host = place.and_then(|(_, address)| address.rsplit_once(':'));
+    let (exit_code, exit_signal) = match record.seen.exit {
+        Some(Exit::Code(code)) => (Some(code), None),
+        Some(Exit::Signal(signal)) => (None, Some(signal)),
+        Some(Exit::Unknown) | None => (None, None),
+    };
+    v1::Task {
+        healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
+        id: format!("{}.{}", record.service, record.number.0),
+        node: record.node.to_string(),
+        state: record.seen.state.as_str().into(),
+        exit_code,
+        exit_signal,
+        last_error: Some(record.seen.error).filter(|error| !error.is_empty()).or(record.seen.unhealthy).unwrap_or_default(),
+        address: host.map(|(host, _)| host.to_owned()).unwrap_or_default(),
+        ports: record.seen.ports.into_iter().map(|(declared, assigned)| (declared.into(), assigned.into())).collect(),
+        version: record.version,
+        restarts: record.seen.restarts,
+        pid: record.seen.pid,
+        wanted: record.wanted,
+        fetched: record.seen.fetched.map(u32::from),
+    }
+}
+
+pub fn plan_reply(
+    changes: Vec<PlannedChange>,
+    error: String,
+    local_images: Vec<String>,
+    local_files: Vec<WantedFiles>,
+    open: BTreeSet<OpenPort>,
+    disks: WantedDisks,
+) -> v1::PlanReply {
+    let out = |change: PlannedChange| v1::PlannedChange { sign: change.sign.into(), subject: change.subject, detail: change.detail };
+    let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
+    let local_files = local_files.into_iter().map(wanted).collect();
+    let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
+    v1::PlanReply {
+        knows_compose: true,
+        changes: changes.into_iter().map(out).collect(),
+        error,
+        local_images,
+        local_files,
+        open_ports,
+        disks,
+    }
+}
+
+fn open_ports(ports: BTreeSet<OpenPort>) -> v1::OpenPorts {
+    v1::OpenPorts { ports: ports.into_iter().map(|OpenPort { port, udp }| v1::OpenPort { port: port.into(), udp }).collect() }
+}
+
+/// Marks the node as unreachable if `why` is set. `why` is the reason why the leader cannot connect to the node.
+fn with_reach(node: v1::Node, why: Option<&String>) -> v1::Node {
+    let Some(why) = why else { return node };
+    let state = if node.state == NodeState::Ready.as_str() { UNREACHABLE.to_owned() } else { node.state };
+    v1::Node { state, reason: why.clone(), cannot_be_called: true, ..node }
+}
+
+/// Converts a node's record. Managers are the nodes that vote; a Raft learner does not vote yet, so it is shown as a worker.
+fn node(
+    record: NodeRecord,
+    leader: Option<NodeId>,
+    voters: &[MemberId],
+    wrong_clocks: &[WrongClock],
+    task_users: &BTreeMap<NodeId, TaskUsers>,
+) -> v1::Node {
+    let votes = record.member.is_some_and(|member| voters.contains(&member));
+    let role = if votes { Role::Manager } else { Role::Worker };
+    v1::Node {
+        clock_ahead_ms: wrong_clocks.iter().find(|clock| clock.node == record.id).map_or(0, |clock| clock.ahead_ms),
+        task_users: task_users.get(&record.id).copied().unwrap_or_default().as_str().into(),
+        id: record.id.to_string(),
+        name: record.name,
+        address: record.address,
+        role: role.as_str().into(),
+        state: record.state.as_str().into(),
+        leader: leader == Some(record.id),
+        cpus: record.cpus,
+        memory: record.memory,
+        labels: record.labels.into_iter().collect(),
+        instance: record.instance,
+        member: record.member.map_or(0, |member| member.0),
+        joined_ms: record.joined_ms,
+        since_ms: record.since_ms,
+        reason: record.reason,
+        cannot_be_called: false,
+        preference: record.preference.map(|role| role.as_str().into()).unwrap_or_default(),
+    }
+}
+
+pub fn recover_reply(view: RecoverView) -> v1::RecoverReply {
+    v1::RecoverReply {
+        node: view.node.to_string(),
+        name: view.name,
+        last_index: view.last_index,
+        last_term: view.last_term,
+        missing: view.missing.into_iter().map(|record| node(record, None, &[], &[], &BTreeMap::new())).collect(),
+        index: 0,
+    }
+}
+
+fn instance(record: InstanceRecord) -> v1::Instance {
+    v1::Instance {
+        id: record.id.unwrap_or_default(),
+        private_address: record.address.clone(),
+        address: record.address,
+        state: record.state.as_str().into(),
+        desired: record.desired.as_str().into(),
+        node: record.node.map(|node| node.to_string()).unwrap_or_default(),
+        problem: record.problem,
+    }
+}
+
+fn event(event: Event) -> v1::Event {
+    v1::Event { id: event.id, at_ms: event.at_ms, name: event.name, subject: event.subject, text: event.text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_learner_does_not_count_as_a_manager() {
+        let record = NodeRecord {
+            id: NodeId(1),
+            name: "n1".into(),
+            address: "127.0.0.1:5080".into(),
+            public_key: vec![],
+            state: NodeState::Ready,
+            member: Some(MemberId(7)),
+            cpus: 1,
+            memory: 1,
+            labels: Default::default(),
+            instance: None,
+            joined_ms: 0,
+            reason: String::new(),
+            commands_known: 1,
+            admitted: Role::Manager,
+            since_ms: 0,
+            seated: true,
+            leaving: false,
+            drained: false,
+            preference: None,
+            certificate_status: Default::default(),
+            label_limits: None,
+        };
+        assert_eq!(node(record.clone(), None, &[], &[], &BTreeMap::new()).role, "worker");
+        assert_eq!(node(record, None, &[MemberId(7)], &[], &BTreeMap::new()).role, "manager");
+    }
+}
