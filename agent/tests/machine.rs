@@ -4,9 +4,6 @@
 //! machine is busy, its clock advances with the number of executed instructions, not with real time. So load on the real machine causes no
 //! timeouts.
 
-mod common;
-
-use common::{BOUND, ask};
 use disco_model::ids::{ClusterId, NodeId};
 use disco_os::{
     syscall,
@@ -30,6 +27,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use testkit::{daemon::ask, wait::BOUND};
 
 const INSIDE: &str = "DISCO_INSIDE_VM";
 /// How many programs `starts_beside_threads` starts. This number is more than enough: if a forked child wrongly needed libc's lock, even

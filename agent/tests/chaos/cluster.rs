@@ -2,7 +2,6 @@
 
 use crate::{
     NODES,
-    common::{Daemon, until},
     ground::{Cuts, Ground},
     wire,
 };
@@ -13,6 +12,7 @@ use std::{
     process::Command,
     time::{Duration, Instant},
 };
+use testkit::{daemon::Daemon, wait::until};
 
 /// Time limit for the cluster to be healthy after the last repair: ten times what docs/figures.md reports for an idle machine.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(100);

@@ -5,13 +5,14 @@
 //! cut link is a filter rule that drops packets without an answer, as if a cable were pulled. Without namespaces the nodes use loopback
 //! addresses. The test then skips the faults that need namespaces, and says so.
 
-use crate::{NODES, common::relay::Relay};
+use crate::NODES;
 use std::{
     collections::BTreeSet,
     io::Write as _,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
 };
+use testkit::relay::Relay;
 
 const INSIDE: &str = "DISCO_CHAOS_INSIDE";
 /// Nodes with this index or a higher one are behind a relay: other nodes connect to the relay, which can delay the data.

@@ -6,9 +6,6 @@
 //! random faults, which are chosen from the seed. After each round, every acknowledged write must exist, the managers' states must be
 //! equal, and the cluster must be healthy in time. The same seed gives the same order of faults, but not the same timing.
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod cluster;
 mod faults;
 mod ground;

@@ -4,13 +4,13 @@
 use crate::{
     NODES,
     cluster::{Cluster, HEALTHY_WITHIN, SMALL_DISKS},
-    common::until,
     ground::Cuts,
     rounds::{look, outlast},
     wire,
     writers::Writers,
 };
 use std::time::{Duration, Instant};
+use testkit::wait::until;
 
 /// While a majority exists, the pause between two acknowledged writes must not exceed this limit. This limit and `LOST_WITHIN` are ten
 /// times what an idle machine needs.

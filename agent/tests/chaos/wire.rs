@@ -1,11 +1,11 @@
 //! Requests to a node over its control socket, each with its own time limit.
 
-use crate::common::block_on;
 use proto::{
     Channel, ChannelLimits,
     v1::{self, read_reply::Result as Reply, read_request::Query},
 };
 use std::{path::Path, time::Duration};
+use testkit::daemon::block_on;
 use tonic::Status;
 
 pub fn limits(within: Duration) -> ChannelLimits {

@@ -6,7 +6,6 @@
 use crate::{
     NODES,
     cluster::{Cluster, HEALTHY_WITHIN},
-    common::{block_on, until},
     wire,
 };
 use async_io::Timer;
@@ -24,6 +23,7 @@ use std::{
     thread::JoinHandle,
     time::{Duration, Instant},
 };
+use testkit::{daemon::block_on, wait::until};
 
 /// Pause between two writes of one writer, so that the disk has time for other work.
 const PACE: Duration = Duration::from_millis(40);

@@ -9,7 +9,6 @@ mod faults;
 mod identity;
 mod operations;
 mod readback;
-mod running;
 mod s3;
 mod setup;
 mod volumes;

@@ -1,6 +1,5 @@
 //! Starts the test cloud once for all tests. Only one test at a time uses the cloud, and injected faults are cleared before each test.
 
-use crate::running::Running;
 use sigv4_ec2::{Client, Clock, Environment, RunInstances, Tags};
 use std::{
     process::{Command, Stdio},
@@ -10,6 +9,7 @@ use std::{
     },
     time::{Duration, SystemTime},
 };
+use testkit::cloud::Running;
 
 /// The test cloud, reserved for one test.
 pub struct Cloud {

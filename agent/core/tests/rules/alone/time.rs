@@ -1,0 +1,158 @@
+//! Tests how a leader handles wrong clocks, nodes that constantly report new data, and too many clients.
+
+use crate::alone::world::World;
+use disco_core::logic::token::key_of;
+use disco_model::{
+    command::{Command, Joiner, KINDS_KNOWN},
+    ids::{NodeId, RequestId, Ticket},
+    io::Input,
+    limits::{ANSWERS_KEPT_MS, CLIENTS_MAX, SET_BACK_AFTER_MS},
+    node::Role,
+    query::{Answer, Op, Principal, Query, Report, Request, StatusView, View, Written},
+    token::ShownToken,
+};
+use std::collections::BTreeMap;
+
+const HOUR: u64 = 3_600_000;
+const DAYS_300: u64 = 300 * 24 * HOUR;
+
+/// A cluster whose node has a clock that shows the year 2027. The leader has already adopted this time as the cluster's time.
+fn in_2027() -> World {
+    let mut world = World::new();
+    world.now.wall = 1_800_000_000_000;
+    world.advance(1_000);
+    world
+}
+
+fn ask(world: &mut World, principal: Principal, request: Request) -> Answer {
+    world.asked += 1;
+    let ticket = world.asked;
+    world.input(Input::Request { ticket: Ticket(ticket), principal, request });
+    world.answers.remove(&ticket).expect("a cluster of one node answers at once")
+}
+
+fn token(world: &mut World, ttl_ms: u64) -> String {
+    match world.ask(Principal::Admin, Op::TokenCreate { role: Role::Worker, ttl_ms, uses: 9, labels: None }) {
+        Answer::Written { result: Written::TokenCreated { token, .. }, .. } => token.splitn(3, '-').nth(2).expect("three parts").into(),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn join(world: &mut World, secret: &str, id: u64) -> Answer {
+    let node = Joiner {
+        id: NodeId(id),
+        name: format!("n{id}"),
+        address: format!("127.0.0.{id}:1"),
+        public_key: vec![id as u8; 32],
+        cpus: 1,
+        memory: 1 << 30,
+        labels: BTreeMap::new(),
+        instance: None,
+        commands_known: KINDS_KNOWN,
+    };
+    ask(world, Principal::Joiner, Request::Join { token: ShownToken::new(secret, key_of(secret)), node })
+}
+
+fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
+    let report = Report {
+        node: NodeId(id),
+        boot: 1,
+        applied: 0,
+        leads: false,
+        doubled: false,
+        address: format!("127.0.0.{id}:1"),
+        cpus: 1,
+        memory,
+        commands_known: KINDS_KNOWN,
+        member: None,
+        tasks: vec![],
+        round_trip_ms: None,
+        certificate_status: Default::default(),
+        wall_ms,
+        task_users: Default::default(),
+        time_zone: String::new(),
+        name: String::new(),
+        labels: Default::default(),
+        unreached: vec![],
+    };
+    let answer = ask(world, Principal::Node(NodeId(id)), Request::Report(report));
+    assert!(matches!(answer, Answer::Reported { .. }), "{answer:?}");
+}
+
+fn status(world: &mut World) -> StatusView {
+    match ask(world, Principal::Admin, Request::Read { stale: true, query: Query::Status }) {
+        Answer::Read { view: View::Status(status), .. } => *status,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_clock_that_was_300_days_ahead_does_not_stop_the_clusters_time() {
+    let mut world = in_2027();
+    world.now.wall += DAYS_300;
+    world.advance(1_000);
+    world.ask(Principal::Admin, Op::Command(Command::KvDelete("k".into())));
+    assert!(world.replica.state().stamp_ms > 1_800_000_000_000 + DAYS_300, "the clock of the only voter sets the cluster's time");
+    world.now.wall -= DAYS_300;
+
+    let secret = token(&mut world, 1_000);
+    world.advance(1_500);
+    let late = join(&mut world, &secret, 2);
+    assert!(matches!(late, Answer::Refused { code: "token_expired", .. }), "{late:?}");
+
+    world.advance(SET_BACK_AFTER_MS + 2_000);
+    let (stamp, wall) = (world.replica.state().stamp_ms, world.now.wall);
+    assert!(stamp <= wall, "{stamp} is after {wall}");
+    assert!(world.replica.state().events.iter().all(|event| event.at_ms <= wall), "no event may be in the future");
+    let late = join(&mut world, &secret, 2);
+    assert!(matches!(late, Answer::Refused { code: "token_expired", .. }), "{late:?}");
+}
+
+#[test]
+fn a_worker_whose_size_changes_with_each_report_adds_few_entries() {
+    let mut world = in_2027();
+    let secret = token(&mut world, HOUR);
+    assert!(matches!(join(&mut world, &secret, 2), Answer::Joined(_)));
+    report(&mut world, 2, 1 << 30, 0);
+    world.advance(2_000);
+    let before = world.replica.applied();
+    for n in 0..10_000 {
+        report(&mut world, 2, (1 << 30) << (n % 3), 0);
+        world.advance(2);
+    }
+    let entries = world.replica.applied() - before;
+    assert!((1..=3).contains(&entries), "{entries} entries in 20 s");
+    world.advance(10_000);
+    report(&mut world, 2, 7 << 30, 0);
+    world.advance(1_000);
+    assert_eq!(world.replica.state().nodes[&NodeId(2)].memory, 7 << 30, "the state must record a value once it is stable");
+}
+
+#[test]
+fn a_wrong_clock_is_reported_with_its_difference() {
+    let mut world = in_2027();
+    let secret = token(&mut world, HOUR);
+    assert!(matches!(join(&mut world, &secret, 2), Answer::Joined(_)));
+    let wall = world.now.wall;
+    report(&mut world, 2, 1 << 30, wall + 2_000);
+    assert_eq!(status(&mut world).wrong_clocks, vec![]);
+    report(&mut world, 2, 1 << 30, wall - 2 * HOUR);
+    let status = status(&mut world);
+    assert_eq!(status.wrong_clocks.iter().map(|clock| (clock.node, clock.ahead_ms)).collect::<Vec<_>>(), [(NodeId(2), -7_200_000)]);
+    assert!(status.problems.iter().any(|problem| problem.starts_with("the clock of node n2 is 2 h behind")), "{:?}", status.problems);
+}
+
+#[test]
+fn new_clients_wait_while_too_many_recent_ones_are_remembered() {
+    let mut world = in_2027();
+    let write = |world: &mut World, client: u64| {
+        let id = RequestId { client, sequence: 1 };
+        ask(world, Principal::Admin, Request::Write { id, op: Op::Command(Command::KvDelete("k".into())) })
+    };
+    let first = write(&mut world, 10);
+    let busy = (11..12 + CLIENTS_MAX as u64).filter(|client| write(&mut world, *client) == Answer::Busy).count();
+    assert_eq!(busy, 2, "the last two new clients must wait");
+    assert_eq!(write(&mut world, 10), first, "a retry still gets its first answer");
+    world.advance(ANSWERS_KEPT_MS + 5_000);
+    assert!(matches!(write(&mut world, 9_999), Answer::Written { .. }), "old clients were forgotten");
+}

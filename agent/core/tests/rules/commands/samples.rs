@@ -1,0 +1,410 @@
+//! A sample of every command, with every field filled. No struct literal here ends in `..` and no match has a catch-all. So when a command,
+//! a field or an enum variant is added, this file does not compile until a sample covers it.
+
+use super::{certificates, specs};
+
+use certificates::certificate_changes;
+use disco_model::{
+    admin::{Issuer, PublicKey},
+    authority::{CertificateStatus, Stage},
+    backup::{Backup, Backups, Bucket},
+    certificate::{CertificateAuthority, CertificateChange},
+    change::LinkTarget,
+    command::{Command, Joiner, ProjectChange, Proposal},
+    copies::{CopyRecord, MoveStep},
+    digest::Digest,
+    disk::DiskChange,
+    dns::DnsProvider,
+    health::{Check, HttpCheck, Milestone},
+    ids::{ClusterId, NodeId, OperationId, RequestId},
+    instance::{EndReason, InstanceDesired, InstanceState},
+    node::{NodeState, Role},
+    project::Project,
+    script::Declaration,
+    service::{Replicas, RestartPolicy, Rollout, ServiceSpec},
+    settings::{BelowMin, SettingsChange},
+    task::{Exit, HeldFiles, TaskNumber, TaskSeen, TaskState},
+    token::{Credential, TokenKey},
+    volume::VolumeChange,
+};
+use specs::{container, full_spec, health, spec, spec_of_kind_7};
+use std::collections::BTreeMap;
+
+/// Defines `name()` and `samples()`. Each command has one sample per kind, oldest kind first. The last sample fills every field.
+macro_rules! samples {
+    ($($name:ident: [$($sample:expr),+ $(,)?],)+) => {
+        pub fn name(command: &Command) -> &'static str {
+            match command { $(Command::$name { .. } => stringify!($name),)+ }
+        }
+        pub fn samples() -> Vec<(&'static str, Vec<Command>)> {
+            vec![$((stringify!($name), distinct(vec![$($sample),+]))),+]
+        }
+    };
+}
+
+/// Removes each sample that equals the previous one. Such duplicates occur when no field is newer than the last release, because
+/// `full_spec` and `spec` then return the same spec.
+fn distinct(mut samples: Vec<Command>) -> Vec<Command> {
+    samples.dedup();
+    samples
+}
+
+samples! {
+    Scale: [Command::Scale(3)],
+    Configure: [Command::Configure(settings(None)), Command::Configure(settings(Some(texts("type")))), Command::Configure(notifying())],
+    KvSet: [Command::KvSet { key: "colour".into(), value: vec![1, 2] }],
+    KvDelete: [Command::KvDelete("colour".into())],
+    TokenCreate: [token(Role::Manager), labelled_token()],
+    TokenRevoke: [Command::TokenRevoke("t1".into())],
+    NodeRemove: [Command::NodeRemove(NodeId(2))],
+    InstanceSet: [instance_set(InstanceDesired::Stopped)],
+    Destroy: [Command::Destroy],
+    Join: [join(Credential::Token("t1".into()))],
+    NodeUpdate: [Command::NodeUpdate { node: NodeId(2), address: "10.0.0.2:5080".into(), cpus: 2, memory: 1 << 30, commands_known: 5 }],
+    NodeState: [node_state(NodeState::Ready)],
+    MemberAssign: [Command::MemberAssign(NodeId(2))],
+    MemberClear: [Command::MemberClear(NodeId(2))],
+    Launch: [
+        Command::Launch { ordinal: 2, parameters: BTreeMap::new() },
+        Command::Launch { ordinal: 2, parameters: texts("type") },
+    ],
+    InstanceSeen: [instance_seen(InstanceState::Running)],
+    Leading: [Command::Leading(NodeId(1))],
+    ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
+    ModulesRollback: [Command::ModulesRollback],
+    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), notifying())],
+    ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
+    ScriptLed: [Command::ScriptLed(4)],
+    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec())],
+    ServiceScale: [Command::ServiceScale { name: "web".into(), replicas: 3 }],
+    ServiceRestart: [Command::ServiceRestart("web".into())],
+    ServiceRollback: [Command::ServiceRollback("web".into())],
+    ServiceRemove: [Command::ServiceRemove("web".into())],
+    NodeDrain: [Command::NodeDrain { node: NodeId(2), drain: true }],
+    TaskPlace: [Command::TaskPlace { service: "web".into(), version: 1, node: NodeId(2) }],
+    TaskStop: [Command::TaskStop(TaskNumber(1))],
+    TaskForget: [Command::TaskForget(TaskNumber(1))],
+    TaskSeen: [task_seen(TaskState::Running, Exit::Code(1), None), task_seen(TaskState::Starting, Exit::Code(1), Some(40)), holding_files()],
+    RolloutEnded: [rolled(Rollout::Done)],
+    NodePrefer: [Command::NodePrefer { node: NodeId(2), role: Role::Worker }],
+    MinNodes: [Command::MinNodes { below: true, live: 1 }],
+    CaIntroduce: [Command::CaIntroduce(vec![8; 4])],
+    CaAdvance: [ca_advance(Stage::Introduced)],
+    NodeCertificateStatus: [Command::NodeCertificateStatus {
+        node: NodeId(2),
+        certificate_status: CertificateStatus { newest_trusted_ca: 1, newest_signing_ca: 2, server_ca: 3 },
+    }],
+    KindsAllow: [Command::KindsAllow(6)],
+    StateCheck: [Command::StateCheck],
+    DnsName: [Command::DnsName { name: "example.org".into(), is_set: true }],
+    Certificate: [Command::Certificate(CertificateChange::Forget("example.org".into()))],
+    Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
+    ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20 }],
+    ImageRemove: [Command::ImageRemove("app:latest".into())],
+    ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],
+    ServiceDue: [Command::ServiceDue { service: "web".into(), due_ms: Some(1_000), next_ms: 2_000, node: Some(NodeId(2)) }],
+    NodeDescribe: [Command::NodeDescribe { node: NodeId(2), name: "n2".into(), labels: texts("zone") }],
+    Noticed: [Command::Noticed(texts("node n2 lost"))],
+    ServiceRun: [Command::ServiceRun("web".into())],
+    InstanceEnd: [instance_end(EndReason::TooMany)],
+    ClockSetBack: [Command::ClockSetBack(1_760_000_000_000)],
+    ClientsForget: [Command::ClientsForget(300)],
+    Project: [in_project(ProjectChange::ModulesRollback)],
+    AdminIssue: [admin_issue(Issuer::Socket(NodeId(1)))],
+    AdminRevoke: [Command::AdminRevoke { name: "anna".into(), last: true }],
+}
+
+/// All values of an enum with their names. The code does not compile if a value is missing.
+macro_rules! values {
+    ($type:ident: $($value:ident $(($content:expr))?),+) => {{
+        let listed = |value: &$type| match value { $($type::$value { .. } => (),)+ };
+        let values = [$((concat!(stringify!($type), "::", stringify!($value)), $type::$value $(($content))?)),+];
+        values.iter().for_each(|(_, value)| listed(value));
+        values
+    }};
+}
+
+/// A sample command for each variant of the enums that commands contain. These samples are needed because an older build cannot read a new
+/// variant, just as it cannot read a new command.
+pub fn values() -> Vec<(&'static str, Command)> {
+    let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: 7 };
+    let mut all = Vec::new();
+    all.extend(values!(Role: Worker, Manager).map(|(name, value)| (name, token(value))));
+    all.extend(values!(InstanceDesired: Running, Stopped, Terminated).map(|(name, value)| (name, instance_set(value))));
+    let instance_states = values!(InstanceState: Pending, Running, Stopping, Stopped, Terminated, Failed);
+    all.extend(instance_states.map(|(name, value)| (name, instance_seen(value))));
+    all.extend(values!(EndReason: TooMany, Lost, NeverJoined).map(|(name, value)| (name, instance_end(value))));
+    all.extend(values!(NodeState: Joining, Ready, Draining, Lost).map(|(name, value)| (name, node_state(value))));
+    all.extend(values!(Credential: Token("t1".into()), Launch(operation)).map(|(name, value)| (name, join(value))));
+    let below = |value| Command::Configure(SettingsChange { below_min: Some(value), ..SettingsChange::default() });
+    let dns = |value| Command::Configure(SettingsChange { dns: Some(value), ..SettingsChange::default() });
+    all.extend(values!(DnsProvider: People, Route53, Script).map(|(name, value)| (name, dns(value))));
+    all.extend(values!(BelowMin: Stop, Pause, Keep).map(|(name, value)| (name, below(value))));
+    let replicas = values!(Replicas: Count(2), EveryNode);
+    all.extend(replicas.map(|(name, value)| (name, service_set(spec(value, RestartPolicy::Always)))));
+    let policies = values!(RestartPolicy: Always, OnFailure, Never);
+    all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));
+    let checks = values!(Check: Off, Command(vec!["up".into()]), Http(HttpCheck { port: 80, path: "/".into() }), Tcp(80));
+    let checked = |check| service_set(ServiceSpec { after: None, health: Some(health(check)), ..spec_of_kind_7() });
+    all.extend(checks.map(|(name, value)| (name, checked(value))));
+    let after = |value| service_set(ServiceSpec { after: Some(BTreeMap::from([("db".into(), value)])), ..spec_of_kind_7() });
+    all.extend(values!(Milestone: Started, Healthy, Done).map(|(name, value)| (name, after(value))));
+    all.extend(values!(Rollout: InProgress, Done, Stopped("exit code 1".into())).map(|(name, value)| (name, rolled(value))));
+    let exits = values!(Exit: Code(1), Signal(9), Unknown);
+    all.extend(exits.map(|(name, value)| (name, task_seen(TaskState::Failed, value, None))));
+    let states = values!(TaskState: Pending, Starting, Running, Stopping, Exited, Failed, Paused, Held);
+    all.extend(states.map(|(name, value)| (name, task_seen(value, Exit::Code(1), None))));
+    all.extend(project_changes().map(|(name, change)| (name, in_project(change))));
+    all.extend(certificate_changes().map(|(name, change)| (name, Command::Certificate(change))));
+    all.extend(volume_changes().map(|(name, change)| (name, Command::Volume(change))));
+    all.extend(values!(Stage: Introduced, Certifying, Showing).map(|(name, value)| (name, ca_advance(value))));
+    let issuers = values!(Issuer: Socket(NodeId(1)), Admin(PublicKey(vec![3; 32])), Node(NodeId(2)));
+    all.extend(issuers.map(|(name, value)| (name, admin_issue(value))));
+    all
+}
+
+/// Samples of `Proposal`, the wrapper around each command in the log. `Proposal` has no `kind()` method, so each sample states its kind. A
+/// new field of `Proposal` needs a second sample here. The leader may set that field only if `State::allows` permits the field's kind.
+pub fn proposals() -> Vec<(u32, Proposal)> {
+    let request = Some(RequestId { client: 5, sequence: 6 });
+    vec![(1, Proposal { stamp_ms: 1_000, term: 3, request, command: Command::Scale(3), fence: Some(3) })]
+}
+
+fn in_project(change: ProjectChange) -> Command {
+    Command::Project { project: Project::parse("blog").expect("the name is valid"), change }
+}
+
+/// Most of these values have named fields, so `values!` cannot make them.
+fn project_changes() -> [(&'static str, ProjectChange); 12] {
+    use ProjectChange::*;
+    let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
+    let declaration = Declaration {
+        services: BTreeMap::from([("blog/web".into(), spec())]),
+        keys: texts("colour"),
+        settings: SettingsChange::default(),
+        backups: None,
+    };
+    let changes = [
+        KvSet { key: "colour".into(), value: vec![1, 2] },
+        KvDelete("colour".into()),
+        ModulesPut(texts("cluster.js")),
+        ModulesRollback,
+        Declare { version: 7, declaration: Box::new(declaration) },
+        ScriptError("cluster.js:3: no such thing".into()),
+        ScriptLed(4),
+        ServiceSet { name: "blog/web".into(), spec: Box::new(spec()) },
+        Remove,
+        SecretSet { name: "db".into(), sealed: vec![1, 2] },
+        SecretRemove("db".into()),
+        Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
+    ];
+    changes.map(|change| {
+        let name = match change {
+            KvSet { .. } => "ProjectChange::KvSet",
+            KvDelete(_) => "ProjectChange::KvDelete",
+            ModulesPut(_) => "ProjectChange::ModulesPut",
+            ModulesRollback => "ProjectChange::ModulesRollback",
+            Declare { .. } => "ProjectChange::Declare",
+            ScriptError(_) => "ProjectChange::ScriptError",
+            ScriptLed(_) => "ProjectChange::ScriptLed",
+            ServiceSet { .. } => "ProjectChange::ServiceSet",
+            Remove => "ProjectChange::Remove",
+            SecretSet { .. } => "ProjectChange::SecretSet",
+            SecretRemove(_) => "ProjectChange::SecretRemove",
+            Links { .. } => "ProjectChange::Links",
+        };
+        (name, change)
+    })
+}
+
+fn volume_changes() -> [(&'static str, VolumeChange); 18] {
+    use VolumeChange::*;
+    let changes = [
+        Remove { name: "data".into(), used: true },
+        Restore { number: 1, replace: true, import: Some(7) },
+        Import { name: "data".into(), node: NodeId(1), import: 7, replace: true },
+        Delete { number: 1, early: true },
+        Forget(1),
+        Copy { name: "data".into(), node: Some(NodeId(1)), is_planned: true },
+        Copied { repository: 2, copy: CopyRecord { snapshot: "ab".into(), at_ms: 7, bytes: 9, is_proved: true } },
+        FromCopy { name: "data".into(), node: NodeId(1), repository: 2, import: 7, at_ms: Some(7) },
+        Filled(1),
+        CopyFailed { repository: 2, volume: Some(1), why: "the disk is full".into(), is_full: true },
+        Move { name: "data".into(), node: NodeId(1) },
+        Moved { repository: 2, step: MoveStep::Early, snapshot: "ab".into() },
+        MoveFailed { repository: 2, why: "the disk is full".into(), is_final: true },
+        Zone { node: NodeId(1), rule: "JST-9".into() },
+        Lost { name: "data".into(), node: NodeId(1), silent_ms: 60_000 },
+        Disk { number: 1, turn: 1, change: DiskChange::Created("vol-1".into()) },
+        Located { operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 0 }, zone: "a".into() },
+        Damaged { repository: 2, volume: Some(1), why: "a pack is missing".into(), is_filled: true },
+    ];
+    changes.map(|change| {
+        let name = match change {
+            Remove { .. } => "VolumeChange::Remove",
+            Restore { .. } => "VolumeChange::Restore",
+            Import { .. } => "VolumeChange::Import",
+            Delete { .. } => "VolumeChange::Delete",
+            Forget(_) => "VolumeChange::Forget",
+            Copy { .. } => "VolumeChange::Copy",
+            Copied { .. } => "VolumeChange::Copied",
+            FromCopy { .. } => "VolumeChange::FromCopy",
+            Filled(_) => "VolumeChange::Filled",
+            CopyFailed { .. } => "VolumeChange::CopyFailed",
+            Move { .. } => "VolumeChange::Move",
+            Moved { .. } => "VolumeChange::Moved",
+            MoveFailed { .. } => "VolumeChange::MoveFailed",
+            Zone { .. } => "VolumeChange::Zone",
+            Lost { .. } => "VolumeChange::Lost",
+            Disk { .. } => "VolumeChange::Disk",
+            Located { .. } => "VolumeChange::Located",
+            Damaged { .. } => "VolumeChange::Damaged",
+        };
+        (name, change)
+    })
+}
+
+pub fn texts(key: &str) -> BTreeMap<String, String> {
+    BTreeMap::from([(key.into(), "text".into())])
+}
+
+fn authority() -> CertificateAuthority {
+    CertificateAuthority { url: "https://ca.example/dir".into(), root: Some("-----BEGIN CERTIFICATE-----".into()) }
+}
+
+fn settings(launch: Option<BTreeMap<String, String>>) -> SettingsChange {
+    SettingsChange {
+        managers: Some(3),
+        min_nodes: Some(2),
+        max_nodes: Some(20),
+        max_launches_per_hour: Some(40),
+        replace_after_ms: Some(60_000),
+        below_min: Some(BelowMin::Pause),
+        launch,
+        certificates: None,
+        notify: None,
+        dns: None,
+    }
+}
+
+fn notifying() -> SettingsChange {
+    SettingsChange {
+        notify: Some("https://example.org/notices".into()),
+        certificates: Some(authority()),
+        dns: Some(DnsProvider::Route53),
+        ..settings(Some(texts("type")))
+    }
+}
+
+fn token(role: Role) -> Command {
+    Command::TokenCreate { id: "t1".into(), hash: vec![7; 4], role, ttl_ms: 3_600_000, uses: 2, labels: None, key: None }
+}
+
+/// A token with all fields that kind 6 added.
+fn labelled_token() -> Command {
+    let labels = Some(BTreeMap::from([("zone".into(), Some("text".into()))]));
+    let (hash, key) = (Vec::new(), Some(TokenKey(vec![7; 4])));
+    Command::TokenCreate { id: "t1".into(), hash, role: Role::Worker, ttl_ms: 3_600_000, uses: 2, labels, key }
+}
+
+fn instance_end(why: EndReason) -> Command {
+    Command::InstanceEnd { operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 7 }, why }
+}
+
+fn instance_set(desired: InstanceDesired) -> Command {
+    Command::InstanceSet { id: "i-1".into(), desired }
+}
+
+fn instance_seen(state: InstanceState) -> Command {
+    let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: 7 };
+    Command::InstanceSeen { operation, id: Some("i-2".into()), address: "10.0.0.2:5080".into(), state, problem: "late".into() }
+}
+
+fn node_state(state: NodeState) -> Command {
+    Command::NodeState { node: NodeId(2), state, reason: "silent".into() }
+}
+
+fn join(credential: Credential) -> Command {
+    let node = Joiner {
+        id: NodeId(2),
+        name: "n2".into(),
+        address: "10.0.0.2:5080".into(),
+        public_key: vec![2; 32],
+        cpus: 2,
+        memory: 1 << 30,
+        labels: texts("zone"),
+        instance: Some("i-2".into()),
+        commands_known: 5,
+    };
+    Command::Join { credential, node: Box::new(node) }
+}
+
+fn service_set(spec: ServiceSpec) -> Command {
+    Command::ServiceSet { name: "web".into(), spec: Box::new(spec) }
+}
+
+fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
+    let declaration = Declaration { services: BTreeMap::from([("web".into(), spec)]), keys: texts("colour"), settings, backups: None };
+    Command::Declare { version: 7, declaration: Box::new(declaration) }
+}
+
+fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
+    let backup = Backup {
+        every_ms: Some(3_600_000),
+        before: vec!["sync".into()],
+        pause_ms: 5,
+        skip: vec!["tmp".into()],
+        restore_after_ms: Some(60_000),
+    };
+    let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
+    let (sizes, disks) = ([("data".into(), 1 << 30)].into(), [("more".into(), 10)].into());
+    let backups = Some(Box::new(Backups {
+        volumes: [("data".into(), backup)].into(),
+        bucket,
+        rate: Some(1 << 20),
+        keep_ms: Some(1 << 30),
+        sizes,
+        disks,
+    }));
+    let services = BTreeMap::from([("web".into(), spec)]);
+    let declaration = Declaration { services, keys: texts("colour"), settings, backups };
+    Command::Declare { version: 7, declaration: Box::new(declaration) }
+}
+
+fn task_seen(state: TaskState, exit: Exit, fetched: Option<u8>) -> Command {
+    let task = TaskSeen {
+        number: TaskNumber(1),
+        state,
+        exit: Some(exit),
+        error: "none".into(),
+        ports: BTreeMap::from([(80, 40_001)]),
+        restarts: 1,
+        pid: 99,
+        listening: fetched.map(|_| vec![80]),
+        fetched,
+        ready_for: fetched.map(u64::from),
+        unhealthy: fetched.map(|_| "exit code 1".into()),
+        held_files: None,
+    };
+    Command::TaskSeen { node: NodeId(2), tasks: vec![task] }
+}
+
+fn holding_files() -> Command {
+    let mut command = task_seen(TaskState::Starting, Exit::Code(1), Some(40));
+    if let Command::TaskSeen { tasks, .. } = &mut command {
+        tasks[0].held_files = Some(vec![HeldFiles { path: "./rows".into(), count: 2, names: vec!["./rows/a".into()] }]);
+    }
+    command
+}
+
+fn rolled(roll: Rollout) -> Command {
+    Command::RolloutEnded { service: "web".into(), version: 1, roll }
+}
+
+fn ca_advance(from: Stage) -> Command {
+    Command::CaAdvance { from, force: true }
+}
+
+fn admin_issue(by: Issuer) -> Command {
+    Command::AdminIssue { name: "anna".into(), key: PublicKey(vec![4; 32]), by }
+}

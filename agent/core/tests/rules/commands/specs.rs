@@ -1,0 +1,152 @@
+//! Samples of services' specs, one for each kind that has added fields. See `samples.rs`.
+
+use super::samples::texts;
+use disco_model::{
+    container::{Agreement, ContainerSpec, Content, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, Packed, Part},
+    digest::Digest,
+    health::{Check, Health, HttpCheck, Milestone},
+    public::{Public, PublicName},
+    schedule::{DeclaredZone, Schedule},
+    service::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, ServiceSpec, Update},
+    surroundings::{FileRights, Limit, Surroundings},
+};
+use std::collections::BTreeMap;
+
+/// A spec that fills every field.
+pub fn full_spec() -> ServiceSpec {
+    let surroundings = Surroundings {
+        compose: true,
+        sysctls: texts("net.core.somaxconn"),
+        limits: [("core".into(), Limit { soft: Some(1), hard: Some(2) })].into(),
+        tmpfs: texts("/run"),
+        tty: true,
+        stdin_open: true,
+        groups: vec!["video".into()],
+        no_new_privileges: true,
+        unconfined: true,
+        files: [("/a".into(), FileRights { uid: 1, gid: 2, mode: 0o400, adapt: true })].into(),
+    };
+    let mut container = ContainerSpec {
+        surroundings: Some(surroundings.into()),
+        image_volumes: Some(ImageVolumes::At(vec!["/data".into()])),
+        volumes_from: Some(vec!["db:ro".into()]),
+        shares: Some(vec!["/mnt/tv".into()]),
+        ..container()
+    };
+    for mount in &mut container.mounts {
+        mount.filling = Some(if mount.read_only { Filling::Nothing } else { Filling::OfImage });
+        if let MountSource::Local(files) = &mut mount.source {
+            let digest = Some(Digest::new([6; 32]));
+            let part = Part {
+                root: "./".into(),
+                below: "rows".into(),
+                is_file: true,
+                first_layer: digest,
+                overwrite: Some(Agreement { id: 1, newest_volume: 2 }),
+            };
+            (files.fingerprint, files.part) = (digest, Some(part.into()));
+        }
+    }
+    let reserve = Some(Reserve { memory: Some(1 << 10), cpus_milli: Some(100) });
+    ServiceSpec { container: Some(container.into()), reserve, restart_with: Some(vec!["db".into()]), ..spec_of_kind_7() }
+}
+
+/// A spec that fills every field up to kind 7.
+pub fn spec_of_kind_7() -> ServiceSpec {
+    ServiceSpec {
+        command: vec!["/bin/web".into()],
+        cwd: Some("/srv".into()),
+        user: Some("web".into()),
+        stop_signal: 2,
+        stop_timeout_ms: 5_000,
+        env: texts("MODE"),
+        replicas: Replicas::Count(1),
+        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false }],
+        memory: Some(1 << 20),
+        cpus_milli: Some(500),
+        labels: texts("zone"),
+        avoid: vec!["db".into()],
+        restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: Some(3) },
+        grace_ms: 1_000,
+        update: Update { start_first: true, parallel: 1, rollback: true, deadline_ms: 60_000 },
+        container: Some(Box::new(container())),
+        env_secrets: Some(texts("PASSWORD")),
+        health: Some(health(Check::Http(HttpCheck { port: 80, path: "/up".into() }))),
+        after: Some(BTreeMap::from([("db".into(), Milestone::Healthy)])),
+        links: Some(texts("db")),
+        external: Some("10.0.0.9:5432".into()),
+        command_secrets: Some(BTreeMap::from([(0, "db".into())])),
+        schedule: Some(Box::new(schedule())),
+        public: Some(Box::new(public())),
+        reserve: None,
+        restart_with: None,
+    }
+}
+
+fn local_files() -> MountSource {
+    let packed = Some(Packed { image: Digest::new([8; 32]), layer: Digest::new([9; 32]) });
+    MountSource::Local(LocalFiles { path: "./rows".into(), packed, volume: Some("rows".into()), fingerprint: None, part: None })
+}
+
+pub fn health(check: Check) -> Health {
+    Health { check: Some(check), every_ms: Some(5_000), timeout_ms: Some(1_000), failures: Some(2), grace_ms: Some(60_000) }
+}
+
+fn public() -> Public {
+    let names = vec![PublicName { host: "example.org".into(), path: "/api".into() }];
+    Public { names, password: Some("db".into()), timeout_ms: Some(5_000), certificate: Some("db".into()) }
+}
+
+fn schedule() -> Schedule {
+    let zone = DeclaredZone { name: "Europe/Berlin".into(), rule: "CET-1CEST,M3.5.0,M10.5.0/3".into() };
+    Schedule { cron: "0 3 * * *".into(), zone: Some(zone), overlap: true }
+}
+
+pub fn container() -> ContainerSpec {
+    ContainerSpec {
+        image: Image { name: "postgres:16".into(), digest: Some(Digest::new([7; 32])) },
+        entrypoint: Some(vec!["/entry".into()]),
+        mounts: vec![
+            Mount { source: MountSource::Volume("data".into()), path: "/data".into(), read_only: false, filling: None },
+            Mount { source: MountSource::Node("/mnt".into()), path: "/mnt".into(), read_only: true, filling: None },
+            Mount { source: local_files(), path: "/rows".into(), read_only: false, filling: None },
+        ],
+        tmpfs: vec!["/run".into()],
+        shm_bytes: Some(1 << 20),
+        read_only: true,
+        hostname: Some("db".into()),
+        init: true,
+        host_network: true,
+        host_pids: true,
+        capabilities_added: vec!["NET_ADMIN".into()],
+        capabilities_dropped: vec!["ALL".into()],
+        privileged: true,
+        devices: vec!["/dev/fuse".into()],
+        hosts: texts("registry"),
+        pids_max: Some(100),
+        files_max: Some(1024),
+        lease_ms: Some(60_000),
+        surroundings: None,
+        image_volumes: None,
+        volumes_from: None,
+        shares: None,
+        files: BTreeMap::from([("/a".into(), Content::Text("a".into())), ("/b".into(), Content::Secret("db".into()))]),
+    }
+}
+
+/// A spec of kind 2: all fields that have been added since are `None`.
+pub fn spec(replicas: Replicas, policy: RestartPolicy) -> ServiceSpec {
+    let full = ServiceSpec {
+        container: None,
+        env_secrets: None,
+        health: None,
+        after: None,
+        links: None,
+        external: None,
+        command_secrets: None,
+        schedule: None,
+        public: None,
+        ..spec_of_kind_7()
+    };
+    ServiceSpec { replicas, restart: Restart { policy, ..full.restart }, ..full }
+}

@@ -1,0 +1,207 @@
+//! What a container passes on to its successor: its own files at a restart, the files of new volumes at an update, and its host name.
+
+use crate::services::{cluster::Cluster, volumes::with};
+use disco_core::logic::{plan, state::Outcome};
+use disco_model::{
+    command::Command,
+    container::ImageVolumes,
+    ids::NodeId,
+    image_volumes,
+    project::Project,
+    script::Declaration,
+    service::{Replicas, ServiceSpec},
+    task::{HandOver, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
+};
+use std::collections::BTreeMap;
+
+pub fn wanted(cluster: &Cluster, service: &str) -> Vec<TaskRecord> {
+    cluster.state.tasks_of(service).filter(|task| task.wanted).cloned().collect()
+}
+
+pub fn order(cluster: &Cluster, task: &TaskRecord) -> TaskOrder {
+    cluster.state.orders_of(task.node).into_iter().find(|order| order.number == task.number).expect("its node has an order")
+}
+
+pub fn running(spec: ServiceSpec) -> Cluster {
+    let mut cluster = Cluster::new(3);
+    cluster.set("web", spec);
+    cluster.settle();
+    cluster
+}
+
+/// Lets the node of the task say that it has the image of the next version.
+pub fn fetch_next(cluster: &mut Cluster, task: &TaskRecord) {
+    let ready_for = Some(cluster.service(&task.service).version);
+    cluster.apply(Command::TaskSeen { node: task.node, tasks: vec![TaskSeen { ready_for, ..task.seen.clone() }] });
+}
+
+/// A service whose image has the `VOLUME` /data.
+fn with_image_volume(program: &str, copies: u32) -> ServiceSpec {
+    let mut spec = ServiceSpec { replicas: Replicas::Count(copies), ..with(program, &[]) };
+    spec.container.as_mut().expect("it has one").image_volumes = Some(ImageVolumes::At(vec!["/data".into()]));
+    image_volumes::add(&mut BTreeMap::from([("web", &mut spec)]), &Default::default()).expect("it has no `volumes_from`");
+    spec
+}
+
+fn planned(cluster: &Cluster, spec: ServiceSpec) -> String {
+    let declaration = Declaration { services: [("web".into(), spec)].into(), ..Declaration::default() };
+    plan::changes(&cluster.state, &Project::FIRST, &declaration).into_iter().map(|change| change.detail).collect()
+}
+
+#[test]
+fn a_restart_stops_each_container_and_continues_it_on_its_node() {
+    for replicas in [Replicas::Count(1), Replicas::Count(2), Replicas::Count(4), Replicas::EveryNode] {
+        let mut cluster = running(ServiceSpec { replicas, ..with("a", &[]) });
+        let before = wanted(&cluster, "web");
+        cluster.apply(Command::ServiceRestart("web".into()));
+        for _ in &before {
+            let [Command::TaskStop(number)] = cluster.plan()[..] else { panic!("one task stops, and nothing else happens") };
+            let old = cluster.state.tasks[&number].clone();
+            assert_eq!(cluster.plan(), [], "the successor waits for its end");
+            cluster.report(number, TaskState::Exited, 0, "");
+            assert!(matches!(cluster.plan()[..], [Command::TaskPlace { node, .. }] if node == old.node));
+            let new = wanted(&cluster, "web").pop().expect("it was placed");
+            let (new_order, host) = (order(&cluster, &new), old.host.or(Some(number.0)));
+            assert_eq!((new_order.follows, new_order.host), (vec![(number, HandOver::All)], host));
+            assert_eq!(cluster.plan(), [], "the old task's files stay until the new one has them");
+            cluster.report(new.number, TaskState::Running, 0, "");
+            cluster.apply(Command::TaskForget(number));
+        }
+        cluster.settle();
+        assert_eq!(cluster.state.tasks.len(), before.len());
+    }
+}
+
+#[test]
+fn files_reach_the_successor_of_a_successor_that_never_ran() {
+    let mut cluster = running(with("a", &[]));
+    let mut line = Vec::new();
+    for _ in 0..2 {
+        let old = wanted(&cluster, "web")[0].clone();
+        cluster.apply(Command::ServiceRestart("web".into()));
+        cluster.plan();
+        cluster.apply(Command::TaskSeen {
+            node: old.node,
+            tasks: vec![TaskSeen { state: TaskState::Exited, ..TaskSeen::pending(old.number) }],
+        });
+        cluster.plan();
+        line.insert(0, (old.number, HandOver::All));
+    }
+    assert_eq!(order(&cluster, &wanted(&cluster, "web")[0]).follows, line);
+    cluster.settle();
+    assert_eq!(cluster.state.tasks.len(), 1);
+}
+
+#[test]
+fn an_update_makes_a_new_container_even_during_a_restart() {
+    let mut cluster = running(with("a", &[]));
+    cluster.apply(Command::ServiceRestart("web".into()));
+    cluster.set("web", with("b", &[]));
+    assert!(matches!(cluster.plan()[..], [Command::TaskPlace { .. }]), "the new task starts first");
+    let new = order(&cluster, &wanted(&cluster, "web")[1]);
+    assert_eq!((new.follows, new.host), (vec![], Some(0)));
+}
+
+#[test]
+fn the_host_name_that_an_earlier_release_gave_stays() {
+    let mut cluster = Cluster::new(1);
+    let kinds = cluster.state.kinds_allowed.replace(7);
+    cluster.set("web", with("a", &["data"]));
+    cluster.settle();
+    let first = wanted(&cluster, "web")[0].clone();
+    cluster.state.kinds_allowed = kinds;
+    assert_eq!(order(&cluster, &first).host, None);
+    for program in ["b", "c"] {
+        cluster.set("web", with(program, &["data"]));
+        cluster.settle();
+        assert_eq!(wanted(&cluster, "web")[0].host, Some(first.number.0));
+    }
+}
+
+#[test]
+fn the_files_of_a_running_task_move_into_the_new_volume_of_its_image() {
+    let mut cluster = Cluster::new(3);
+    cluster.set("other", with("a", &[]));
+    cluster.set("web", with("a", &[]));
+    cluster.settle();
+    let old = wanted(&cluster, "web")[0].clone();
+    let plan = planned(&cluster, with_image_volume("a", 1));
+    assert!(plan.contains("VOLUME /data is the volume `web--data`") && plan.contains("the service now stays on its node n2"), "{plan}");
+    cluster.set("web", with_image_volume("a", 1));
+    assert_eq!(cluster.state.volume("web--data").map(|volume| volume.node), Some(NodeId(2)));
+    assert_eq!(cluster.plan(), [], "an old runner would delete the files, so the node must agree first");
+    assert!(cluster.state.next_image(&old).is_some_and(|next| next.needs_newer_runner));
+    fetch_next(&mut cluster, &old);
+    assert_eq!(cluster.plan(), [Command::TaskStop(old.number)]);
+    assert_eq!(cluster.plan(), []);
+    cluster.report(old.number, TaskState::Exited, 0, "");
+    // Neither a pause of the service nor a further update lets go of the files.
+    cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 0 });
+    cluster.settle();
+    cluster.set("web", with_image_volume("b", 1));
+    cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 1 });
+    cluster.plan();
+    let new = wanted(&cluster, "web")[0].clone();
+    assert_eq!((new.node, order(&cluster, &new).follows), (old.node, vec![(old.number, HandOver::Volumes)]));
+    cluster.settle();
+    assert_eq!(cluster.state.tasks_of("web").map(|task| task.number).collect::<Vec<TaskNumber>>(), [new.number]);
+}
+
+#[test]
+fn no_rollback_leads_to_a_version_without_the_new_volume() {
+    let mut cluster = running(with("a", &[]));
+    cluster.set("web", with_image_volume("broken", 1));
+    assert!(matches!(cluster.apply(Command::ServiceRollback("web".into())), Outcome::Refused { .. }));
+}
+
+#[test]
+fn the_plan_names_what_an_update_loses() {
+    let cluster = running(with_image_volume("a", 1));
+    let plan = planned(&cluster, with_image_volume("a", 2));
+    assert!(plan.contains("each task has its own /data, which an update loses"), "{plan}");
+    assert!(plan.contains("it no longer uses the volume `web--data`"), "{plan}");
+
+    // That the leader has asked the image about its volumes is no change.
+    let mut asked = with("a", &[]);
+    asked.container.as_mut().expect("it has one").image_volumes = Some(ImageVolumes::At(Vec::new()));
+    let mut cluster = running(with("a", &[]));
+    assert_eq!(planned(&cluster, asked.clone()), "");
+    cluster.set("web", asked);
+    assert!(!cluster.plan().iter().any(|command| matches!(command, Command::TaskStop(_) | Command::TaskPlace { .. })));
+}
+
+#[test]
+fn a_declared_volume_gets_the_files_too_and_the_plan_says_if_none_does() {
+    let mut cluster = running(with("a", &[]));
+    let mounting = |name: &str| {
+        let mut spec = with("a", &[name]);
+        let container = spec.container.as_mut().expect("it has one");
+        (container.mounts[0].path, container.image_volumes) = ("/data".into(), Some(ImageVolumes::At(vec!["/data".into()])));
+        spec
+    };
+    assert!(planned(&cluster, mounting("named")).contains("the running task's files in /data move into the volume"));
+    assert!(planned(&cluster, mounting("/mnt")).contains("what the running task has written to /data is LOST"));
+    cluster.set("other", with("a", &["old"]));
+    cluster.settle();
+    assert!(planned(&cluster, mounting("old")).contains("is LOST"), "a volume with data takes no files");
+}
+
+#[test]
+fn nobody_fills_the_new_volume_before_the_files_have_moved() {
+    let mut cluster = running(with("a", &[]));
+    cluster.set("web", with_image_volume("a", 1));
+    cluster.apply(Command::ServiceRun("web".into()));
+    assert_eq!(cluster.plan(), []);
+    assert!(cluster.unplaced().values().flatten().any(|why| why.contains("must first move")), "{:?}", cluster.unplaced());
+}
+
+#[test]
+fn a_failed_update_after_a_restart_falls_back_one_version() {
+    let mut cluster = running(with("first", &["data"]));
+    cluster.set("web", with("second", &["data"]));
+    cluster.settle();
+    cluster.apply(Command::ServiceRestart("web".into()));
+    cluster.set("web", with("broken", &["data"]));
+    cluster.settle();
+    assert_eq!(cluster.tasks("web"), ["1:second"]);
+}

@@ -1,0 +1,42 @@
+//! The programs that tests start: those that cargo has built, and the test program itself.
+
+use std::{
+    env,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+/// A file in the folder of the build profile, such as `target/debug`.
+///
+/// # Panics
+/// Cargo has not built that file.
+pub fn built(name: &str) -> PathBuf {
+    let test = env::current_exe().expect("Linux knows the path of this program");
+    let path = test.ancestors().nth(2).expect("a test program lies in the folder `deps` of its profile").join(name);
+    assert!(path.is_file(), "{} is missing: run `cargo build --workspace --bins --examples`", path.display());
+    path
+}
+
+pub fn disco() -> PathBuf {
+    built("disco")
+}
+
+pub fn discod() -> PathBuf {
+    built("discod")
+}
+
+/// Kills the tasks and the runner of a node whose daemon has ended. Returns whether all of them have ended.
+pub fn kill_tasks(data_dir: &Path) -> bool {
+    let tasks = data_dir.join("tasks");
+    !tasks.exists() || Command::new(discod()).args(["runner", "--kill"]).arg(tasks).status().is_ok_and(|status| status.success())
+}
+
+/// The full name of the test `$name` of the module in which this stands.
+#[macro_export]
+macro_rules! test_name {
+    ($name:ident) => {{
+        // A wrong name would run no test and succeed, so let the compiler check it.
+        let _: fn() = $name;
+        concat!(module_path!(), "::", stringify!($name)).split_once("::").expect("the path begins with the program").1
+    }};
+}

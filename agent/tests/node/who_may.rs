@@ -1,0 +1,240 @@
+//! Tests access rights: every kind of caller calls every method that a node serves on its network port, with real certificates.
+
+use disco_pki::{KeyFiles, public_key};
+use futures_lite::stream;
+use proto::{Channel, ChannelLimits, Spawner, v1};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
+use testkit::{
+    daemon::Daemon,
+    intruder::{Intruder, now_ms, stolen_authority},
+    wait::{BOUND, until},
+};
+use tonic::{Code, Status, body::Body, client::GrpcService};
+
+/// The leader's answer for each method and caller. `yes`: the caller may call the method. `tls`: the connection fails. `token`: the caller
+/// needs a join token. Any other word is the code of the refusal.
+const TABLE: &str = "
+                 | none            | foreign | removed | worker | expired | manager | leader | admin  | revoked | forged   | socket
+Disco/Write      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Read       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Watch      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Plan       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Eval       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Recover    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Backup     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Restore    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Logs       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/IssueAdmin | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/KeepProgram | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Usage      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Exec       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/NewestImage | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/PushImage  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Volume     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Tunnel     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Program    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Join/Join        | yes             | tls     | yes     | yes    | yes     | yes     | yes    | yes    | yes     | yes      | yes
+Peer/Raft        | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Snapshot    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Report      | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Echo        | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Callbacks   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Enlist      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Discharge   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Renew       | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
+Peer/TaskLogs    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/KeepProgram | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/NodeUsage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/NodeVolume  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/TaskExec    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/TaskTunnel  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/ImageDocuments | unauthenticated | tls  | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
+Peer/ImageFile   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
+Peer/CopyImage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Program     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+Peer/Forward     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
+GET /artifact/   | token           | tls     | token   | token  | token   | yes     | yes    | yes    | token   | token    | yes
+";
+
+/// The first column of a line, and all other columns.
+fn cells(line: &str) -> (&str, Vec<&str>) {
+    let mut cells = line.split('|').map(str::trim);
+    (cells.next().expect("a line has a first column"), cells.collect())
+}
+
+fn rows() -> impl Iterator<Item = (&'static str, Vec<&'static str>)> {
+    TABLE.trim_matches('\n').lines().skip(1).map(cells)
+}
+
+#[test]
+fn the_table_has_every_method_and_every_plain_route() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let proto = fs::read_to_string(root.join("../proto/proto/disco.proto")).expect("the source file exists");
+    let mut methods = BTreeSet::new();
+    let mut service = "";
+    for line in proto.lines().map(str::trim) {
+        let name_after = |word: &str| line.strip_prefix(word).and_then(|rest| rest.split([' ', '(']).next());
+        if let Some(name) = name_after("service ") {
+            service = name;
+        } else if let Some(name) = name_after("rpc ") {
+            methods.insert(format!("{service}/{name}"));
+        }
+    }
+    assert!(methods.len() >= 17, "the test found too few methods: {methods:?}");
+    let (plain, listed): (Vec<_>, Vec<_>) = rows().map(|(method, _)| method.to_owned()).partition(|method| method.starts_with("GET "));
+    assert_eq!(listed.into_iter().collect::<BTreeSet<_>>(), methods, "decide who may call a new method, and add it to the table");
+    let routes = fs::read_to_string(root.join("src/drivers/api/mod.rs")).expect("the source file exists").matches(".plain(").count();
+    assert_eq!(plain.len(), routes, "decide who may use a new plain route, and add it to the table");
+}
+
+/// Calls a method with a harmless request, so that nothing changes even if the call is allowed.
+async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
+    let (mut disco, mut join, mut peer) = (channel.admin_client(), channel.join_client(), channel.peer_client());
+    let logs = || v1::LogsRequest { service: "none".into(), ..Default::default() };
+    match method {
+        "Disco/Write" => disco.write(v1::WriteRequest { client: 1, ..Default::default() }).await.map(drop),
+        "Disco/Read" => disco.read(v1::ReadRequest::default()).await.map(drop),
+        "Disco/Watch" => disco.watch(v1::ReadRequest::default()).await.map(drop),
+        "Disco/Plan" => disco.plan(v1::PlanRequest::default()).await.map(drop),
+        "Disco/Eval" => disco.eval(v1::EvalRequest { expression: "1".into(), ..Default::default() }).await.map(drop),
+        "Disco/Recover" => disco.recover(v1::RecoverRequest { lost: vec!["nobody".into()] }).await.map(drop),
+        "Disco/Backup" => disco.backup(v1::BackupRequest::default()).await.map(drop),
+        "Disco/Restore" => disco.restore(stream::empty()).await.map(drop),
+        "Disco/Logs" => disco.logs(logs()).await.map(drop),
+        "Disco/IssueAdmin" => disco.issue_admin(v1::IssueAdminRequest::default()).await.map(drop),
+        "Disco/KeepProgram" => disco.keep_program(stream::empty()).await.map(drop),
+        "Disco/Usage" => disco.usage(v1::Done {}).await.map(drop),
+        "Disco/Exec" => disco.exec(stream::empty()).await.map(drop),
+        "Disco/PushImage" => disco.push_image(stream::empty()).await.map(drop),
+        "Disco/NewestImage" => disco.newest_image(v1::ServiceName { name: "none".into() }).await.map(drop),
+        "Disco/Volume" => disco.volume(stream::empty()).await.map(drop),
+        "Disco/Tunnel" => disco.tunnel(stream::empty()).await.map(drop),
+        "Disco/Program" => disco.program(v1::ProgramRequest::default()).await.map(drop),
+        "Join/Join" => join.join(v1::JoinRequest::default()).await.map(drop),
+        "Peer/Raft" => peer.raft(stream::empty()).await.map(drop),
+        "Peer/Snapshot" => peer.snapshot(stream::empty()).await.map(drop),
+        "Peer/Report" => peer.report(v1::ReportRequest::default()).await.map(drop),
+        "Peer/Echo" => peer.echo(v1::EchoData::default()).await.map(drop),
+        "Peer/Callbacks" => peer.callbacks(v1::Done {}).await.map(drop),
+        "Peer/Enlist" => peer.enlist(v1::AddMemberRequest { member: 1, keyring: vec![] }).await.map(drop),
+        "Peer/Discharge" => peer.discharge(v1::RemoveMemberRequest::default()).await.map(drop),
+        "Peer/Renew" => peer.renew(v1::RenewRequest::default()).await.map(drop),
+        "Peer/TaskLogs" => peer.task_logs(logs()).await.map(drop),
+        "Peer/KeepProgram" => peer.keep_program(stream::empty()).await.map(drop),
+        "Peer/NodeUsage" => peer.node_usage(v1::Done {}).await.map(drop),
+        "Peer/NodeVolume" => peer.node_volume(stream::empty()).await.map(drop),
+        "Peer/TaskExec" => peer.task_exec(stream::empty()).await.map(drop),
+        "Peer/TaskTunnel" => peer.task_tunnel(stream::empty()).await.map(drop),
+        "Peer/ImageDocuments" => peer.image_documents(v1::ImageQuery::default()).await.map(drop),
+        "Peer/ImageFile" => peer.image_file(v1::ImageFileRequest::default()).await.map(drop),
+        "Peer/CopyImage" => peer.copy_image(v1::CopyImageRequest::default()).await.map(drop),
+        "Peer/Program" => peer.program(v1::ProgramRequest::default()).await.map(drop),
+        "Peer/Forward" => peer.forward(v1::ForwardRequest::default()).await.map(drop),
+        "GET /artifact/" => {
+            let request = http::Request::get(format!("/artifact/{}", "0".repeat(64))).body(Body::empty()).expect("a valid path");
+            match channel.clone().call(request).await?.status() {
+                http::StatusCode::NOT_FOUND => Ok(()),
+                http::StatusCode::FORBIDDEN => Err(Status::permission_denied("token")),
+                http::StatusCode::TOO_MANY_REQUESTS => Err(Status::resource_exhausted("too many")),
+                other => panic!("{other}"),
+            }
+        }
+        other => panic!("the table has `{other}`, which this test cannot call"),
+    }
+}
+
+/// Calls the method, and returns the answer in the notation of `TABLE`. Callers without a certificate share a rate limit, so this function
+/// waits and retries if the limit is reached.
+async fn told(method: &str, channel: &Channel) -> String {
+    loop {
+        let Err(status) = call(method, channel).await else { return "yes".into() };
+        let code = status.metadata().get("disco-code").map_or("", |code| code.to_str().expect("codes are ASCII"));
+        match (status.code(), code) {
+            (Code::ResourceExhausted, _) => async_io::Timer::after(Duration::from_millis(100)).await,
+            (Code::Unavailable, "") if status.message().contains("refuses our certificate") => return "tls".into(),
+            (Code::PermissionDenied, "") => return status.message().into(),
+            (Code::Unauthenticated, "") => return "unauthenticated".into(),
+            (_, "unauthenticated" | "denied" | "removed" | "revoked" | "unlisted") => return code.into(),
+            // The call is allowed. Only the content of this request is invalid.
+            (Code::InvalidArgument | Code::NotFound, _) => return "yes".into(),
+            _ => panic!("{method}: {status:?}"),
+        };
+    }
+}
+
+/// Starts the cluster, and makes a caller for each column of `TABLE` except the last column, which is the control socket.
+fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
+    let leader = Daemon::originate();
+    leader.until("the node leads", |status| status.leader.is_some());
+    let foreign = Daemon::originate();
+    let join = |name: &str, role: &str| Daemon::join(name, &leader.token(role), &[&leader.address]);
+    let (manager, worker, removed) = (join("manager", "manager"), join("worker", "worker"), join("removed", "worker"));
+    let status = leader.until("a voter, a learner and two workers", |status| {
+        status.nodes.iter().filter(|node| node.state == "ready").count() == 4 && status.learners.len() == 1
+    });
+    foreign.until("the node leads", |status| status.leader.is_some());
+    let (authority, long_ago) = (stolen_authority(&leader), 1_000_000_000_000);
+    let id = status.nodes.iter().find(|node| node.name == "worker").expect("the node has joined").id.parse().expect("a valid id");
+    let key = KeyFiles::new(&worker.data()).key().expect("the node has joined");
+    let expired = authority.sign_node(id, &public_key(&key).expect("a valid key"), long_ago).expect("32 bytes");
+    let callers = vec![
+        ("none", Intruder::stranger()),
+        ("foreign", Intruder::let_in(&foreign)),
+        ("removed", Intruder::posing_as(&removed)),
+        ("worker", Intruder::posing_as(&worker)),
+        ("expired", Intruder::showing(expired, key)),
+        ("manager", Intruder::posing_as(&manager)),
+        ("leader", Intruder::posing_as(&leader)),
+        ("admin", Intruder::let_in(&leader)),
+        ("revoked", {
+            let (certificate, key) = leader.admin_called("revoked");
+            Intruder::showing(certificate, key)
+        }),
+        ("forged", Intruder::admin(&authority, now_ms())),
+    ];
+    leader.revoke("revoked").expect("another administrator remains");
+    leader.write(v1::write_request::Op::NodeRemove(v1::NodeRemove { node: "removed".into() })).expect("the leader removes the node");
+    until("the removed node is not listed any more", BOUND, || (leader.status().ok()?.nodes.len() == 3).then_some(()));
+    (vec![leader, foreign, manager, worker, removed], callers)
+}
+
+#[test]
+fn each_caller_may_call_what_the_table_says_and_nothing_else() {
+    let (nodes, callers) = stage();
+    let leader = &nodes[0];
+    let before = leader.picture();
+    let columns = cells(TABLE.trim_matches('\n').lines().next().expect("the first line names the callers")).1;
+    let names: Vec<&str> = callers.iter().map(|(name, _)| *name).chain(["socket"]).collect();
+    assert_eq!(names, columns);
+    let wrong = testkit::daemon::block_on(async |spawner: Spawner| {
+        let socket = Channel::unix(spawner.clone(), leader.data().join("control.sock"), ChannelLimits::default());
+        let channels = callers.iter().map(|(_, caller)| caller.channel(&spawner, &leader.address)).chain([socket]);
+        // All callers ask at the same time, because some of them have to wait for answers.
+        let asking: Vec<_> = (0..)
+            .zip(channels)
+            .map(|(column, channel)| {
+                spawner.0.spawn(async move {
+                    let mut wrong = Vec::new();
+                    for (method, cells) in rows() {
+                        let answer = told(method, &channel).await;
+                        if answer != cells[column] {
+                            wrong.push(format!("{method} by {}: {answer}, not {}", caller_of(column), cells[column]));
+                        }
+                    }
+                    wrong
+                })
+            })
+            .collect();
+        let mut wrong = Vec::new();
+        for caller in asking {
+            wrong.extend(caller.await);
+        }
+        wrong
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert_eq!(leader.picture(), before, "the calls must not change anything");
+}
+
+fn caller_of(column: usize) -> &'static str {
+    cells(TABLE.trim_matches('\n').lines().next().expect("the first line names the callers")).1[column]
+}

@@ -1,0 +1,184 @@
+//! Orders certificates from pebble, a test server that behaves like Let's Encrypt. Needs the programs `pebble`, `ip` and `unshare`.
+
+mod faults;
+
+use agent::drivers::acme;
+use disco_model::{
+    certificate::{CertificateAuthority, CertificateCall, Certified},
+    dns::{DnsAccess, DnsProvider},
+    secret::SecretValue,
+};
+use rustls::{
+    RootCertStore,
+    client::{WebPkiServerVerifier, danger::ServerCertVerifier},
+    pki_types::{CertificateDer, ServerName, UnixTime},
+};
+use std::{
+    cell::RefCell,
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    sync::Arc,
+    thread,
+};
+use testkit::{
+    pebble::{LONG_SECS, Pebble, RECORDS, inside},
+    wait::{BOUND, until},
+};
+
+/// Starts a web server that answers the authority's HTTP challenges. Like a node of a real cluster, the server knows only the thumbprint of
+/// the account's key.
+fn answer_challenges(thumbprint: String) {
+    let listener = TcpListener::bind("127.0.0.1:80").expect("port 80 is free in these namespaces");
+    thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let lines = BufReader::new(stream.try_clone().expect("the descriptor can be copied")).lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let token = head.first().and_then(|line| line.strip_prefix("GET /.well-known/acme-challenge/")?.split(' ').next());
+            let body = token.map(|token| format!("{token}.{thumbprint}")).unwrap_or_default();
+            // Ignore an error: the caller may have closed the connection.
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
+        }
+    });
+}
+
+fn no_script(_: String) -> Result<(), String> {
+    Err("these names need no DNS records".into())
+}
+
+/// Whether a browser that trusts only `issuer` accepts the certificate for this name.
+fn is_accepted(issuer: &str, chain: &str, name: &str) -> bool {
+    let of_pem = |text: &str| -> Vec<CertificateDer> {
+        let parts = pem::parse_many(text).expect("the text is PEM");
+        parts.into_iter().map(|part| CertificateDer::from(part.into_contents())).collect()
+    };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(of_pem(issuer));
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build().expect("there is a root");
+    let (chain, name) = (of_pem(chain), ServerName::try_from(name.to_owned()).expect("a valid name"));
+    verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
+}
+
+/// The test runs the steps of each order twice. This simulates a leader that dies after a step, before the result is in the replicated log.
+/// The next leader then repeats the step.
+#[test]
+fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
+    let names: Vec<String> = (0..15).map(|n| format!("n{n}.example.org")).collect();
+    if !inside(testkit::test_name!(fifteen_orders_go_on_although_each_leader_dies_after_one_step), &names) {
+        return;
+    }
+    let pebble = Pebble::start(LONG_SECS);
+    let issuer = until("pebble answers", BOUND, || pebble.issuer());
+    let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
+        panic!("creating an account key must not need the authority")
+    };
+    answer_challenges(thumbprint.clone());
+    let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
+    let order = |name: &String| {
+        let (name, authority, account, thumbprint) = (name.clone(), authority.clone(), account.clone(), thumbprint.clone());
+        until("an order begins", BOUND, || {
+            let call = CertificateCall::Order {
+                name: name.clone(),
+                authority: authority.clone(),
+                account: account.clone(),
+                thumbprint: thumbprint.clone(),
+                even_if_silent: false,
+                dns: None,
+            };
+            match acme::carry_out(&call, &no_script).1 {
+                Certified::Ordered { url, key, .. } => Some((name.clone(), url, key)),
+                // Pebble refuses a fifth of all nonces.
+                Certified::Pending { .. } => None,
+                other => panic!("{name}: {other:?}"),
+            }
+        })
+    };
+    let orders: Vec<(String, String, SecretValue)> = names.iter().map(order).collect();
+    let go_on = |(name, url, key): &(String, String, SecretValue), may_finalize: bool| {
+        let (name, url, key) = (name.clone(), url.clone(), may_finalize.then(|| key.clone()));
+        let (authority, account) = (authority.clone(), account.clone());
+        acme::carry_out(&CertificateCall::Continue { name, authority, account, url, key, dns: None }, &no_script).1
+    };
+    for order in &orders {
+        for _ in 0..2 {
+            until("the order is ready", BOUND, || match go_on(order, false) {
+                Certified::Ready => Some(()),
+                Certified::Pending { .. } => None,
+                other => panic!("{}: {other:?}", order.0),
+            });
+        }
+    }
+    for order in &orders {
+        let issued = || {
+            until("the certificate arrives", BOUND, || match go_on(order, true) {
+                Certified::Issued { chain, from_ms, until_ms } if from_ms < until_ms => Some(chain),
+                Certified::Pending { .. } => None,
+                other => panic!("{}: {other:?}", order.0),
+            })
+        };
+        let chain = issued();
+        assert_eq!(issued(), chain, "the next leader must get the same certificate");
+        assert!(is_accepted(&issuer, &chain, &order.0) && !is_accepted(&issuer, &chain, "example.org"), "{chain}");
+    }
+    assert_eq!(pebble.issued(), names.len(), "each certificate must be issued only once");
+}
+
+/// For a wildcard name, authorities accept only a DNS record as proof of ownership.
+#[test]
+fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
+    if !inside(testkit::test_name!(a_name_with_an_asterisk_is_proved_by_a_dns_record), &[]) {
+        return;
+    }
+    let pebble = Pebble::start(LONG_SECS);
+    let issuer = until("pebble answers", BOUND, || pebble.issuer());
+    let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
+        panic!("creating an account key must not need the authority")
+    };
+    let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
+    let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, mark: String::new() });
+    // The closure `script` stands in for the DNS function that cluster.js would provide.
+    let set = RefCell::new(Vec::new());
+    let script = |expression: String| {
+        let arguments = expression.strip_prefix("cluster.set_text(").and_then(|rest| rest.strip_suffix(')')).expect("it sets a text");
+        let (name, texts): (String, Vec<String>) = serde_json::from_str(&format!("[{arguments}]")).expect("the arguments are JSON");
+        let order = |verb: &str, text: &str| {
+            let body = serde_json::json!({ "host": format!("{name}."), "value": text }).to_string();
+            ureq::post(format!("http://{RECORDS}/{verb}")).send(body).map(drop).map_err(|error| error.to_string())
+        };
+        set.borrow_mut().push((name.clone(), texts.len()));
+        texts.first().map_or_else(|| order("clear-txt", ""), |text| order("set-txt", text))
+    };
+    let name = "*.example.org".to_owned();
+    let (order, authority_of, account_of) = (name.clone(), authority.clone(), account.clone());
+    let call = CertificateCall::Order {
+        name: order,
+        authority: authority_of,
+        account: account_of,
+        thumbprint,
+        even_if_silent: false,
+        dns: dns.clone(),
+    };
+    let Certified::Ordered { url, key, .. } = acme::carry_out(&call, &script).1 else {
+        panic!("the order must begin even though no server answers at the name")
+    };
+    let chain = until("the certificate arrives", BOUND, || {
+        let step = |key| {
+            let (name, authority, account, url, dns) = (name.clone(), authority.clone(), account.clone(), url.clone(), dns.clone());
+            acme::carry_out(&CertificateCall::Continue { name, authority, account, url, key, dns }, &script).1
+        };
+        match step(None) {
+            Certified::Ready => {}
+            Certified::Pending { .. } => return None,
+            other => panic!("{other:?}"),
+        }
+        match step(Some(key.clone())) {
+            Certified::Issued { chain, .. } => Some(chain),
+            Certified::Pending { .. } => None,
+            other => panic!("{other:?}"),
+        }
+    });
+    assert!(is_accepted(&issuer, &chain, "www.example.org") && !is_accepted(&issuer, &chain, "example.org"), "{chain}");
+    let set = set.into_inner();
+    assert_eq!(set.first(), Some(&("_acme-challenge.example.org".to_owned(), 1)));
+    assert_eq!(set.last(), Some(&("_acme-challenge.example.org".to_owned(), 0)), "the record must be removed afterwards");
+}

@@ -1,0 +1,213 @@
+//! Tests the network of containers: outgoing connections, and connections to their ports.
+
+use crate::containers::rig::{Ground, HOST, Network, busybox, layer, order, port, shell};
+use disco_model::{
+    container::{Mount, MountSource},
+    service::PortSpec,
+    task::TaskOrder,
+};
+use std::{
+    io::{Read, Write},
+    net::{SocketAddr, TcpListener, UdpSocket},
+    os::unix::fs::symlink,
+    time::Duration,
+};
+use testkit::wait::{BOUND, until};
+
+/// The address of a simulated second machine, which is directly connected to the node.
+const OTHER: &str = "198.51.100.2";
+const NODE: &str = "198.51.100.1";
+
+/// Connects the node with another machine.
+fn neighbour(ground: &Ground) -> Network {
+    let other = Network::new();
+    let cable = format!("ip link add wire type veth peer name wire netns {}", other.id());
+    ground
+        .network
+        .text(&format!("{cable} && ip addr add {NODE}/24 dev wire && ip addr add fd00:5::1/64 dev wire nodad && ip link set wire up"));
+    other.text(&format!("ip addr add {OTHER}/24 dev wire && ip addr add fd00:5::2/64 dev wire nodad && ip link set wire up"));
+    other
+}
+
+/// A server that answers with the visitor's address.
+fn server(number: u64, ports: Vec<PortSpec>) -> TaskOrder {
+    let script = "mkdir -p /www/cgi-bin; printf '#!/bin/sh\\necho; echo visitor $REMOTE_ADDR at $HOSTNAME' >/www/cgi-bin/who; \
+                  chmod 755 /www/cgi-bin/who; exec httpd -f -p 80 -h /www";
+    order(number, &["sh", "-c", script], |spec, _| spec.ports = ports)
+}
+
+fn at(address: &str, port: u16) -> SocketAddr {
+    SocketAddr::new(address.parse().expect("an address"), port)
+}
+
+/// Waits for the first answer of a server.
+fn answer(network: &Network, address: &str, port: u16) -> String {
+    until("an answer", BOUND, || network.page(at(address, port)))
+}
+
+/// A shell command that prints the last line of a page, or `none`.
+fn visit(address: &str, port: u16) -> String {
+    format!("(printf 'GET /cgi-bin/who HTTP/1.0\\r\\n\\r\\n' | nc -w 2 {address} {port} || echo none) 2>/dev/null | tail -n 1; echo; ")
+}
+
+/// Starts a server on port 80 of this address. It answers with the client's address, and runs until the test ends.
+fn serve(network: &Network, address: &'static str) {
+    let listener = network.inside(|| TcpListener::bind(at(address, 80)).expect("the port is free"));
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let visitor = stream.peer_addr().expect("the socket is connected").ip();
+            // Read the request first. Closing a socket with unread data resets the connection, and the client could lose the answer.
+            let _ = stream.read(&mut [0; 512]);
+            let _ = stream.write_all(format!("{address} was reached by {visitor}\n").as_bytes());
+        }
+    });
+}
+
+#[test]
+fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
+    let ground = Ground::new();
+    let (image, other) = (busybox(&ground), neighbour(&ground));
+    let mut rig = ground.connect_as(NODE);
+    let (_, ports) = rig.start(&server(1, vec![port(80, None, false)]), &image);
+    let (_, public) = rig.start(&server(2, vec![port(80, Some(8080), false)]), &image);
+    assert_eq!(public[&80], 8080);
+    let seen = |network, address, port, visitor: &str, task: u64| {
+        let answer = answer(network, address, port);
+        assert!(answer.contains(&format!("{visitor}] at web-{task}")), "{answer} instead of {visitor} at web-{task}");
+    };
+    seen(&other, NODE, ports[&80], OTHER, 1);
+    seen(&other, NODE, 8080, OTHER, 2);
+    seen(&ground.network, NODE, ports[&80], NODE, 1);
+    // A public port is open at all addresses. A container cannot send replies to the node's loopback address, so for connections from
+    // there, the client's address is translated to 169.254.77.1.
+    seen(&ground.network, "127.0.0.1", 8080, "169.254.77.1", 2);
+    assert_eq!(ground.network.page(at("127.0.0.1", ports[&80])), None, "a non-public port must be open at only one address");
+    let refused = rig.try_start(&server(3, vec![port(80, Some(8080), false)]), &image);
+    assert!(refused.as_ref().is_err_and(|why| why.contains("8080 is in use")), "{refused:?}");
+    // The runner chooses the hardware addresses of its interfaces, because udev would change them otherwise.
+    assert_eq!(ground.network.text("ip -o link").matches("link/ether 02:d1:5c:00:").count(), 2);
+    // Another machine must not reach the container at the container's own address, even if it knows that address.
+    let find = "ip -4 -o addr show eth0 | tr -s ' ' | cut -d' ' -f4 | cut -d/ -f1";
+    let (inside, _) = ground.exec(1, &["sh", "-c", find], None).expect("the process runs");
+    let inside = inside.trim();
+    other.text(&format!("ip route add {inside} via {NODE}"));
+    assert_eq!(other.page(at(inside, 80)), None);
+    // Another container reaches the port only at the node's address. A container can also reach its own port at the node's address.
+    let from = |task, address, port| ground.exec(task, &["sh", "-c", &visit(address, port)], None).expect("the process runs").0;
+    assert!(!from(2, inside, 80).contains("visitor"));
+    assert!(from(1, NODE, ports[&80]).contains("at web-1") && from(2, NODE, ports[&80]).contains("at web-1"));
+    for number in [1, 2] {
+        rig.stop(number, 9, 0);
+    }
+    assert_eq!(other.page(at(NODE, 8080)), None, "the port must be closed");
+    ground.assert_clean();
+}
+
+#[test]
+fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata_service() {
+    let ground = Ground::new();
+    let (image, other) = (busybox(&ground), neighbour(&ground));
+    other.text("ip addr add 169.254.169.254/32 dev lo && ip addr add 203.0.113.9/32 dev lo");
+    ground.network.text(&format!("ip route add default via {OTHER}"));
+    serve(&other, "203.0.113.9");
+    serve(&other, "169.254.169.254");
+    serve(&ground.network, "127.0.0.1");
+    let mut rig = ground.connect();
+    let forbidden = visit("169.254.169.254", 80) + &visit("127.0.0.1", 80);
+    let script = visit("203.0.113.9", 80) + "ping -c 1 -W 5 203.0.113.9 >/dev/null && echo ping; " + &forbidden;
+    let output = rig.script(&shell(1, &script), &image);
+    assert!(output.contains(&format!("203.0.113.9 was reached by {NODE}")) && output.contains(&"ping".to_owned()), "{output:#?}");
+    assert_eq!(output.iter().filter(|line| line.contains("reached")).count(), 1, "{output:#?}");
+    // Even a container that is allowed to reconfigure its network must not reach the node's loopback services or the cloud's credentials.
+    let script =
+        "ip route del prohibit 169.254.169.254; ip addr del 127.0.0.1/8 dev lo; ip route add 127.0.0.1 via 169.254.77.1 && echo ready; ";
+    let admin = order(2, &["sh", "-c", &format!("{script}{forbidden}{}", visit("203.0.113.9", 80))], |_, container| {
+        container.capabilities_added = vec!["NET_ADMIN".into()];
+    });
+    let output = rig.script(&admin, &image);
+    assert!(output.contains(&"ready".to_owned()), "{output:#?}");
+    assert_eq!(output.iter().filter(|line| line.contains("reached")).count(), 1, "{output:#?}");
+}
+
+/// A UDP server that answers with its host name. It is written in Perl, because Busybox has no such server and every Debian system has
+/// Perl.
+const ECHO: &str = "use Socket; socket(S, PF_INET, SOCK_DGRAM, 0); bind(S, sockaddr_in(53, INADDR_ANY)); \
+                    while (my $from = recv(S, my $text, 99, 0)) { send(S, \"$ENV{HOSTNAME}\\n\", 0, $from) }";
+
+#[test]
+fn datagrams_arrive_also_after_an_update() {
+    let ground = Ground::new();
+    let (mut image, other) = (busybox(&ground), neighbour(&ground));
+    image.layers.push(layer(&ground, 2, |root| {
+        ["lib", "lib64"].iter().for_each(|name| symlink(format!("usr/{name}"), root.join(name)).expect("the disk works"));
+    }));
+    let mut rig = ground.connect_as(NODE);
+    // Use the same client socket for both containers. After the update, the kernel must not route that socket's datagrams to the old
+    // container.
+    let socket = other.inside(|| UdpSocket::bind((OTHER, 4000)).expect("the port is free"));
+    socket.set_read_timeout(Some(Duration::from_millis(100))).expect("the time limit is not zero");
+    for number in [1, 2] {
+        let echo = order(number, &["/usr/bin/perl", "-e", ECHO], |spec, container| {
+            spec.ports = vec![port(53, Some(5353), true)];
+            container.mounts =
+                vec![Mount { source: MountSource::Node("/usr".into()), path: "/usr".into(), read_only: true, filling: None }];
+        });
+        rig.start(&echo, &image);
+        let expected = format!("web-{number}\n");
+        until("an answer", BOUND, || {
+            let mut answer = [0; 100];
+            // Until the server listens, an error arrives instead of an answer.
+            let _ = socket.send_to(b"hello\n", (NODE, 5353));
+            let length = socket.recv(&mut answer).ok()?;
+            (answer[..length] == *expected.as_bytes()).then_some(())
+        });
+        rig.stop(number, 9, 0);
+    }
+}
+
+#[test]
+fn several_runners_share_a_machine_and_a_strict_firewall() {
+    let ground = Ground::new();
+    let (image, _other) = (busybox(&ground), neighbour(&ground));
+    // Set the firewall policy that ufw and Docker use.
+    ground.network.text("nft 'table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }'");
+    let second = ground.beside();
+    busybox(&second);
+    let (mut one, mut two) = (ground.connect(), second.connect_as("127.0.5.2"));
+    // Each of the two nodes has its own loopback address, so both can use the same public port.
+    for rig in [&mut one, &mut two] {
+        rig.start(&server(1, vec![port(80, Some(8000), false)]), &image);
+    }
+    assert!(answer(&ground.network, HOST, 8000).ends_with("at web-1") && answer(&ground.network, "127.0.5.2", 8000).ends_with("at web-1"));
+    let out = format!("ping -c 1 -W 5 {OTHER} >/dev/null && echo ping");
+    assert_eq!(one.script(&shell(2, &out), &image), ["ping"], "the firewall must let the ping through");
+    one.stop(1, 9, 0);
+    assert!(answer(&ground.network, "127.0.5.2", 8000).ends_with("at web-1"), "the task of the second runner must still answer");
+    // Simulate an administrator who changes the firewall's policy while a task runs. The runner must not undo that change when it cleans
+    // up.
+    ground.network.text("nft 'chain ip filter FORWARD { policy accept; }'");
+    two.stop(1, 9, 0);
+    ground.assert_ended();
+    let rules = ground.network.text("nft list table ip filter");
+    assert!(!rules.contains("disco") && rules.contains("policy accept"), "{rules}");
+    // The runner does not change a firewall table that it does not recognize. Instead, it writes instructions for the user to the task's
+    // log.
+    ground.network.text("nft 'table inet mine { chain routed { type filter hook forward priority 0; policy drop; }; }'");
+    let output = one.script(&shell(3, "true"), &image);
+    assert!(output.first().is_some_and(|line| line.contains("`routed`") && line.contains("disco*")), "{output:?}");
+}
+
+#[test]
+fn containers_on_a_node_with_only_ipv6_reach_others_and_can_be_reached() {
+    let ground = Ground::new();
+    let (image, other) = (busybox(&ground), neighbour(&ground));
+    other.text("ip addr add 2001:db8::9/128 dev lo");
+    ground.network.text("ip -6 route add default via fd00:5::2");
+    let mut rig = ground.connect_as("fd00:5::1");
+    let (_, ports) = rig.start(&server(1, vec![port(80, None, false)]), &image);
+    let visitor = answer(&other, "fd00:5::1", ports[&80]);
+    assert!(visitor.contains("fd00:5::2"), "{visitor}");
+    assert_eq!(rig.script(&shell(2, "busybox ping6 -c 1 -W 5 2001:db8::9 >/dev/null && echo ping"), &image), ["ping"]);
+    rig.stop(1, 9, 0);
+    ground.assert_clean();
+}

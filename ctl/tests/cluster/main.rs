@@ -1,0 +1,15 @@
+//! Tests of `disco` with real clusters of local nodes. They need no root.
+
+mod bootstrap;
+mod ca;
+mod declared;
+mod faults;
+mod grows;
+mod image;
+mod interrupted;
+mod live_services;
+mod projects;
+mod public;
+mod upgrade;
+
+const DISCO: &str = env!("CARGO_BIN_EXE_disco");

@@ -1,0 +1,12 @@
+//! Tests of `disco` with real clusters that run containers. They need root.
+
+mod compose;
+mod copied;
+mod first_call;
+mod https;
+mod killed_node;
+mod linked;
+mod pushed;
+mod stacks;
+
+const DISCO: &str = env!("CARGO_BIN_EXE_disco");
