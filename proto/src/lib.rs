@@ -6,8 +6,6 @@
 //! a request. `tls` has the TLS settings. This crate does not decide who may connect: the code that uses it provides the certificate
 //! verifiers, and gets the caller's certificate with each request.
 
-#![forbid(unsafe_code)]
-
 mod admission;
 mod callback;
 mod channel;

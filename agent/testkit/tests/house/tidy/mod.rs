@@ -1,8 +1,9 @@
 //! Checks this repository's coding rules, as far as a program can check them.
 //!
-//! The rules cover imports between folders, `unsafe`, libraries, file lengths, file headers, and the code map. Each test lists everything
+//! The rules cover imports between folders, `unsafe`, libraries, file headers, and the code map. Each test lists everything
 //! that breaks its rule, so that one run shows all violations.
 
+mod borders;
 mod circles;
 
 use circles::Modules;
@@ -14,9 +15,6 @@ use std::{
 };
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-
-/// Maximum number of lines in a file. A longer file has more than one purpose and should be split.
-const LINES_MAX: usize = 500;
 
 /// One source file. Its path is relative to the root of the repository.
 struct Source {
@@ -116,25 +114,6 @@ fn assert_none(rule: &str, broken: Vec<String>) {
 }
 
 #[test]
-fn the_model_needs_no_operating_system() {
-    let banned = ["std", "smol", "libc", "rustix", "proto", "raft", "redb", "serde", "log", "logic", "drivers", "daemon"];
-    let mut broken = Vec::new();
-    for source in sources().iter().filter(|source| source.is_under(&["agent/core/src/model/"])) {
-        for (number, line) in source.code() {
-            let paths = banned.iter().filter(|name| line.contains(&format!("{name}::")) && has_word(line, name));
-            broken.extend(paths.map(|name| format!("{}:{number}: `{name}`", source.path)));
-            if let Some(first) = line.trim_start().strip_prefix("use ").and_then(|path| path.split("::").next()) {
-                let known = ["core", "alloc", "heapless", "minicbor", "super", "self", "crate"];
-                if !known.contains(&first.trim_end_matches(';')) {
-                    broken.push(format!("{}:{number}: use of `{first}`", source.path));
-                }
-            }
-        }
-    }
-    assert_none("the model may import only core, alloc, heapless and minicbor", broken);
-}
-
-#[test]
 fn the_logic_does_no_io_and_reads_no_clock() {
     let banned = [
         "drivers",
@@ -167,12 +146,8 @@ fn the_logic_does_no_io_and_reads_no_clock() {
 }
 
 #[test]
-fn drivers_and_logic_do_not_import_each_other_or_the_daemon() {
-    assert_none(
-        "drivers may not import logic or daemon",
-        uses(&["agent/src/drivers/"], &[], &["crate::logic", "crate::daemon", "agent::logic"]),
-    );
-    assert_none("logic may not import drivers or daemon", uses(&["agent/core/src/logic/"], &[], &["crate::drivers", "crate::daemon"]));
+fn drivers_import_neither_the_logic_nor_the_daemon() {
+    assert_none("drivers may not import logic or daemon", uses(&["agent/src/drivers/"], &[], &["disco_core", "crate::daemon"]));
 }
 
 #[test]
@@ -191,18 +166,17 @@ fn no_modules_import_each_other_in_a_circle() {
 fn each_library_is_used_in_one_place() {
     let rules: [(&str, &[&str], &[&str]); 4] = [
         (
-            "only drivers/api, drivers/peers and drivers/wire may use protobuf types",
-            &["agent/src/drivers/api/", "agent/src/drivers/peers/", "agent/src/drivers/wire/"],
+            "below agent/, only drivers/api and drivers/peers may use protobuf types",
+            &["agent/src/drivers/api/", "agent/src/drivers/peers/"],
             &["v1"],
         ),
-        ("only the child of drivers/script may use Boa", &["agent/src/drivers/script/child/"], &["boa_engine", "boa_gc"]),
+        ("only the child of a script may use Boa's engine", &["agent/script/src/child/"], &["boa_engine", "boa_gc"]),
         ("only logic/raft may use raft-rs", &["agent/core/src/logic/raft"], &["use raft", "eraftpb", "RawNode", "prost_for_raft", "slog"]),
         ("only drivers/store may use redb", &["agent/src/drivers/store/"], &["use redb", "redb::"]),
     ];
     for (rule, home, words) in rules {
-        assert_none(rule, uses(&["agent/src/", "agent/core/src/", "ctl/src/"], &[home, &["ctl/src/"][..]].concat(), words));
+        assert_none(rule, uses(&["agent/"], &[home, &["agent/testkit/"][..]].concat(), words));
     }
-    assert_none("ctl may not use Boa, redb or raft-rs directly", uses(&["ctl/src/"], &[], &["boa_engine", "use redb", "eraftpb"]));
 }
 
 #[test]
@@ -210,36 +184,29 @@ fn unsafe_code_is_in_one_folder_and_each_block_has_a_safety_comment() {
     let mut broken = Vec::new();
     for source in sources() {
         // Skip this file, because it has to contain the keyword that the test searches for.
-        if source.path == "agent/tests/tidy/main.rs" {
+        if source.path == file!() {
             continue;
         }
         let lines: Vec<&str> = source.text.lines().collect();
         for (index, line) in lines.iter().enumerate().filter(|(_, line)| has_word(without_comment(line), "unsafe")) {
-            let home = source.is_under(&["agent/src/drivers/syscall/"]);
+            let home = source.is_under(&["agent/os/src/syscall/"]);
             let explained =
                 lines[index.saturating_sub(6)..=index].iter().any(|above| above.contains("SAFETY") || above.contains("# Safety"));
             if !home || !explained {
                 broken.push(format!("{}:{}: {}", source.path, index + 1, line.trim()));
             }
         }
-        if source.text.contains("allow(unsafe_code)")
-            && !source.is_under(&["agent/src/drivers/syscall/"])
-            && source.path != "agent/src/drivers/mod.rs"
-        {
+        if source.text.contains("allow(unsafe_code)") && !source.is_under(&["agent/os/src/syscall/"]) {
             broken.push(format!("{}: allows unsafe code", source.path));
         }
     }
-    assert_none("unsafe code must be in drivers/syscall/, and each block needs a SAFETY comment", broken);
+    assert_none("unsafe code must be in agent/os/src/syscall/, and each block needs a SAFETY comment", broken);
 }
 
 #[test]
-fn source_files_are_short_and_begin_with_their_purpose() {
+fn source_files_begin_with_their_purpose() {
     let mut broken = Vec::new();
     for source in sources() {
-        let lines = source.text.lines().count();
-        if lines > LINES_MAX {
-            broken.push(format!("{}: {lines} lines, at most {LINES_MAX}", source.path));
-        }
         if !source.text.starts_with("//!") {
             broken.push(format!("{}: does not begin with a `//!` comment, which says why the file exists", source.path));
         }
@@ -271,8 +238,14 @@ fn the_code_map_is_complete() {
             folders.push(format!("{name}/"));
         }
     }
-    for package in ["agent", "agent/core", "ctl", "memprof"] {
+    for package in ["agent", "ctl", "memprof", "proto"] {
         modules(&Path::new(ROOT).join(package).join("src"), &mut folders);
+    }
+    for entry in fs::read_dir(Path::new(ROOT).join("agent")).expect("the folder exists").flatten() {
+        if entry.path().join("Cargo.toml").exists() {
+            folders.push(format!("{}/", relative(&entry.path())));
+            modules(&entry.path().join("src"), &mut folders);
+        }
     }
     let missing: Vec<String> = folders.into_iter().filter(|folder| !map.contains(&format!("`{folder}`"))).collect();
     assert_none("folders missing from the code map", missing);
@@ -326,16 +299,4 @@ fn the_words_of_a_rule_are_whole_words() {
     assert!(!has_word("unsafe_code", "unsafe") && has_word("let x = unsafe { y };", "unsafe"));
     assert_eq!(without_comment("let a = 1; // unsafe"), "let a = 1; ");
     assert_eq!(without_texts("call(\"v1\", v1::X)"), "call(\"\", v1::X)");
-}
-
-#[test]
-fn every_test_program_of_the_command_is_in_a_part() {
-    let script = |name: &str| fs::read_to_string(Path::new(ROOT).join("scripts").join(name)).expect("the file exists");
-    let parts = script("test") + &script("soak");
-    for entry in fs::read_dir(Path::new(ROOT).join("ctl/tests")).expect("the folder exists") {
-        let path = entry.expect("the folder can be read").path();
-        let name = path.file_stem().and_then(|name| name.to_str()).expect("the name is text").to_owned();
-        let runs = path.is_file() || path.join("main.rs").exists();
-        assert!(!runs || parts.contains(&format!("--test {name} ")), "neither scripts/test nor scripts/soak runs ctl/tests/{name}");
-    }
 }

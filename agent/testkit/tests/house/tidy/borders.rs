@@ -1,0 +1,73 @@
+//! The borders between the crates, as `cargo tree` shows them.
+
+use super::{ROOT, assert_none};
+use std::{collections::BTreeSet, fs, path::Path, process::Command};
+
+/// What the process with root's rights must not contain: TLS, HTTP, gRPC, the script engine and the cluster's logic.
+const NOT_FOR_ROOT: [&str; 9] = ["rustls", "ureq", "hyper", "tonic", "prost", "proto", "boa_engine", "disco-core", "redb"];
+
+/// Our crates, the lowest first, each with those of ours that it may use.
+const LAYERS: [(&str, &[&str]); 10] = [
+    ("disco-model", &[]),
+    ("disco-copies", &[]),
+    ("disco-core", &["disco-model"]),
+    ("disco-os", &["disco-model"]),
+    ("disco-script", &["disco-model", "disco-os"]),
+    ("disco-runner", &["disco-model", "disco-os", "disco-copies"]),
+    ("disco-pki", &["disco-model", "disco-os"]),
+    ("disco-provider", &["disco-model", "disco-os", "disco-pki"]),
+    ("disco-net", &["disco-model", "disco-os", "disco-pki"]),
+    ("ctl", &["disco-model", "disco-copies", "disco-core", "disco-os", "disco-script", "disco-pki", "disco-provider"]),
+];
+
+/// All crates that `package` needs, directly or not. `edges` is the option of `cargo tree`.
+fn below(package: &str, edges: &str) -> BTreeSet<String> {
+    let arguments = ["tree", "--locked", "--offline", "--prefix", "none", "--format", "{p}", "--package", package, "--edges", edges];
+    let output = Command::new(env!("CARGO")).args(arguments).current_dir(ROOT).output().expect("cargo runs this test");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    let mut names: BTreeSet<String> = text.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect();
+    assert!(names.remove(package), "the tree begins with its package");
+    names
+}
+
+#[test]
+fn a_crate_uses_only_the_crates_below_it() {
+    let mut broken = Vec::new();
+    for (package, allowed) in LAYERS {
+        // The tests of `disco` count too, or a change in the runner would rebuild them.
+        let edges = if package == "ctl" { "normal,build,dev" } else { "normal,build" };
+        let ours = below(package, edges).into_iter().filter(|name| name == "agent" || name.starts_with("disco-"));
+        broken.extend(ours.filter(|name| !allowed.contains(&name.as_str())).map(|name| format!("{package} uses {name}")));
+    }
+    assert_none("a crate crosses a border", broken);
+}
+
+#[test]
+fn the_runner_has_no_tls_no_grpc_and_no_script_engine() {
+    let crates = below("disco-runner", "normal");
+    assert_none("the runner is root", NOT_FOR_ROOT.iter().filter(|name| crates.contains(**name)).map(|name| (*name).to_owned()).collect());
+}
+
+#[test]
+fn the_model_needs_no_operating_system() {
+    let root = fs::read_to_string(Path::new(ROOT).join("agent/model/src/lib.rs")).expect("the crate exists");
+    assert!(root.lines().any(|line| line == "#![no_std]"));
+    // `#![no_std]` does not reach dependencies, so name those that are known to do without std.
+    let known = ["minicbor", "heapless", "hash32", "byteorder", "stable_deref_trait", "hex"];
+    let others = below("disco-model", "normal,no-proc-macro").into_iter().filter(|name| !known.contains(&name.as_str()));
+    assert_none("the model has a dependency that may need std", others.collect());
+}
+
+#[test]
+fn every_crate_but_one_forbids_unsafe_code() {
+    let read = |path: &str| -> toml::Table {
+        fs::read_to_string(Path::new(ROOT).join(path).join("Cargo.toml")).expect("a manifest").parse().expect("cargo has read it too")
+    };
+    let workspace = &read(".")["workspace"];
+    assert_eq!(workspace["lints"]["rust"]["unsafe_code"].as_str(), Some("forbid"));
+    let members = workspace["members"].as_array().into_iter().flatten().filter_map(toml::Value::as_str);
+    let with_own_lints: Vec<&str> =
+        members.filter(|member| read(member).get("lints").and_then(|lints| lints.get("workspace")).is_none()).collect();
+    assert_eq!(with_own_lints, ["agent/os"]);
+}
