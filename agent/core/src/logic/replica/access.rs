@@ -1,24 +1,48 @@
 //! Tells the drivers (the daemon's I/O layer) which certificates they must accept. The list comes from the newest state or the last answer
 //! to a report.
 
-use super::Replica;
+use super::{Replica, outbox::Outbox};
 use disco_model::{
+    authority::CertificateStatus,
     ids::NodeId,
     io::{Access, Effect},
 };
 use std::sync::Arc;
 
+/// Which certificates the drivers accept, and which they hold.
+#[derive(Default)]
+pub(super) struct Trust {
+    /// The list that was last sent to the drivers.
+    access: Option<Arc<Access>>,
+    /// The state of this node's certificates, as the drivers report it.
+    certificate_status: Option<CertificateStatus>,
+}
+
+impl Trust {
+    pub(super) fn certificate_status(&self) -> Option<CertificateStatus> {
+        self.certificate_status
+    }
+
+    pub(super) fn set_certificate_status(&mut self, status: CertificateStatus) {
+        self.certificate_status = Some(status);
+    }
+
+    fn set_access(&mut self, access: Access, applied: u64, outbox: &mut Outbox) {
+        if self.access.as_deref() != Some(&access) {
+            let access = Arc::new(access);
+            self.access = Some(access.clone());
+            outbox.push(Effect::Changed { index: applied, access: Some(access) });
+        }
+    }
+}
+
 impl Replica {
     /// Updates the drivers if the list of nodes, their keys, the leader or the CAs have changed. The drivers check
     /// certificates against this data.
     pub(super) fn refresh_access(&mut self) {
-        self.contact.forget_newer_members(self.applied);
+        self.contact.forget_newer_members(self.applied.index());
         let access = self.access_now();
-        if self.access.as_deref() != Some(&access) {
-            let access = Arc::new(access);
-            self.access = Some(access.clone());
-            self.effects.push_back(Effect::Changed { index: self.applied, access: Some(access) });
-        }
+        self.trust.set_access(access, self.applied.index(), &mut self.outbox);
     }
 
     fn access_now(&self) -> Access {
@@ -35,6 +59,11 @@ impl Replica {
         let mut removed: Vec<NodeId> = self.state.removed.iter().copied().collect();
         removed.extend(self.contact.removed().iter().filter(|id| !self.state.removed.contains(id)));
         nodes.retain(|(id, _, _)| !removed.contains(id));
-        Access { nodes, removed, leader: self.leader_address(), authorities: self.authorities() }
+        Access {
+            nodes,
+            removed,
+            leader: self.leader_address(),
+            authorities: self.contact.newest_authorities(&self.state, &self.seat, self.applied.index()),
+        }
     }
 }

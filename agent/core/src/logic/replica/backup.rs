@@ -3,11 +3,11 @@
 //!
 //! The replicated state does not record the uploads. So a new leader uploads the backup again, which does no harm.
 
-use super::Replica;
+use super::{Config, Replica, outbox::Outbox, secrets::open_secret, time::Time};
 use crate::logic::{
     plan::period_begin,
     seal::Sealer,
-    state::{ClusterBackup, bounded},
+    state::{ClusterBackup, State, bounded},
 };
 use disco_model::{
     backup::{Bucket, DAY_MS, PlainBackup},
@@ -38,86 +38,65 @@ pub(super) struct Uploads {
     failure: Option<String>,
 }
 
+impl Uploads {
+    /// Whether an upload may begin now.
+    fn is_free(&self, now: u64) -> bool {
+        self.under_way.is_none() && now >= self.not_before
+    }
+
+    pub(super) fn handle_uploaded(&mut self, id: u64, outcome: Result<(), String>, state: &State, now: u64, outbox: &mut Outbox) {
+        let Some((_, mark)) = self.under_way.take_if(|(call, _)| *call == id) else { return };
+        let failure = outcome.err().map(|why| bounded(&why, EVENT_TEXT_BYTES_MAX));
+        let is_news = self.failure.is_none();
+        let stored = failure.is_none().then_some(mark);
+        *self = Uploads { stored, under_way: None, not_before: now + UPLOAD_AGAIN_MS, failure };
+        if let Some(problem) = self.problem(state).filter(|_| is_news) {
+            outbox.log(Level::Warn, problem.text);
+        }
+    }
+
+    pub(super) fn problem(&self, state: &State) -> Option<Problem> {
+        let (why, bucket) = (self.failure.as_ref()?, backup_bucket(state).filter(|_| has_backup_key(state))?);
+        Some(Problem::new("backup", format!("cannot store the cluster's backup in s3://{}: {why}", bucket.path)))
+    }
+}
+
 impl Replica {
     /// Answers a request for a backup. The backup must include the log entry at `index`.
     pub(super) fn handle_backup(&mut self, ticket: Ticket, index: u64) {
-        if self.config.keyring.is_none() || self.applied < index {
-            return self.reply(ticket, Answer::Unavailable { why: "this node does not have the cluster's newest state".into() });
+        if self.config.keyring.is_none() || self.applied.index() < index {
+            return self.outbox.reply(ticket, Answer::Unavailable { why: "this node does not have the cluster's newest state".into() });
         }
-        match self.plain_backup() {
-            Some(backup) => self.reply(ticket, Answer::Backup(Box::new(backup))),
-            None => self.refuse(ticket, "not_found", "the cluster has no passphrase for backups".into()),
+        match plain_backup(&self.state, &self.config, &self.time, self.applied.index(), self.now.mono) {
+            Some(backup) => self.outbox.reply(ticket, Answer::Backup(Box::new(backup))),
+            None => self.outbox.refuse(ticket, "not_found", "the cluster has no passphrase for backups".into()),
         }
-    }
-
-    /// Returns the unencrypted backup and the key to encrypt it with, or `None` if no administrator has set a passphrase.
-    fn plain_backup(&self) -> Option<PlainBackup> {
-        let (name, secrets_key) = (SecretName::new(Project::FIRST, BACKUP_KEY), &self.config.keyring.as_ref()?.secrets_key);
-        let key = Sealer::new(secrets_key).open(&codec::encode(&name), &self.state.secrets.as_ref()?.get(&name)?.sealed)?;
-        let at_ms = self.clock.reading(self.now.mono);
-        let backup = ClusterBackup::new(self.state.clone(), self.applied, at_ms, SecretValue::new(secrets_key.clone()));
-        Some(PlainBackup { key: SecretValue::new(key), content: SecretValue::new(codec::encode(&backup)) })
-    }
-
-    /// The backup contains the secrets of all projects, so it goes only to the bucket of the first project.
-    fn backup_bucket(&self) -> Option<&Bucket> {
-        self.state.script.backups.as_ref()?.bucket.as_ref().filter(|_| !self.state.destroying)
-    }
-
-    fn has_backup_key(&self) -> bool {
-        self.state.secrets.iter().flatten().any(|(name, _)| name.is_backup_key())
-    }
-
-    /// A number that changes when the bucket needs a new backup: every night, and whenever a volume is copied to a bucket, a secret changes
-    /// or new modules are applied.
-    fn backup_mark(&self) -> u64 {
-        let night = period_begin(self.clock.reading(self.now.mono), DAY_MS, &Zone::parse(&self.config.time_zone).unwrap_or(Zone::UTC));
-        let copies = self.state.repositories().filter(|(_, copies)| copies.node().is_none()).filter_map(|(_, copies)| copies.at_ms());
-        let secrets = self.state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);
-        let scripts = self.state.projects().filter_map(|project| Some(self.state.script_of(project)?.applied));
-        copies.chain(secrets).chain(scripts).fold(night, |mark, part| mark.rotate_left(7) ^ part)
     }
 
     /// Called by the leader after each plan.
     pub(super) fn upload_backup(&mut self) {
-        let (Some(bucket), Some(leading)) = (self.backup_bucket(), &self.leading) else { return };
-        if leading.uploads.under_way.is_some() || self.now.mono < leading.uploads.not_before || !self.has_backup_key() {
+        let (Some(bucket), Some(leading)) = (backup_bucket(&self.state), &self.leading) else { return };
+        if !leading.uploads.is_free(self.now.mono) || !has_backup_key(&self.state) {
             return;
         }
-        let mark = self.backup_mark();
+        let mark = backup_mark(&self.state, &self.config, &self.time, self.now.mono);
         if leading.uploads.stored == Some(mark) {
             return;
         }
         // A missing access key for the bucket is not reported here, because the plan reports it.
         let name = SecretName::new(Project::FIRST, &bucket.key);
-        let Some(key) = self.state.secrets.as_ref().and_then(|secrets| self.open_secret(&name, secrets.get(&name)?)) else { return };
+        let Some(key) = self.state.secrets.as_ref().and_then(|secrets| open_secret(&name, secrets.get(&name)?, &self.config)) else {
+            return;
+        };
         let access = BucketAccess { folder: bucket.folder_of(self.state.cluster), key };
-        let id = self.call_id(0);
-        let (Some(backup), Some(leading)) = (self.plain_backup(), &mut self.leading) else { return };
+        let id = leading.call_id(0);
+        let (Some(backup), Some(leading)) =
+            (plain_backup(&self.state, &self.config, &self.time, self.applied.index(), self.now.mono), &mut self.leading)
+        else {
+            return;
+        };
         leading.uploads.under_way = Some((id, mark));
-        self.effects.push_back(Effect::UploadBackup { id, backup: Box::new((access, backup)) });
-    }
-
-    pub(super) fn handle_backup_uploaded(&mut self, id: u64, outcome: Result<(), String>) {
-        let Some(uploads) = self.leading.as_mut().map(|leading| &mut leading.uploads) else { return };
-        let Some((_, mark)) = uploads.under_way.take_if(|(call, _)| *call == id) else { return };
-        let failure = outcome.err().map(|why| bounded(&why, EVENT_TEXT_BYTES_MAX));
-        let is_news = uploads.failure.is_none();
-        let stored = failure.is_none().then_some(mark);
-        *uploads = Uploads { stored, under_way: None, not_before: self.now.mono + UPLOAD_AGAIN_MS, failure };
-        if let Some(problem) = self.backup_problem().filter(|_| is_news) {
-            self.log(Level::Warn, problem.text);
-        }
-    }
-
-    pub(super) fn backup_problem(&self) -> Option<Problem> {
-        let (why, bucket) = (self.leading.as_ref()?.uploads.failure.as_ref()?, self.backup_bucket().filter(|_| self.has_backup_key())?);
-        Some(Problem::new("backup", format!("cannot store the cluster's backup in s3://{}: {why}", bucket.path)))
-    }
-
-    pub(super) fn backup_note(&self) -> Option<String> {
-        let bucket = self.backup_bucket().filter(|_| !self.has_backup_key())?;
-        Some(format!("s3://{} gets no backup of the cluster itself until `disco backup FILE` has set a passphrase", bucket.path))
+        self.outbox.push(Effect::UploadBackup { id, backup: Box::new((access, backup)) });
     }
 
     /// Restores a backup. This replaces the whole state, as `recovery.rs` does, so this node must be the only node of its cluster. `nodes`
@@ -125,23 +104,56 @@ impl Replica {
     pub(super) fn handle_restore(&mut self, ticket: Ticket, content: &SecretValue, nodes: u32) {
         let backup = match ClusterBackup::read(content.as_bytes()) {
             Ok(backup) => backup,
-            Err(why) => return self.refuse(ticket, "invalid", format!("node {} cannot use the backup: {why}", self.config.name)),
+            Err(why) => return self.outbox.refuse(ticket, "invalid", format!("node {} cannot use the backup: {why}", self.config.name)),
         };
         if self.state.is_restored_from(&backup) {
-            return self.reply(ticket, Answer::Written { index: self.applied, result: Written::Done });
+            return self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: Written::Done });
         }
         if let Some(why) = self.state.why_not_new() {
-            return self.refuse(ticket, "exists", format!("a backup can be restored only into a new cluster, but {why}"));
+            return self.outbox.refuse(ticket, "exists", format!("a backup can be restored only into a new cluster, but {why}"));
         }
         // Wait until all entries are applied, because an unapplied entry may admit a second node.
-        let is_idle = self.leads_settled() && self.consensus.as_ref().is_some_and(|consensus| consensus.last_index() == self.applied);
-        let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else { return self.reply(ticket, Answer::Busy) };
+        let is_idle = self.leads_settled() && self.seat.consensus().is_some_and(|consensus| consensus.last_index() == self.applied.index());
+        let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else { return self.outbox.reply(ticket, Answer::Busy) };
         // The keyring becomes durable before the state does. If the process ends in between, no harm is done: the cluster is still new, so
         // nothing has been encrypted with either key.
         keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
-        let (mut state, last_index) = (self.state.clone(), self.applied.max(backup.index));
-        self.log(Level::Info, format!("restoring the backup of cluster {}", backup.state.cluster));
+        let (mut state, last_index) = (self.state.clone(), self.applied.index().max(backup.index));
+        self.outbox.log(Level::Info, format!("restoring the backup of cluster {}", backup.state.cluster));
         let member = state.restore(self.config.node, backup, nodes);
         self.continue_alone(ticket, &state, member, last_index);
     }
+}
+
+pub(super) fn backup_note(state: &State) -> Option<String> {
+    let bucket = backup_bucket(state).filter(|_| !has_backup_key(state))?;
+    Some(format!("s3://{} gets no backup of the cluster itself until `disco backup FILE` has set a passphrase", bucket.path))
+}
+
+/// A number that changes when the bucket needs a new backup: every night, and whenever a volume is copied to a bucket, a secret changes
+/// or new modules are applied.
+fn backup_mark(state: &State, config: &Config, time: &Time, now: u64) -> u64 {
+    let night = period_begin(time.reading(now), DAY_MS, &Zone::parse(&config.time_zone).unwrap_or(Zone::UTC));
+    let copies = state.repositories().filter(|(_, copies)| copies.node().is_none()).filter_map(|(_, copies)| copies.at_ms());
+    let secrets = state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);
+    let scripts = state.projects().filter_map(|project| Some(state.script_of(project)?.applied));
+    copies.chain(secrets).chain(scripts).fold(night, |mark, part| mark.rotate_left(7) ^ part)
+}
+
+/// The backup contains the secrets of all projects, so it goes only to the bucket of the first project.
+fn backup_bucket(state: &State) -> Option<&Bucket> {
+    state.script.backups.as_ref()?.bucket.as_ref().filter(|_| !state.destroying)
+}
+
+fn has_backup_key(state: &State) -> bool {
+    state.secrets.iter().flatten().any(|(name, _)| name.is_backup_key())
+}
+
+/// Returns the unencrypted backup and the key to encrypt it with, or `None` if no administrator has set a passphrase.
+fn plain_backup(state: &State, config: &Config, time: &Time, applied: u64, now: u64) -> Option<PlainBackup> {
+    let (name, secrets_key) = (SecretName::new(Project::FIRST, BACKUP_KEY), &config.keyring.as_ref()?.secrets_key);
+    let key = Sealer::new(secrets_key).open(&codec::encode(&name), &state.secrets.as_ref()?.get(&name)?.sealed)?;
+    let at_ms = time.reading(now);
+    let backup = ClusterBackup::new(state.clone(), applied, at_ms, SecretValue::new(secrets_key.clone()));
+    Some(PlainBackup { key: SecretValue::new(key), content: SecretValue::new(codec::encode(&backup)) })
 }

@@ -1,12 +1,12 @@
 //! Runs on the leader and gets TLS certificates from a certificate authority. `plan/certificates.rs` decides on each step. This file
 //! decrypts the keys that the step needs, and turns the step's result into a log command.
 
-use super::Replica;
+use super::{Config, Replica, dns::dns_access, leading::Leading, secrets::open_secret, time::Time};
 use crate::logic::{
     plan,
     plan::{CallKey, CertificateStep, Decision},
     seal::Sealer,
-    state::bounded,
+    state::{State, bounded},
 };
 use disco_model::{
     certificate::{AcmeAccount, CertificateAuthority, CertificateCall, CertificateChange, CertificateState, CertificateView, Certified},
@@ -35,40 +35,14 @@ const LOOKS_BEFORE_REPORT: u32 = 4;
 const EXPIRED_AGAIN_MS: u64 = 3_600_000;
 
 impl Replica {
-    /// The authority from which certificates are ordered, or `None` if the cluster orders none.
-    pub(super) fn authority(&self) -> Option<&CertificateAuthority> {
-        self.state.settings.certificates.as_ref().or(self.config.authority.as_ref())
-    }
-
     /// Performs the next step in obtaining a certificate.
     pub(super) fn ask_authority(&mut self, step: &CertificateStep) {
-        let (Some(call), Some(leading)) = (self.certificate_call(step), &mut self.leading) else { return };
-        let id = leading.observed.begin(CallKey::Certificate, self.now.mono);
-        self.effects.push_back(Effect::Certify { id: self.call_id(id), call });
-    }
-
-    /// Builds the call for a step. Returns `None` if the state no longer has the data that the step needs.
-    fn certificate_call(&self, step: &CertificateStep) -> Option<CertificateCall> {
-        let name = match step {
-            CertificateStep::MakeAccount => return Some(CertificateCall::MakeAccount),
-            CertificateStep::Read(name) => {
-                let secret = self.state.own_certificate(name)?;
-                let value = self.open_secret(&secret, self.state.secrets.as_ref()?.get(&secret)?)?;
-                return Some(CertificateCall::Read { name: name.clone(), source: self.state.source_of(&secret)?, value });
-            }
-            CertificateStep::Order(name) | CertificateStep::Continue(name) => name.clone(),
+        let (Some(call), Some(leading)) = (certificate_call(step, &self.state, &self.config, self.leading.as_ref()), &mut self.leading)
+        else {
+            return;
         };
-        let (authority, account) = (self.authority()?.clone(), self.state.acme_account()?);
-        let (thumbprint, account) = (account.thumbprint.clone(), self.open_certificate_key(ACCOUNT, &account.key)?);
-        let dns = if is_wildcard(&name) { Some(self.dns_access()?) } else { None };
-        if matches!(step, CertificateStep::Order(_)) {
-            let looked = self.leading.as_ref().map_or(0, |leading| leading.observed.order_tries(&name));
-            let even_if_silent = looked >= LOOKS_BEFORE_ORDER;
-            return Some(CertificateCall::Order { name, authority, account, thumbprint, even_if_silent, dns });
-        }
-        let order = self.state.certificate(&name)?.order_at(&authority.url)?;
-        let key = if order.is_finalized { Some(self.open_certificate_key(&name, &order.key)?) } else { None };
-        Some(CertificateCall::Continue { name, authority, account, url: order.url.clone(), key, dns })
+        let id = leading.observed.begin(CallKey::Certificate, self.now.mono);
+        self.outbox.push(Effect::Certify { id: leading.call_id(id), call });
     }
 
     /// Handles the result of a step. The result is proposed as a log command at once, because the next plan depends on it.
@@ -100,10 +74,10 @@ impl Replica {
         let failed = |why: &str, wait_ms| self.with_plan_input(|input| plan::order_failed(input, name, why, wait_ms));
         let change = match outcome {
             Certified::AccountMade { key, thumbprint } => {
-                CertificateChange::Account(AcmeAccount { thumbprint, key: self.seal_certificate_key(ACCOUNT, &key)? })
+                CertificateChange::Account(AcmeAccount { thumbprint, key: seal_certificate_key(ACCOUNT, &key, &self.config)? })
             }
             Certified::Ordered { authority, url, key } => {
-                let key = self.seal_certificate_key(name, &key)?;
+                let key = seal_certificate_key(name, &key, &self.config)?;
                 CertificateChange::Ordered { name: name.into(), authority, url, key }
             }
             Certified::Ready => CertificateChange::Finalize { name: name.into(), url: url()? },
@@ -119,8 +93,8 @@ impl Replica {
             Certified::Issued { chain, from_ms, until_ms } => {
                 CertificateChange::Issued { name: name.into(), url: url()?, chain, from_ms, until_ms }
             }
-            Certified::Brought { source, until_ms, .. } if until_ms <= self.clock.reading(self.now.mono) => {
-                let again_ms = self.clock.reading(self.now.mono) + EXPIRED_AGAIN_MS;
+            Certified::Brought { source, until_ms, .. } if until_ms <= self.time.reading(self.now.mono) => {
+                let again_ms = self.time.reading(self.now.mono) + EXPIRED_AGAIN_MS;
                 CertificateChange::Unusable {
                     name: name.into(),
                     source,
@@ -129,7 +103,7 @@ impl Replica {
                 }
             }
             Certified::Brought { source, chain, key, from_ms, until_ms } => {
-                let key = self.seal_certificate_key(name, &key)?;
+                let key = seal_certificate_key(name, &key, &self.config)?;
                 CertificateChange::Brought { name: name.into(), source, chain, key, from_ms, until_ms }
             }
             Certified::Unusable { source, why } => CertificateChange::Unusable { name: name.into(), source, why, again_ms: 0 },
@@ -147,51 +121,80 @@ impl Replica {
         };
         Some(Command::Certificate(change))
     }
-
-    /// The certificates of all public names. If the cluster orders no certificates, lists only those that users have supplied.
-    pub(super) fn certificates_view(&self) -> Vec<CertificateView> {
-        let now_ms = self.clock.reading(self.now.mono);
-        let view = |name: &str| {
-            let record = self.state.certificate(name);
-            let until_ms = record.and_then(|record| record.issued.as_ref()).map(|issued| issued.until_ms);
-            let state = match until_ms {
-                Some(until_ms) if until_ms > now_ms => CertificateState::Valid,
-                Some(_) => CertificateState::Expired,
-                None if record.is_some_and(|record| record.order.is_some()) => CertificateState::Ordered,
-                None => CertificateState::Missing,
-            };
-            CertificateView { name: name.to_owned(), state, until_ms, problem: self.state.certificate_problem(name, now_ms) }
-        };
-        let has_one = |host: &&str| self.authority().is_some() || self.state.own_certificate(host).is_some();
-        self.state.public_hosts().into_iter().filter(has_one).map(view).collect()
-    }
-
-    /// Adds the certificates of the public names to a node's table. Also adds the account's thumbprint, which the node needs to answer ACME
-    /// challenges.
-    pub(super) fn add_certificates(&self, table: &mut IngressTable) {
-        if table.routes.is_empty() {
-            return;
-        }
-        table.thumbprint = self.state.acme_account().map(|account| account.thumbprint.clone()).unwrap_or_default();
-        let certificate = |host: &str| {
-            let issued = self.state.certificate(host)?.issued.as_ref()?;
-            let key = self.open_certificate_key(host, &issued.key)?;
-            Some(ServedCertificate { names: vec![host.to_owned()], chain: issued.chain.clone(), key })
-        };
-        let hosts: BTreeSet<&str> = table.routes.iter().map(|route| route.name.host.as_str()).collect();
-        table.certificates = hosts.into_iter().filter_map(certificate).collect();
-    }
-
-    fn seal_certificate_key(&self, name: &str, key: &SecretValue) -> Option<Vec<u8>> {
-        Some(Sealer::new(&self.config.keyring.as_ref()?.secrets_key).seal(&belongs_to(name), key.as_bytes()))
-    }
-
-    fn open_certificate_key(&self, name: &str, sealed: &[u8]) -> Option<SecretValue> {
-        Sealer::new(&self.config.keyring.as_ref()?.secrets_key).open(&belongs_to(name), sealed).map(SecretValue::new)
-    }
 }
 
 /// Returns the name that `Sealer` binds to the encrypted key. The prefix keeps it distinct from the names of secrets.
 fn belongs_to(name: &str) -> Vec<u8> {
     format!("certificate key: {name}").into_bytes()
+}
+
+/// Builds the call for a step. Returns `None` if the state no longer has the data that the step needs.
+fn certificate_call(step: &CertificateStep, state: &State, config: &Config, leading: Option<&Leading>) -> Option<CertificateCall> {
+    let name = match step {
+        CertificateStep::MakeAccount => return Some(CertificateCall::MakeAccount),
+        CertificateStep::Read(name) => {
+            let secret = state.own_certificate(name)?;
+            let value = open_secret(&secret, state.secrets.as_ref()?.get(&secret)?, config)?;
+            return Some(CertificateCall::Read { name: name.clone(), source: state.source_of(&secret)?, value });
+        }
+        CertificateStep::Order(name) | CertificateStep::Continue(name) => name.clone(),
+    };
+    let (authority, account) = (authority(state, config)?.clone(), state.acme_account()?);
+    let (thumbprint, account) = (account.thumbprint.clone(), open_certificate_key(ACCOUNT, &account.key, config)?);
+    let dns = if is_wildcard(&name) { Some(dns_access(state, config)?) } else { None };
+    if matches!(step, CertificateStep::Order(_)) {
+        let looked = leading.map_or(0, |leading| leading.observed.order_tries(&name));
+        let even_if_silent = looked >= LOOKS_BEFORE_ORDER;
+        return Some(CertificateCall::Order { name, authority, account, thumbprint, even_if_silent, dns });
+    }
+    let order = state.certificate(&name)?.order_at(&authority.url)?;
+    let key = if order.is_finalized { Some(open_certificate_key(&name, &order.key, config)?) } else { None };
+    Some(CertificateCall::Continue { name, authority, account, url: order.url.clone(), key, dns })
+}
+
+/// The certificates of all public names. If the cluster orders no certificates, lists only those that users have supplied.
+pub(super) fn certificates_view(state: &State, config: &Config, time: &Time, now: u64) -> Vec<CertificateView> {
+    let now_ms = time.reading(now);
+    let view = |name: &str| {
+        let record = state.certificate(name);
+        let until_ms = record.and_then(|record| record.issued.as_ref()).map(|issued| issued.until_ms);
+        let status = match until_ms {
+            Some(until_ms) if until_ms > now_ms => CertificateState::Valid,
+            Some(_) => CertificateState::Expired,
+            None if record.is_some_and(|record| record.order.is_some()) => CertificateState::Ordered,
+            None => CertificateState::Missing,
+        };
+        CertificateView { name: name.to_owned(), state: status, until_ms, problem: state.certificate_problem(name, now_ms) }
+    };
+    let has_one = |host: &&str| authority(state, config).is_some() || state.own_certificate(host).is_some();
+    state.public_hosts().into_iter().filter(has_one).map(view).collect()
+}
+
+/// Adds the certificates of the public names to a node's table. Also adds the account's thumbprint, which the node needs to answer ACME
+/// challenges.
+pub(super) fn add_certificates(table: &mut IngressTable, state: &State, config: &Config) {
+    if table.routes.is_empty() {
+        return;
+    }
+    table.thumbprint = state.acme_account().map(|account| account.thumbprint.clone()).unwrap_or_default();
+    let certificate = |host: &str| {
+        let issued = state.certificate(host)?.issued.as_ref()?;
+        let key = open_certificate_key(host, &issued.key, config)?;
+        Some(ServedCertificate { names: vec![host.to_owned()], chain: issued.chain.clone(), key })
+    };
+    let hosts: BTreeSet<&str> = table.routes.iter().map(|route| route.name.host.as_str()).collect();
+    table.certificates = hosts.into_iter().filter_map(certificate).collect();
+}
+
+fn seal_certificate_key(name: &str, key: &SecretValue, config: &Config) -> Option<Vec<u8>> {
+    Some(Sealer::new(&config.keyring.as_ref()?.secrets_key).seal(&belongs_to(name), key.as_bytes()))
+}
+
+fn open_certificate_key(name: &str, sealed: &[u8], config: &Config) -> Option<SecretValue> {
+    Sealer::new(&config.keyring.as_ref()?.secrets_key).open(&belongs_to(name), sealed).map(SecretValue::new)
+}
+
+/// The authority from which certificates are ordered, or `None` if the cluster orders none.
+pub(super) fn authority<'a>(state: &'a State, config: &'a Config) -> Option<&'a CertificateAuthority> {
+    state.settings.certificates.as_ref().or(config.authority.as_ref())
 }

@@ -5,10 +5,12 @@
 //! send a report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
 
 use super::{
-    Replica,
-    reports::{Description, is_outdated},
+    Config, Replica,
+    moved::Moved,
+    reports::{Description, description, is_outdated},
+    returning::{Returning, possible_managers},
 };
-use crate::logic::raft::Membership;
+use crate::logic::{raft::Membership, state::State};
 use disco_model::{
     authority::Authorities,
     command::Command,
@@ -156,6 +158,79 @@ impl Contact {
         }
         self.heard_at.insert(member, now);
     }
+
+    pub(super) fn report_addresses(&self, state: &State, config: &Config, moved: &Moved, returning: &Returning) -> Vec<ManagerAddress> {
+        // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
+        // Try that address first, because the clone must be detected before the other members learn its address.
+        let record = state.nodes.get(&config.node).filter(|_| returning.is_asking());
+        let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
+        let leader = self.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
+        let managers = self.managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone()));
+        let members = state.nodes.values().filter(|n| n.member.is_some()).map(|n| ManagerAddress::to(n.id, moved.newest_address(n)));
+        let is_removed = |node: &NodeId| self.removed.contains(node) || state.removed.contains(node);
+        let mut addresses: Vec<ManagerAddress> = Vec::new();
+        for manager in original.into_iter().chain(leader).chain(managers).chain(members).chain(config.seeds.iter().cloned()) {
+            if manager.address != config.address && !addresses.contains(&manager) && !manager.node.as_ref().is_some_and(is_removed) {
+                addresses.push(manager);
+            }
+        }
+        addresses
+    }
+
+    /// Whether a member has sent no messages although it should have. This is weaker evidence of a failure than `is_silent`.
+    pub(super) fn is_missed(&self, member: MemberId, state: &State, now: u64) -> bool {
+        let quiet = self.heard_at.get(&member).is_none_or(|at| *at + MISSED_AFTER_MS <= now);
+        self.is_silent(member, state, now) || quiet && self.leaderless_for_ms(now) >= LEADER_SILENT_MS
+    }
+
+    /// How long this member has been without a leader, in milliseconds.
+    pub(super) fn leaderless_for_ms(&self, now: u64) -> u64 {
+        self.leaderless_since.map_or(0, |since| now.saturating_sub(since))
+    }
+
+    pub(super) fn is_silent(&self, member: MemberId, state: &State, now: u64) -> bool {
+        let at = state.node_of_member(member).and_then(|n| self.silent.get(&n.id));
+        at.is_some_and(|at| *at + SILENT_FOR_MS > now)
+    }
+
+    /// Whether the node runs, and has given up a seat that it still has in this node's state.
+    pub(super) fn is_seatless(&self, node: NodeId, now: u64) -> bool {
+        self.seatless.get(&node).is_some_and(|at| *at + SILENT_FOR_MS > now)
+    }
+
+    /// Records that `node` has sent a report as a worker.
+    pub(super) fn hear_seatless(&mut self, node: NodeId, state: &State, now: u64) {
+        self.seatless.retain(|_, at| *at + SILENT_FOR_MS > now);
+        if state.nodes.get(&node).is_some_and(|node| node.member.is_some()) {
+            self.seatless.insert(node, now);
+        }
+    }
+
+    pub(super) fn record_silent(&mut self, node: NodeId, now: u64) {
+        self.silent.retain(|_, at| *at + SILENT_FOR_MS > now);
+        self.silent.insert(node, now);
+    }
+
+    fn watch_leader(&mut self, is_leaderless: bool, now: u64) {
+        self.leaderless_since = is_leaderless.then_some(self.leaderless_since.unwrap_or(now));
+    }
+
+    fn awaits_answer(&self, now: u64) -> bool {
+        self.asked_at.is_some_and(|at| now < at + REPORT_FORGOTTEN_AFTER_MS)
+    }
+
+    fn begin_report(&mut self, leads: bool, now: Now) {
+        (self.asked_at, self.sent) = (Some(now.mono), Some(now));
+        self.next_report = now.mono + if leads { LEADER_ASKS_EVERY_MS } else { REPORT_INTERVAL_MS };
+    }
+
+    fn measure_round_trip(&mut self, asked_at: Option<u64>, now: u64) {
+        if let Some(asked_at) = asked_at {
+            let took = u32::try_from(now - asked_at).unwrap_or(u32::MAX);
+            let before = self.round_trip_ms.unwrap_or(took);
+            self.round_trip_ms = Some(before - before / 4 + took / 4);
+        }
+    }
 }
 
 impl Replica {
@@ -168,83 +243,43 @@ impl Replica {
         authorities: Authorities,
     ) {
         let asked_at = self.contact.asked_at.take();
-        self.returning.report_ended(asked_at, leader.is_some());
+        self.monitors.returning.report_ended(asked_at, leader.is_some());
         if leader.is_some() {
-            if let Some(asked_at) = asked_at {
-                let took = u32::try_from(self.now.mono - asked_at).unwrap_or(u32::MAX);
-                let before = self.contact.round_trip_ms.unwrap_or(took);
-                self.contact.round_trip_ms = Some(before - before / 4 + took / 4);
-            }
+            self.contact.measure_round_trip(asked_at, self.now.mono);
             self.contact.leader = leader;
             // An answer that lists no managers contains no orders: it only names the leader.
             if !managers.is_empty() {
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
-                    self.hear_leaders_address(leader, &address);
+                    self.monitors.moved.hear_leaders_address(leader, &address, &self.state, &self.seat);
                 }
                 if let Some(sent) = self.contact.sent.filter(|sent| orders.lease == Some(sent.wall)) {
-                    self.take_lease(sent);
+                    self.tasks.take_lease(sent, self.now);
                 }
                 let index = orders.index;
-                self.handle_orders(orders);
+                self.tasks.handle_orders(orders);
                 self.contact.learn(managers, removed, authorities, index);
             }
         }
     }
 
-    pub(super) fn contact_lost(&mut self, node: NodeId) {
-        let now = self.now.mono;
-        self.contact.silent.retain(|_, at| *at + SILENT_FOR_MS > now);
-        self.contact.silent.insert(node, now);
-    }
-
-    /// Records that `node` has sent a report as a worker.
-    pub(super) fn hear_seatless(&mut self, node: NodeId) {
-        let now = self.now.mono;
-        self.contact.seatless.retain(|_, at| *at + SILENT_FOR_MS > now);
-        if self.state.nodes.get(&node).is_some_and(|node| node.member.is_some()) {
-            self.contact.seatless.insert(node, now);
-        }
-    }
-
-    /// Whether the node runs, and has given up a seat that it still has in this node's state.
-    pub(super) fn is_seatless(&self, node: NodeId) -> bool {
-        self.contact.seatless.get(&node).is_some_and(|at| *at + SILENT_FOR_MS > self.now.mono)
-    }
-
-    pub(super) fn is_silent(&self, member: MemberId) -> bool {
-        let at = self.state.node_of_member(member).and_then(|n| self.contact.silent.get(&n.id));
-        at.is_some_and(|at| *at + SILENT_FOR_MS > self.now.mono)
-    }
-
-    /// Whether a member has sent no messages although it should have. This is weaker evidence of a failure than `is_silent`.
-    pub(super) fn is_missed(&self, member: MemberId) -> bool {
-        let quiet = self.contact.heard_at.get(&member).is_none_or(|at| *at + MISSED_AFTER_MS <= self.now.mono);
-        self.is_silent(member) || quiet && self.leaderless_for_ms() >= LEADER_SILENT_MS
-    }
-
-    /// How long this member has been without a leader, in milliseconds.
-    pub(super) fn leaderless_for_ms(&self) -> u64 {
-        self.contact.leaderless_since.map_or(0, |since| self.now.mono.saturating_sub(since))
-    }
-
     fn wants_to_report(&self) -> bool {
-        match &self.consensus {
-            _ if self.seat_change.is_some() => false,
+        match self.seat.consensus() {
+            _ if self.seat.is_changing() => false,
             None => !self.config.seeds.is_empty() || !self.contact.managers.is_empty(),
-            Some(_) if self.leading.is_some() => self.possible_managers().next().is_some(),
+            Some(_) if self.leading.is_some() => possible_managers(&self.state, &self.config, self.leading.is_some()).next().is_some(),
             // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
-            Some(consensus) if self.returning.is_asking() => self.applied >= consensus.commit_index(),
-            Some(_) if self.is_behind() => true,
+            Some(consensus) if self.monitors.returning.is_asking() => self.applied.index() >= consensus.commit_index(),
+            Some(_) if self.monitors.returning.is_behind(&self.seat) => true,
             Some(consensus) => {
                 let alone = self.state.nodes.len() == 1;
                 // A new member without a state gets messages from the leader, but might not know where to send its answers.
-                let has_no_state = self.applied == 0;
+                let has_no_state = self.applied.index() == 0;
                 // A member whose elections fail again and again may have been removed from the cluster. It can learn this only from the
                 // answer to a report.
                 let leaderless = self.contact.leaderless_since.is_some_and(|since| since + LEADER_SILENT_MS < self.now.mono);
                 // If this node gets the leader's messages but cannot answer them, only a report can inform the leader.
-                let unanswered = consensus.leader().is_some_and(|leader| self.is_silent(leader));
+                let unanswered = consensus.leader().is_some_and(|leader| self.contact.is_silent(leader, &self.state, self.now.mono));
                 let silent = leaderless || unanswered || consensus.leader_silent_ms() > LEADER_SILENT_MS;
                 // If this node's tasks still run as the node's own Unix user, report that to each new leader, so that the status can warn
                 // about it.
@@ -252,38 +287,21 @@ impl Replica {
                     && self.leader_address().is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
                 let has_news = has_no_state
                     || must_warn
-                    || self.own_update().is_some()
-                    || self.own_description() != Description::default()
-                    || self.certificate_status_update().is_some();
+                    || own_update(&self.state, &self.config).is_some()
+                    || own_description(&self.state, &self.config) != Description::default()
+                    || self.trust.certificate_status_update(&self.state, &self.config).is_some();
                 !consensus.is_leader() && !alone && (has_news || silent)
             }
         }
     }
 
-    /// The update to propose if this node's record no longer matches its machine or build.
-    pub(super) fn own_update(&self) -> Option<Command> {
-        let (record, config) = (self.state.nodes.get(&self.config.node)?, &self.config);
-        let (address, cpus, memory, commands_known) = (config.address.clone(), config.cpus, config.memory, config.kinds_reported());
-        let outdated = is_outdated(record, &address, cpus, memory, commands_known);
-        outdated.then_some(Command::NodeUpdate { node: config.node, address, cpus, memory, commands_known })
-    }
-
-    pub(super) fn own_description(&self) -> Description {
-        let record = self.state.nodes.get(&self.config.node);
-        record.map(|record| self.description(record, &self.config.name, &self.config.labels)).unwrap_or_default()
-    }
-
     pub(super) fn send_report_if_due(&mut self) {
-        let leaderless = self.consensus.as_ref().is_some_and(|c| c.leader().is_none());
-        let since = self.contact.leaderless_since.take().unwrap_or(self.now.mono);
-        self.contact.leaderless_since = leaderless.then_some(since);
-        let given_up = self.contact.asked_at.is_some_and(|at| at + REPORT_FORGOTTEN_AFTER_MS <= self.now.mono);
-        let waiting = self.contact.asked_at.is_some() && !given_up;
-        if self.stopped || waiting || self.report_due().is_none_or(|at| self.now.mono < at) {
+        let leaderless = self.seat.consensus().is_some_and(|c| c.leader().is_none());
+        self.contact.watch_leader(leaderless, self.now.mono);
+        if self.outbox.has_stopped() || self.contact.awaits_answer(self.now.mono) || self.report_due().is_none_or(|at| self.now.mono < at) {
             return;
         }
-        (self.contact.asked_at, self.contact.sent) = (Some(self.now.mono), Some(self.now));
-        self.contact.next_report = self.now.mono + if self.leading.is_some() { LEADER_ASKS_EVERY_MS } else { REPORT_INTERVAL_MS };
+        self.contact.begin_report(self.leading.is_some(), self.now);
         let report = Report {
             node: self.config.node,
             boot: self.config.boot,
@@ -291,40 +309,30 @@ impl Replica {
             cpus: self.config.cpus,
             memory: self.config.memory,
             commands_known: self.config.kinds_reported(),
-            member: self.consensus.as_ref().map(|c| c.member()),
-            tasks: self.report_tasks(),
+            member: self.seat.member(),
+            tasks: self.tasks.report(self.now.mono),
             round_trip_ms: self.contact.round_trip_ms,
-            certificate_status: self.certificate_status.unwrap_or_default(),
+            certificate_status: self.trust.certificate_status().unwrap_or_default(),
             wall_ms: self.now.wall,
             task_users: self.config.task_users,
             time_zone: self.config.time_zone.clone(),
             name: self.config.name.clone(),
             labels: self.config.labels.clone(),
             unreached: Vec::new(),
-            applied: self.newest_index(),
+            applied: self.tasks.newest_index(self.applied.index()),
             leads: self.leading.is_some(),
             doubled: false,
         };
-        let try_in_order = if report.leads { Vec::new() } else { self.report_addresses() };
-        self.effects.push_back(Effect::Report { report, try_in_order, others: self.possible_managers().collect() });
-    }
-
-    pub(super) fn report_addresses(&self) -> Vec<ManagerAddress> {
-        // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
-        // Try that address first, because the clone must be detected before the other members learn its address.
-        let record = self.state.nodes.get(&self.config.node).filter(|_| self.returning.is_asking());
-        let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
-        let leader = self.contact.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
-        let managers = self.contact.managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone()));
-        let members = self.state.nodes.values().filter(|n| n.member.is_some()).map(|n| ManagerAddress::to(n.id, self.newest_address(n)));
-        let is_removed = |node: &NodeId| self.contact.removed.contains(node) || self.state.removed.contains(node);
-        let mut addresses: Vec<ManagerAddress> = Vec::new();
-        for manager in original.into_iter().chain(leader).chain(managers).chain(members).chain(self.config.seeds.iter().cloned()) {
-            if manager.address != self.config.address && !addresses.contains(&manager) && !manager.node.as_ref().is_some_and(is_removed) {
-                addresses.push(manager);
-            }
-        }
-        addresses
+        let try_in_order = if report.leads {
+            Vec::new()
+        } else {
+            self.contact.report_addresses(&self.state, &self.config, &self.monitors.moved, &self.monitors.returning)
+        };
+        self.outbox.push(Effect::Report {
+            report,
+            try_in_order,
+            others: possible_managers(&self.state, &self.config, self.leading.is_some()).collect(),
+        });
     }
 
     pub(super) fn contact_deadline(&self) -> Option<u64> {
@@ -334,29 +342,45 @@ impl Replica {
 
     /// When to send the next report, if one is needed: to stay in contact, for a lease, or because the state of a task has changed.
     fn report_due(&self) -> Option<u64> {
-        let may_report = self.seat_change.is_none();
+        let may_report = !self.seat.is_changing();
         let routine = self.wants_to_report().then_some(self.contact.next_report);
-        let lease = self.tasks.supervisor.lease_due().filter(|_| self.leading.is_none()).map(|at| at.max(self.contact.next_report));
-        routine.into_iter().chain(self.news_due().into_iter().chain(lease).filter(|_| may_report)).min()
-    }
-
-    /// The members of a group, in the form that other nodes need.
-    pub(super) fn peers_in(&self, group: &Membership) -> Vec<Peer> {
-        let managers = self.state.nodes.values().filter(|n| n.member.is_some_and(|m| group.contains(m)));
-        managers.map(|n| Peer { node: n.id, address: n.address.clone(), public_key: n.public_key.clone() }).collect()
+        let lease = self.tasks.supervisor().lease_due().filter(|_| self.leading.is_none()).map(|at| at.max(self.contact.next_report));
+        routine
+            .into_iter()
+            .chain(self.tasks.news_due(&self.state, &self.config, &self.seat).into_iter().chain(lease).filter(|_| may_report))
+            .min()
     }
 
     /// The leader and its address, as far as this node knows.
     pub(super) fn leader_address(&self) -> Option<(NodeId, String)> {
-        match &self.consensus {
+        match self.seat.consensus() {
             Some(consensus) => {
                 // A learner never starts an election, so raft-rs would keep reporting a dead leader for ever. To prevent that, check that
                 // the leader has sent a message recently.
                 let heard = consensus.is_leader() || consensus.leader_silent_ms() <= LEADER_SILENT_MS;
                 let leader = self.state.node_of_member(consensus.leader().filter(|_| heard)?)?;
-                Some((leader.id, self.newest_address(leader)))
+                Some((leader.id, self.monitors.moved.newest_address(leader)))
             }
             None => self.contact.leader(),
         }
     }
+}
+
+/// The update to propose if this node's record no longer matches its machine or build.
+pub(super) fn own_update(state: &State, config: &Config) -> Option<Command> {
+    let record = state.nodes.get(&config.node)?;
+    let (address, cpus, memory, commands_known) = (config.address.clone(), config.cpus, config.memory, config.kinds_reported());
+    let outdated = is_outdated(record, &address, cpus, memory, commands_known);
+    outdated.then_some(Command::NodeUpdate { node: config.node, address, cpus, memory, commands_known })
+}
+
+pub(super) fn own_description(state: &State, config: &Config) -> Description {
+    let record = state.nodes.get(&config.node);
+    record.map(|record| description(record, &config.name, &config.labels, state)).unwrap_or_default()
+}
+
+/// The members of a group, in the form that other nodes need.
+pub(super) fn peers_in(group: &Membership, state: &State) -> Vec<Peer> {
+    let managers = state.nodes.values().filter(|n| n.member.is_some_and(|m| group.contains(m)));
+    managers.map(|n| Peer { node: n.id, address: n.address.clone(), public_key: n.public_key.clone() }).collect()
 }

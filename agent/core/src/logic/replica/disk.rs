@@ -2,7 +2,8 @@
 //!
 //! A manager must store a vote or an entry before it answers. So a slow disk delays elections and writes.
 
-use super::Replica;
+use super::{Config, seat::OwnSeat};
+use crate::logic::state::State;
 use disco_model::{ids::NodeId, io::DiskFacts, notice::Problem, units::size};
 use std::collections::BTreeMap;
 
@@ -51,49 +52,53 @@ impl Disks {
         let slowest = counted.copied().chain(self.begun.map(|begun| now - begun)).max().unwrap_or_default();
         DiskFacts { slowest_ms: slowest, free: self.free }
     }
-}
-
-impl Replica {
-    pub(super) fn hear_disk(&mut self, node: NodeId, facts: DiskFacts) {
-        if self.state.nodes.contains_key(&node) {
-            self.disks.heard.retain(|node, _| self.state.nodes.contains_key(node));
-            self.disks.heard.insert(node, (facts, self.now.mono));
-        }
-    }
-
-    /// The names of managers, and their disks as far as this node knows. The leader knows about all managers; any other node knows only
-    /// about itself.
-    fn disks(&self) -> impl Iterator<Item = (&str, DiskFacts)> {
-        let now = self.now.mono;
-        let others = self.disks.heard.iter().filter(|_| self.leading.is_some());
-        let others = others.map(move |(node, (facts, at))| match now - at < HEARD_WITHIN_MS {
-            true => (*node, *facts),
-            false => (*node, DiskFacts { slowest_ms: 0, ..*facts }),
-        });
-        let own = self.consensus.is_some().then(|| (self.config.node, self.disks.facts(now)));
-        others.chain(own).filter_map(|(node, facts)| Some((self.state.nodes.get(&node)?.name.as_str(), facts)))
-    }
 
     /// The disks that are almost full.
-    pub(super) fn full_disks(&self) -> Vec<Problem> {
+    pub(super) fn full_disks(&self, state: &State, config: &Config, seat: &OwnSeat, leads: bool, now: u64) -> Vec<Problem> {
         let sentence = |(name, facts): (&str, DiskFacts)| {
             let free = size(facts.free?);
             let text = format!("the disk of node {name} is almost full ({free} free): a manager stops when it cannot write");
             Some(Problem::new(format!("disk of {name}"), text))
         };
-        self.disks().filter_map(sentence).collect()
+        self.known(state, config, seat, leads, now).filter_map(sentence).collect()
     }
 
     /// One sentence for each slow disk.
-    pub(super) fn slow_disks(&self) -> Vec<String> {
+    pub(super) fn slow_disks(&self, state: &State, config: &Config, seat: &OwnSeat, leads: bool, now: u64) -> Vec<String> {
         // A vote and its answer must arrive within the shortest election timeout.
-        let slow_ms = self.config.timings.election_min_ms / 2;
+        let slow_ms = config.timings.election_min_ms / 2;
         let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1000.0);
         let sentence = |(name, facts): (&str, DiskFacts)| {
             let (took, less) = (seconds(facts.slowest_ms), seconds(slow_ms));
             format!("the disk of node {name} takes {took} for a write; elections need less than {less}")
         };
-        self.disks().filter(|(_, facts)| facts.slowest_ms >= slow_ms).map(sentence).collect()
+        self.known(state, config, seat, leads, now).filter(|(_, facts)| facts.slowest_ms >= slow_ms).map(sentence).collect()
+    }
+
+    /// The names of managers, and their disks as far as this node knows. The leader knows about all managers; any other node knows only
+    /// about itself.
+    fn known<'a>(
+        &'a self,
+        state: &'a State,
+        config: &'a Config,
+        seat: &'a OwnSeat,
+        leads: bool,
+        now: u64,
+    ) -> impl Iterator<Item = (&'a str, DiskFacts)> {
+        let others = self.heard.iter().filter(move |_| leads);
+        let others = others.map(move |(node, (facts, at))| match now - at < HEARD_WITHIN_MS {
+            true => (*node, *facts),
+            false => (*node, DiskFacts { slowest_ms: 0, ..*facts }),
+        });
+        let own = seat.is_member().then(|| (config.node, self.facts(now)));
+        others.chain(own).filter_map(|(node, facts)| Some((state.nodes.get(&node)?.name.as_str(), facts)))
+    }
+
+    pub(super) fn hear(&mut self, node: NodeId, facts: DiskFacts, state: &State, now: u64) {
+        if state.nodes.contains_key(&node) {
+            self.heard.retain(|node, _| state.nodes.contains_key(node));
+            self.heard.insert(node, (facts, now));
+        }
     }
 }
 

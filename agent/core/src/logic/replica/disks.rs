@@ -18,14 +18,14 @@ impl Replica {
     pub(super) fn order_disk(&mut self, node: NodeId, order: DiskOrder) {
         let (Some(leading), Some(record)) = (&mut self.leading, self.state.nodes.get(&node)) else { return };
         let id = leading.observed.begin(CallKey::Disk(order.number, order.turn), self.now.mono);
-        self.effects.push_back(Effect::OrderDisk { id: self.call_id(id), to: (node, record.address.clone()), order: Box::new(order) });
+        self.outbox.push(Effect::OrderDisk { id: leading.call_id(id), to: (node, record.address.clone()), order: Box::new(order) });
     }
 
     /// Handles the result of a call with the key `Disk` or `Disks`.
     pub(super) fn handle_disk_answer(&mut self, key: CallKey, outcome: Provided) {
         let (state, now) = (&self.state, self.now.mono);
         if let Provided::Failed { why, .. } = &outcome {
-            self.effects.push_back(Effect::Log { level: Level::Warn, text: format!("the call {key:?} failed: {why}") });
+            self.outbox.push(Effect::Log { level: Level::Warn, text: format!("the call {key:?} failed: {why}") });
         }
         let Some(leading) = &mut self.leading else { return };
         let observed = &mut leading.observed;
@@ -48,7 +48,7 @@ impl Replica {
             Provided::Disk(DiskAnswer::Deleted) => return self.propose_soon(Command::Volume(VolumeChange::Forget(number))),
             Provided::Disk(DiskAnswer::Waits(why)) => {
                 // A service may be down meanwhile, so ask every second until the step counts as slow.
-                if self.clock.waited_ms(disk.since_ms, now) < DISK_SLOW_MS {
+                if self.time.clock().waited_ms(disk.since_ms, now) < DISK_SLOW_MS {
                     observed.succeeded(key);
                     observed.back_off(key, now);
                 }

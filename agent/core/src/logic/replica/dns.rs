@@ -1,7 +1,7 @@
 //! The leader's calls that set the DNS records of public names. `plan/dns.rs` decides which calls to make.
 
-use super::Replica;
-use crate::logic::plan::CallKey;
+use super::{Config, Replica, secrets::open_secret};
+use crate::logic::{plan::CallKey, state::State};
 use core::net::IpAddr;
 use disco_model::{
     dns::{DnsAccess, DnsCall, ROUTE53},
@@ -11,18 +11,10 @@ use disco_model::{
 };
 
 impl Replica {
-    /// Returns the DNS provider and its credentials, or `None` if the cluster sets no DNS records.
-    pub(super) fn dns_access(&self) -> Option<DnsAccess> {
-        let provider = self.state.settings.dns.filter(|_| self.state.sets_dns())?;
-        let secret = SecretName::new(Project::FIRST, ROUTE53);
-        let login = self.state.secrets.as_ref().and_then(|secrets| self.open_secret(&secret, secrets.get(&secret)?));
-        Some(DnsAccess { provider, login, mark: format!("disco cluster {}", self.state.cluster) })
-    }
-
     pub(super) fn set_dns(&mut self, name: String, addresses: Vec<IpAddr>) {
-        let (Some(access), Some(leading)) = (self.dns_access(), &mut self.leading) else { return };
+        let (Some(access), Some(leading)) = (dns_access(&self.state, &self.config), &mut self.leading) else { return };
         let id = leading.observed.begin(CallKey::Dns, self.now.mono);
-        self.effects.push_back(Effect::SetDns { id: self.call_id(id), call: DnsCall { access, name, addresses } });
+        self.outbox.push(Effect::SetDns { id: leading.call_id(id), call: DnsCall { access, name, addresses } });
     }
 
     pub(super) fn handle_dns_set(&mut self, id: u64, name: &str, addresses: Vec<IpAddr>, outcome: Result<(), String>) {
@@ -33,4 +25,12 @@ impl Replica {
             self.plan_soon();
         }
     }
+}
+
+/// Returns the DNS provider and its credentials, or `None` if the cluster sets no DNS records.
+pub(super) fn dns_access(state: &State, config: &Config) -> Option<DnsAccess> {
+    let provider = state.settings.dns.filter(|_| state.sets_dns())?;
+    let secret = SecretName::new(Project::FIRST, ROUTE53);
+    let login = state.secrets.as_ref().and_then(|secrets| open_secret(&secret, secrets.get(&secret)?, config));
+    Some(DnsAccess { provider, login, mark: format!("disco cluster {}", state.cluster) })
 }

@@ -5,7 +5,8 @@
 //! refused. So the other process gets no tasks to run and no Raft messages. Neither process is stopped, because only an administrator knows
 //! which machine has the right data.
 
-use super::Replica;
+use super::{Config, Replica, leading::Leading, outbox::Outbox};
+use crate::logic::state::State;
 use disco_model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
 use std::collections::BTreeMap;
 
@@ -48,14 +49,78 @@ impl Process {
     }
 }
 
-impl Replica {
-    pub(super) fn hear_process(&mut self, node: NodeId, boot: u64, address: Option<&str>) {
-        if boot == 0 || !self.state.nodes.contains_key(&node) {
+impl Processes {
+    pub(super) fn doubled_nodes(&self, state: &State, now: u64) -> Vec<Problem> {
+        let problem = |(node, processes): (&NodeId, &Vec<Process>)| {
+            let record = state.nodes.get(node)?;
+            let running = || processes.iter().filter(|process| process.last + NAMED_MS > now);
+            let pair = running().find_map(|one| Some([one, running().find(|other| one.overlaps(other))?]))?;
+            let (name, [one, other]) = (&record.name, pair.map(|process| process.address.as_ref().unwrap_or(&record.address)));
+            let text = format!(
+                "node {name} runs twice, at {one} and at {other}, because its data folder was copied: stop the copy, delete its data \
+                 folder, and let it join with a token"
+            );
+            Some(Problem::new(format!("node {name} twice"), text))
+        };
+        self.heard.iter().filter_map(problem).collect()
+    }
+
+    fn record_refusal(&mut self, now: u64, outbox: &mut Outbox) {
+        let was_known = self.why_refused(now).is_some();
+        let first = self.refused.filter(|(_, last)| last + NAMED_MS > now).map_or(now, |(first, _)| first);
+        self.refused = Some((first, now));
+        if let Some(why) = self.why_refused(now).filter(|_| !was_known) {
+            outbox.log(Level::Error, why);
+        }
+    }
+
+    /// Why this node does not take part in the cluster. `None` unless its reports have been refused for longer than a mere change of
+    /// address would explain.
+    pub(super) fn why_refused(&self, now: u64) -> Option<String> {
+        let (first, last) = self.refused?;
+        let why = "another machine runs with the same data folder, so this node waits: stop one of the two and delete its data folder";
+        (first + SILENT_MS < last && last + NAMED_MS > now).then(|| why.into())
+    }
+
+    /// Records the process that has sent the report. Returns true if the report must be refused because another process is, or may still
+    /// be, running as the same node.
+    pub(super) fn is_doubled(&mut self, report: &Report, state: &State, config: &Config, leading: Option<&Leading>, now: u64) -> bool {
+        if report.node == config.node {
+            self.hear(report.node, config.boot, Some(&config.address.clone()), state, now);
+        }
+        self.hear(report.node, report.boot, Some(&report.address), state, now);
+        let Some(record) = state.nodes.get(&report.node) else { return false };
+        let has_moved = report.address != record.address;
+        if report.node == config.node {
+            return has_moved && report.address != config.address;
+        }
+        if has_moved && report.doubled {
+            return true;
+        }
+        let (Some(leading), Some(processes)) = (leading, self.heard.get(&report.node)) else { return false };
+        let Some(place) = processes.iter().position(|process| process.boot == report.boot) else { return false };
+        let own = &processes[place];
+        let keeps_place = |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
+            _ if other_place == place => false,
+            // If both have new addresses, the one whose first message arrived earlier is treated as the real node.
+            _ if !other.may_be_at(&record.address) => has_moved && other_place < place && other.last + SILENT_MS > now,
+            (true, true) => other.last + COPY_WAITS_MS > now,
+            (true, false) => other.last + SILENT_MS > now,
+            // Both processes report the same address.
+            (false, true) => other_place < place && other.address.is_some() && other.last + SILENT_MS > now,
+            (false, false) => false,
+        };
+        // A new leader may not have heard from the other process yet.
+        has_moved && leading.since + SILENT_MS > now || processes.iter().enumerate().any(keeps_place)
+    }
+
+    pub(super) fn hear(&mut self, node: NodeId, boot: u64, address: Option<&str>, state: &State, now: u64) {
+        if boot == 0 || !state.nodes.contains_key(&node) {
             return;
         }
-        let (heard, now) = (&mut self.processes.heard, self.now.mono);
+        let heard = &mut self.heard;
         if !heard.contains_key(&node) {
-            heard.retain(|node, _| self.state.nodes.contains_key(node));
+            heard.retain(|node, _| state.nodes.contains_key(node));
         }
         let processes = heard.entry(node).or_default();
         let place = processes.iter().position(|process| process.boot == boot).unwrap_or_else(|| {
@@ -72,72 +137,14 @@ impl Replica {
             process.address = address.filter(|address| is_address(address)).map(str::to_owned);
         }
     }
+}
 
-    /// Records the process that has sent the report. Returns true if the report must be refused because another process is, or may still
-    /// be, running as the same node.
-    pub(super) fn is_doubled(&mut self, report: &Report) -> bool {
-        if report.node == self.config.node {
-            self.hear_process(report.node, self.config.boot, Some(&self.config.address.clone()));
-        }
-        self.hear_process(report.node, report.boot, Some(&report.address));
-        let Some(record) = self.state.nodes.get(&report.node) else { return false };
-        let has_moved = report.address != record.address;
-        if report.node == self.config.node {
-            return has_moved && report.address != self.config.address;
-        }
-        if has_moved && report.doubled {
-            return true;
-        }
-        let (Some(leading), Some(processes)) = (&self.leading, self.processes.heard.get(&report.node)) else { return false };
-        let Some(place) = processes.iter().position(|process| process.boot == report.boot) else { return false };
-        let (own, now) = (&processes[place], self.now.mono);
-        let keeps_place = |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
-            _ if other_place == place => false,
-            // If both have new addresses, the one whose first message arrived earlier is treated as the real node.
-            _ if !other.may_be_at(&record.address) => has_moved && other_place < place && other.last + SILENT_MS > now,
-            (true, true) => other.last + COPY_WAITS_MS > now,
-            (true, false) => other.last + SILENT_MS > now,
-            // Both processes report the same address.
-            (false, true) => other_place < place && other.address.is_some() && other.last + SILENT_MS > now,
-            (false, false) => false,
-        };
-        // A new leader may not have heard from the other process yet.
-        has_moved && leading.since + SILENT_MS > now || processes.iter().enumerate().any(keeps_place)
-    }
-
+impl Replica {
     /// Called when node `by` has refused this node's report on the grounds that another process is running as this node.
     pub(super) fn handle_doubled(&mut self, by: Option<NodeId>) {
         let now = self.now.mono;
-        self.returning.ask(now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS });
-        self.postpone_stored_orders(now + COPY_WAITS_MS);
-        let was_known = self.why_refused().is_some();
-        let first = self.processes.refused.filter(|(_, last)| last + NAMED_MS > now).map_or(now, |(first, _)| first);
-        self.processes.refused = Some((first, now));
-        if let Some(why) = self.why_refused().filter(|_| !was_known) {
-            self.log(Level::Error, why);
-        }
-    }
-
-    /// Why this node does not take part in the cluster. `None` unless its reports have been refused for longer than a mere change of
-    /// address would explain.
-    pub(super) fn why_refused(&self) -> Option<String> {
-        let (first, last) = self.processes.refused?;
-        let why = "another machine runs with the same data folder, so this node waits: stop one of the two and delete its data folder";
-        (first + SILENT_MS < last && last + NAMED_MS > self.now.mono).then(|| why.into())
-    }
-
-    pub(super) fn doubled_nodes(&self) -> Vec<Problem> {
-        let problem = |(node, processes): (&NodeId, &Vec<Process>)| {
-            let record = self.state.nodes.get(node)?;
-            let running = || processes.iter().filter(|process| process.last + NAMED_MS > self.now.mono);
-            let pair = running().find_map(|one| Some([one, running().find(|other| one.overlaps(other))?]))?;
-            let (name, [one, other]) = (&record.name, pair.map(|process| process.address.as_ref().unwrap_or(&record.address)));
-            let text = format!(
-                "node {name} runs twice, at {one} and at {other}, because its data folder was copied: stop the copy, delete its data \
-                 folder, and let it join with a token"
-            );
-            Some(Problem::new(format!("node {name} twice"), text))
-        };
-        self.processes.heard.iter().filter_map(problem).collect()
+        self.monitors.returning.ask(now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS });
+        self.tasks.postpone_stored_orders(now + COPY_WAITS_MS);
+        self.monitors.processes.record_refusal(self.now.mono, &mut self.outbox);
     }
 }

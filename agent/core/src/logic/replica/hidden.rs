@@ -5,8 +5,11 @@
 //! hidden nodes cannot connect to each other. So both connect to the leader, which every node can reach, and the leader's link process
 //! relays between the two connections.
 
-use super::Replica;
-use crate::logic::plan::{Attempt, CallKey};
+use super::{Config, Replica, leading::Leading};
+use crate::logic::{
+    plan::{Attempt, CallKey},
+    state::State,
+};
 use disco_model::{
     ids::NodeId,
     io::Obstacle,
@@ -21,7 +24,7 @@ impl Replica {
     /// Handles the result of this leader's attempt to connect to a node.
     pub(super) fn handle_tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>) {
         let was_hidden = self.is_hidden(node);
-        let stamp_ms = self.clock.reading(self.now.mono);
+        let stamp_ms = self.time.reading(self.now.mono);
         let is_new = self.state.nodes.get(&node).is_some_and(|node| node.member.is_none() && stamp_ms < node.joined_ms + NEW_NODE_MS);
         let Some(leading) = &mut self.leading else { return };
         if leading.observed.end_key(CallKey::Test(node)) {
@@ -29,7 +32,7 @@ impl Replica {
             self.plan_soon();
             if self.is_hidden(node) != was_hidden {
                 // This node may have to start or stop relaying between hidden nodes.
-                self.orders_changed();
+                self.tasks.orders_changed();
             }
         }
     }
@@ -38,29 +41,29 @@ impl Replica {
     pub(super) fn is_hidden(&self, node: NodeId) -> bool {
         self.leading.as_ref().zip(self.state.nodes.get(&node)).is_some_and(|(leading, node)| leading.cannot_call(node))
     }
+}
 
-    /// Adds entries for hidden nodes to a node's link table: which connections the node must open, and which are relayed.
-    /// Only the leader knows which nodes are hidden.
-    pub(super) fn add_hidden_nodes(&self, node: NodeId, links: &mut LinkTable) {
-        let Some(leading) = &self.leading else { return };
-        let hidden: BTreeSet<NodeId> = self.state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();
-        let (me, address) = (self.config.node, &self.config.address);
-        if hidden.contains(&node) {
-            links.calls = self.state.nodes_calling(node, links);
-            if links.calls.keys().any(|caller| hidden.contains(caller)) {
-                links.calls.insert(me, address.clone());
-            }
-            let leads_to: Vec<NodeId> = hidden.into_iter().filter(|other| *other != node).collect();
-            links.relay = (!leads_to.is_empty()).then(|| Relay { node: me, address: address.clone(), leads_to });
-        } else if node == me && hidden.len() > 1 {
-            let is_called = |node: &NodeId| {
-                let callers = self.state.nodes_calling(*node, &self.state.links_of(*node));
-                callers.keys().any(|caller| hidden.contains(caller))
-            };
-            // The leader needs a relay process only if one hidden node has a link to another.
-            if hidden.iter().any(is_called) {
-                links.connects = hidden.into_iter().collect();
-            }
+/// Adds entries for hidden nodes to a node's link table: which connections the node must open, and which are relayed.
+/// Only the leader knows which nodes are hidden.
+pub(super) fn add_hidden_nodes(node: NodeId, links: &mut LinkTable, state: &State, config: &Config, leading: Option<&Leading>) {
+    let Some(leading) = leading else { return };
+    let hidden: BTreeSet<NodeId> = state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();
+    let (me, address) = (config.node, &config.address);
+    if hidden.contains(&node) {
+        links.calls = state.nodes_calling(node, links);
+        if links.calls.keys().any(|caller| hidden.contains(caller)) {
+            links.calls.insert(me, address.clone());
+        }
+        let leads_to: Vec<NodeId> = hidden.into_iter().filter(|other| *other != node).collect();
+        links.relay = (!leads_to.is_empty()).then(|| Relay { node: me, address: address.clone(), leads_to });
+    } else if node == me && hidden.len() > 1 {
+        let is_called = |node: &NodeId| {
+            let callers = state.nodes_calling(*node, &state.links_of(*node));
+            callers.keys().any(|caller| hidden.contains(caller))
+        };
+        // The leader needs a relay process only if one hidden node has a link to another.
+        if hidden.iter().any(is_called) {
+            links.connects = hidden.into_iter().collect();
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Handles requests from machines that have no certificate: joining with a token, and checking whether a token is valid.
 
-use super::Replica;
-use crate::logic::token;
+use super::{Replica, contact::peers_in, seat::OwnSeat};
+use crate::logic::{state::State, token};
 use disco_model::{
     command::{Command, Joiner},
     ids::{NodeId, Ticket},
@@ -24,40 +24,31 @@ impl Replica {
                 },
                 None => self.redirect(),
             };
-            return self.reply(ticket, answer);
+            return self.outbox.reply(ticket, answer);
         }
         if !self.leads_settled() {
             return self.ask_again(ticket);
         }
-        let Some(keyring) = &self.config.keyring else { return self.reply(ticket, Answer::Busy) };
-        let Some(credential) = self.credential(keyring, token) else {
-            return self.refuse(ticket, "token_unknown", "the token is not of this cluster, or was revoked".into());
+        let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+        let Some(credential) = credential(keyring, token, &self.state) else {
+            return self.outbox.refuse(ticket, "token_unknown", "the token is not of this cluster, or was revoked".into());
         };
         if token.sent && self.state.allows(token::KIND_OF_KEYS) {
             let why = "this node's discod is older than the cluster's: it sends the token itself, and the cluster accepts only a proof of \
                        it; install the cluster's release";
-            return self.refuse(ticket, "too_old", why.into());
+            return self.outbox.refuse(ticket, "too_old", why.into());
         }
         self.propose_for(ticket, None, None, Command::Join { credential, node: Box::new(node) }, None);
-    }
-
-    /// Identifies a token: it either belongs to a machine that the cluster launched, or is stored in the state. Returns `None` if the token
-    /// does not belong to this cluster.
-    fn credential(&self, keyring: &Keyring, token: &ShownToken) -> Option<Credential> {
-        if let Some(operation) = token::check_launch(keyring, self.state.cluster, token) {
-            return Some(Credential::Launch(operation));
-        }
-        self.state.token_by_key(&token.key).map(|record| Credential::Token(record.id.clone()))
     }
 
     /// Checks the token against this manager's own copy of the state. If that copy does not contain the token yet, the caller is treated
     /// like any caller without a valid token, and must wait.
     pub(super) fn handle_invited(&mut self, ticket: Ticket, token: &ShownToken, node: NodeId) {
-        let credential = self.config.keyring.as_ref().and_then(|keyring| self.credential(keyring, token));
-        let stamp_ms = self.clock.reading(self.now.mono);
+        let credential = self.config.keyring.as_ref().and_then(|keyring| credential(keyring, token, &self.state));
+        let stamp_ms = self.time.reading(self.now.mono);
         match credential.is_some_and(|credential| self.state.invites(&credential, node, stamp_ms)) {
-            true => self.reply(ticket, Answer::Written { index: self.applied, result: Written::Done }),
-            false => self.refuse(ticket, "token_unknown", "this manager knows of no valid token for this node".into()),
+            true => self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: Written::Done }),
+            false => self.outbox.refuse(ticket, "token_unknown", "this manager knows of no valid token for this node".into()),
         }
     }
 
@@ -65,42 +56,51 @@ impl Replica {
     /// succeeds a moment later.
     pub(super) fn handle_fetch(&mut self, ticket: Ticket, token: &ShownToken) {
         let Some(keyring) = &self.config.keyring else {
-            return self.refuse(ticket, "not_a_manager", "this node is a worker; ask a manager".into());
+            return self.outbox.refuse(ticket, "not_a_manager", "this node is a worker; ask a manager".into());
         };
         // Machines launched by an earlier build send the token itself instead of proving that they have it. Accept that only until the
         // upgrade is finished.
         if token.sent && self.state.allows(token::KIND_OF_KEYS) {
-            return self.refuse(
+            return self.outbox.refuse(
                 ticket,
                 "token_unknown",
                 "this request needs a pass that was made from the join token, not the token itself".into(),
             );
         }
-        let stamp_ms = self.clock.reading(self.now.mono);
+        let stamp_ms = self.time.reading(self.now.mono);
         let good = match token::check_launch(keyring, self.state.cluster, token) {
             Some(operation) => self.state.instances.get(&operation).is_some_and(|i| !i.ended() && i.desired != InstanceDesired::Terminated),
             None => self.state.token_by_key(&token.key).is_some_and(|t| t.expires_ms > stamp_ms),
         };
         match good {
-            true => self.reply(ticket, Answer::Written { index: self.applied, result: Written::Done }),
-            false => self.refuse(ticket, "token_unknown", "the token is not of this cluster, or was revoked".into()),
+            true => self.outbox.reply(ticket, Answer::Written { index: self.applied.index(), result: Written::Done }),
+            false => self.outbox.refuse(ticket, "token_unknown", "the token is not of this cluster, or was revoked".into()),
         }
     }
+}
 
-    /// The answer for a node that has been admitted. `stamp_ms` is the time stamp of the log entry that admitted it.
-    pub(super) fn admission(&self, node: NodeId, stamp_ms: u64) -> Answer {
-        let Some(record) = self.state.nodes.get(&node) else {
-            return Answer::Refused { code: "removed", why: format!("node {node} was removed meanwhile") };
-        };
-        let group = self.consensus.as_ref().map(|c| c.membership()).unwrap_or_default();
-        Answer::Joined(Admission {
-            node,
-            cluster: self.state.cluster,
-            cluster_name: self.state.name.clone(),
-            public_key: record.public_key.clone(),
-            stamp_ms,
-            ca: self.state.ca.clone(),
-            managers: self.peers_in(&group),
-        })
+/// The answer for a node that has been admitted. `stamp_ms` is the time stamp of the log entry that admitted it.
+pub(super) fn admission(node: NodeId, stamp_ms: u64, state: &State, seat: &OwnSeat) -> Answer {
+    let Some(record) = state.nodes.get(&node) else {
+        return Answer::Refused { code: "removed", why: format!("node {node} was removed meanwhile") };
+    };
+    let group = seat.group();
+    Answer::Joined(Admission {
+        node,
+        cluster: state.cluster,
+        cluster_name: state.name.clone(),
+        public_key: record.public_key.clone(),
+        stamp_ms,
+        ca: state.ca.clone(),
+        managers: peers_in(&group, state),
+    })
+}
+
+/// Identifies a token: it either belongs to a machine that the cluster launched, or is stored in the state. Returns `None` if the token
+/// does not belong to this cluster.
+fn credential(keyring: &Keyring, token: &ShownToken, state: &State) -> Option<Credential> {
+    if let Some(operation) = token::check_launch(keyring, state.cluster, token) {
+        return Some(Credential::Launch(operation));
     }
+    state.token_by_key(&token.key).map(|record| Credential::Token(record.id.clone()))
 }

@@ -3,11 +3,23 @@
 //! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader does
 //! not plan yet.
 
-use super::{Replica, backup::Uploads, old_data::OldData, propose::Refusal, reports::Allowances};
+use super::{
+    Config, Replica,
+    backup::Uploads,
+    certificates::authority,
+    contact::{own_description, own_update},
+    launch::launch_request,
+    old_data::OldData,
+    outbox::Outbox,
+    propose::{Refusal, forget_clients},
+    reports::Allowances,
+    seat::OwnSeat,
+};
 use crate::logic::{
     notices::Notices,
     plan,
     plan::{Call, CallKey, Decision, Known, Observed, PlanInput},
+    state::State,
 };
 use disco_model::{
     command::Command,
@@ -51,6 +63,27 @@ pub(super) struct Leading {
 }
 
 impl Leading {
+    fn new(term: u64, set_back_at: u64, config: &Config, now: u64) -> Leading {
+        let mut observed = Observed::new(now);
+        observed.runs_tasks_as(config.node, config.task_users);
+        Leading {
+            term,
+            since: now,
+            old_data: OldData::default(),
+            observed,
+            uploads: Uploads::default(),
+            begins_at: None,
+            proposed_to: 0,
+            plan_soon: true,
+            planned_at: 0,
+            set_back_at,
+            allowances: Allowances::default(),
+            refused_labels: BTreeMap::new(),
+            queued: Vec::new(),
+            notices: Notices::new(config.timings.notice_after_ms),
+        }
+    }
+
     /// Whether the call with this id was made in this leader's current term (see `call_id`).
     pub(super) fn has_made(&self, id: u64) -> bool {
         self.term == id >> 32
@@ -88,240 +121,12 @@ impl Leading {
         }
         self.observed.runs_tasks_as(node, task_users);
     }
-}
 
-impl Replica {
-    pub(super) fn check_leadership(&mut self) {
-        let term = self.consensus.as_ref().filter(|c| c.is_leader()).map(|c| c.term());
-        if self.leading.as_ref().map(|l| l.term) == term {
-            return;
-        }
-        if self.leading.take().is_some() {
-            self.fail_all("this node is no longer the leader");
-            self.log(Level::Info, "this node is no longer the leader".into());
-        }
-        let Some(term) = term else { return };
-        self.log(Level::Info, format!("this node is the leader in term {term}"));
-        self.others.restart_measurement();
-        let set_back_at = self.unapplied(|command| matches!(command, Command::ClockSetBack(_))).unwrap_or(0);
-        let mut observed = Observed::new(self.now.mono);
-        observed.runs_tasks_as(self.config.node, self.config.task_users);
-        self.leading = Some(Leading {
-            term,
-            since: self.now.mono,
-            old_data: OldData::default(),
-            observed,
-            uploads: Uploads::default(),
-            begins_at: None,
-            proposed_to: 0,
-            plan_soon: true,
-            planned_at: 0,
-            set_back_at,
-            allowances: Allowances::default(),
-            refused_labels: BTreeMap::new(),
-            queued: Vec::new(),
-            notices: Notices::new(self.config.timings.notice_after_ms),
-        });
-    }
-
-    /// Runs the plan if it is due. Returns true if something was proposed.
-    pub(super) fn lead(&mut self) -> bool {
-        if self.leading.is_some() && self.gives_up_leadership() {
-            return false;
-        }
-        let Some(leading) = &self.leading else { return false };
-        let Some(begins_at) = leading.begins_at else {
-            // Correct the clock first: the term's first entry must carry the time that most clocks show, even if all nodes were off
-            // for a long time.
-            self.correct_clock();
-            let proposed = self.propose(None, None, Command::Leading(self.config.node));
-            let leading = self.leading.as_mut().expect("checked above");
-            leading.begins_at = proposed.ok().map(|(_, index)| index);
-            return leading.begins_at.is_some();
-        };
-        let due = leading.plan_soon || leading.planned_at + PLAN_EVERY_MS <= self.now.mono;
-        if !due || self.applied < begins_at.max(leading.proposed_to) {
-            return false;
-        }
-        if let Some(correction) = self.correct_clock() {
-            return self.set_clock_back(correction);
-        }
-        let Some(leading) = &mut self.leading else { return false };
-        leading.plan_soon = false;
-        leading.planned_at = self.now.mono;
-        leading.observed.watch(&self.state, self.now.mono);
-        if let Some(consensus) = &self.consensus {
-            let group = consensus.membership();
-            leading.observed.watch_kinds(plan::kinds_known(&self.state, &group), self.now.mono);
-            leading.observed.watch_voters(group.voters, self.now.mono);
-        }
-        let (now, allowances) = (self.now.mono, &mut leading.allowances);
-        let queued: Vec<Command> = leading.queued.drain(..).filter(|command| allowances.take(command, now)).collect();
-        let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
-        decisions.extend(
-            queued
-                .into_iter()
-                .chain(self.own_news())
-                .chain(self.own_update())
-                .chain(self.own_description().command)
-                .chain(self.state.zone_change(self.config.node, &self.config.time_zone))
-                .chain(self.certificate_status_update())
-                .chain(self.forget_clients())
-                .map(Decision::Propose),
-        );
-        self.continue_key_distribution();
-        let mut proposed = false;
-        for decision in decisions {
-            proposed |= self.execute(decision);
-        }
-        self.notify();
-        self.upload_backup();
-        proposed
-    }
-
-    fn set_clock_back(&mut self, correction: Command) -> bool {
-        let proposed = self.execute(Decision::Propose(correction));
-        if let Some(leading) = self.leading.as_mut().filter(|_| proposed) {
-            leading.set_back_at = leading.proposed_to;
-        }
-        proposed
-    }
-
-    /// Whether a `ClockSetBack` entry is waiting to be applied. Any command proposed during that wait would get a timestamp from before the
-    /// correction, and would move the cluster's time ahead again.
-    pub(super) fn is_setting_clock_back(&self) -> bool {
-        self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied)
-    }
-
-    pub(super) fn execute(&mut self, decision: Decision) -> bool {
-        match decision {
-            // Do not raise the ceiling while a join is waiting to be applied, because the joining node may run an older program.
-            Decision::Propose(Command::KindsAllow(_)) if self.unapplied(|command| matches!(command, Command::Join { .. })).is_some() => {
-                false
-            }
-            Decision::Propose(command) => {
-                let (kind, is_launch) = (command.kind(), matches!(command, Command::Launch { .. }));
-                match self.propose(None, None, command) {
-                    Ok((_, index)) => {
-                        if let Some(leading) = &mut self.leading {
-                            leading.holds_plan_until(index);
-                            if is_launch {
-                                leading.observed.launches.proposed(index);
-                            }
-                        }
-                        true
-                    }
-                    // This is a bug in the plan. The plan must check `State::allows` first, because otherwise it plans the same command
-                    // again and again.
-                    Err(Refusal::NotYet) => {
-                        self.log(
-                            Level::Error,
-                            format!("internal error: the plan contains a command of kind {kind}, which the cluster does not allow yet"),
-                        );
-                        false
-                    }
-                    Err(_) => false,
-                }
-            }
-            Decision::Change(change) => {
-                let Some(consensus) = &mut self.consensus else { return false };
-                let accepted = consensus.propose_change(&change).is_ok();
-                if accepted {
-                    self.log(Level::Info, format!("proposed the membership change {change:?}"));
-                }
-                accepted
-            }
-            Decision::Transfer(member) => {
-                if let Some(consensus) = self.consensus.as_mut().filter(|c| !c.is_transferring()) {
-                    consensus.transfer(member);
-                    return true;
-                }
-                false
-            }
-            Decision::Call(call) => {
-                self.call(call);
-                false
-            }
-        }
-    }
-
-    pub(super) fn call(&mut self, call: Call) {
-        let silent = if call == Call::Describe { self.with_plan_input(plan::silent_machines) } else { None };
-        let Some(leading) = &mut self.leading else { return };
-        let address = |state: &crate::logic::state::State, node: NodeId| state.nodes.get(&node).map(|n| n.address.clone());
-        let provide = match &call {
-            Call::AddMember { node, member } => {
-                let (Some(address), Some(keyring)) = (address(&self.state, *node), self.config.keyring.clone()) else { return };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.effects.push_back(Effect::AddMember { node: *node, address, member: *member, keyring });
-            }
-            Call::RemoveMember { node, member } => {
-                let Some(address) = address(&self.state, *node) else { return };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.effects.push_back(Effect::RemoveMember { node: *node, address, member: *member });
-            }
-            Call::Test { node } => {
-                let Some(address) = address(&self.state, *node) else { return };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.effects.push_back(Effect::Test { node: *node, address });
-            }
-            Call::DeleteVolume { node, name, number } => {
-                let Some(address) = address(&self.state, *node) else { return };
-                leading.observed.begin(call.key(), self.now.mono);
-                return self.effects.push_back(Effect::DeleteVolume { node: *node, address, name: name.clone(), number: *number });
-            }
-            Call::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
-            Call::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
-            Call::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
-            Call::Disk(_, call) => ProviderCall::Disk(call.clone()),
-            Call::Certificate(step) => return self.ask_authority(step),
-            Call::Dns { name, addresses } => return self.set_dns(name.clone(), addresses.clone()),
-            Call::Launch(operation) => match self.launch_request(*operation) {
-                Some(request) => ProviderCall::Launch(request),
-                None => return,
-            },
-            Call::Describe => ProviderCall::Describe { silent: silent.unwrap_or_default() },
-            Call::Start { id, .. } => ProviderCall::Start { id: id.clone() },
-            Call::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
-            Call::Terminate { id, .. } => ProviderCall::Terminate { id: id.clone() },
-            Call::Attach { ids, address } => ProviderCall::Attach { ids: ids.clone(), address: address.clone() },
-        };
-        let Some(leading) = &mut self.leading else { return };
-        let id = leading.observed.begin(call.key(), self.now.mono);
-        self.effects.push_back(Effect::Provide { id: self.call_id(id), call: provide });
-    }
-
-    /// Adds the term to the id, so that an answer to a call from an earlier term does not match a call of this term.
-    pub(super) fn call_id(&self, id: u64) -> u64 {
-        let term = self.leading.as_ref().map_or(0, |l| l.term);
-        (term << 32) | (id & 0xffff_ffff)
-    }
-
-    fn known_instances(&self) -> Vec<Known> {
-        let Some(leading) = &self.leading else { return Vec::new() };
-        let was_heard = |node: NodeId| {
-            let recently = leading.observed.heard_at(node) + HEARD_RECENTLY_MS > self.now.mono;
-            node == self.config.node || leading.observed.has_heard(node) && recently
-        };
-        let alive = self.state.instances.values().filter(|i| !i.ended());
-        alive
-            .map(|i| Known {
-                operation: i.operation,
-                id: i.id.clone(),
-                expected: i.node.is_some_and(was_heard) || i.id.is_none() && i.desired != InstanceDesired::Terminated,
-            })
-            .collect()
-    }
-
-    pub(super) fn handle_provided(&mut self, id: u64, outcome: Provided) {
-        let now = self.now.mono;
-        let known = self.known_instances();
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
-        let Some((key, began)) = leading.observed.end(id & 0xffff_ffff) else { return };
-        leading.plan_soon = true;
-        let observed = &mut leading.observed;
+    /// Records the provider's answer to a call about machines. `began`: when the call began.
+    fn record_provided(&mut self, (key, began): (CallKey, u64), outcome: Provided, known: &[Known], now: u64, outbox: &mut Outbox) {
+        let observed = &mut self.observed;
         match (key, outcome) {
-            (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ Provided::Disk(_)) => self.handle_disk_answer(key, outcome),
+            (_, Provided::Disk(_)) => {}
             (_, Provided::Launched { operation, id, address }) => {
                 observed.succeeded(key);
                 observed.launch_worked();
@@ -331,7 +136,7 @@ impl Replica {
             }
             (_, Provided::Described(seen)) => {
                 observed.succeeded(key);
-                observed.described(&seen, &known, began);
+                observed.described(&seen, known, began);
             }
             (CallKey::Terminate(operation), Provided::Done) => observed.find(operation).state = Some(InstanceState::Terminated),
             (CallKey::Start(operation), Provided::Done) => {
@@ -370,8 +175,232 @@ impl Replica {
                         _ => {}
                     }
                 }
-                self.log(Level::Warn, format!("the provider's call {key:?} failed: {why}"));
+                outbox.log(Level::Warn, format!("the provider's call {key:?} failed: {why}"));
             }
+        }
+    }
+
+    /// Adds the term to the id, so that an answer to a call from an earlier term does not match a call of this term.
+    pub(super) fn call_id(&self, id: u64) -> u64 {
+        (self.term << 32) | (id & 0xffff_ffff)
+    }
+
+    /// Brings the observations up to date for a plan. Returns the queued commands that the plan must propose.
+    fn begin_plan(&mut self, state: &State, seat: &OwnSeat, now: u64) -> Vec<Command> {
+        self.plan_soon = false;
+        self.planned_at = now;
+        self.observed.watch(state, now);
+        if let Some(consensus) = seat.consensus() {
+            let group = consensus.membership();
+            self.observed.watch_kinds(plan::kinds_known(state, &group), now);
+            self.observed.watch_voters(group.voters, now);
+        }
+        self.queued.drain(..).filter(|command| self.allowances.take(command, now)).collect()
+    }
+
+    fn queue(&mut self, command: Command) {
+        // A node's newer report about its tasks replaces the older one.
+        let reporter = |c: &Command| if let Command::TaskSeen { node, .. } = c { Some(*node) } else { None };
+        self.queued.retain(|c| *c != command && (reporter(c).is_none() || reporter(c) != reporter(&command)));
+        self.queued.push(command);
+        self.plan_soon = true;
+    }
+
+    pub(super) fn deadline(&self, applied: u64, now: u64) -> Option<u64> {
+        // The next plan waits for the leader's pending entries. It starts as soon as they are applied, so it needs no deadline.
+        if applied < self.begins_at?.max(self.proposed_to) {
+            return None;
+        }
+        Some(self.planned_at.max(now.saturating_sub(PLAN_EVERY_MS)) + PLAN_EVERY_MS + PLAN_WAITS_MS)
+    }
+}
+
+impl Replica {
+    pub(super) fn check_leadership(&mut self) {
+        let term = self.seat.consensus().filter(|c| c.is_leader()).map(|c| c.term());
+        if self.leading.as_ref().map(|l| l.term) == term {
+            return;
+        }
+        if self.leading.take().is_some() {
+            self.fail_all("this node is no longer the leader");
+            self.outbox.log(Level::Info, "this node is no longer the leader".into());
+        }
+        let Some(term) = term else { return };
+        self.outbox.log(Level::Info, format!("this node is the leader in term {term}"));
+        self.time.restart_measurement();
+        let set_back_at = self.seat.unapplied(|command| matches!(command, Command::ClockSetBack(_)), self.applied.index()).unwrap_or(0);
+        self.leading = Some(Leading::new(term, set_back_at, &self.config, self.now.mono));
+    }
+
+    /// Runs the plan if it is due. Returns true if something was proposed.
+    pub(super) fn lead(&mut self) -> bool {
+        if self.leading.is_some() && self.seat.gives_up_leadership(&self.config) {
+            return false;
+        }
+        let Some(leading) = &self.leading else { return false };
+        let Some(begins_at) = leading.begins_at else {
+            // Correct the clock first: the term's first entry must carry the time that most clocks show, even if all nodes were off
+            // for a long time.
+            self.time.correct_clock(&self.state, &self.config, &self.seat, self.now, &mut self.outbox);
+            let proposed = self.propose(None, None, Command::Leading(self.config.node));
+            let leading = self.leading.as_mut().expect("checked above");
+            leading.begins_at = proposed.ok().map(|(_, index)| index);
+            return leading.begins_at.is_some();
+        };
+        let due = leading.plan_soon || leading.planned_at + PLAN_EVERY_MS <= self.now.mono;
+        if !due || self.applied.index() < begins_at.max(leading.proposed_to) {
+            return false;
+        }
+        if let Some(correction) = self.time.correct_clock(&self.state, &self.config, &self.seat, self.now, &mut self.outbox) {
+            return self.set_clock_back(correction);
+        }
+        let Some(leading) = &mut self.leading else { return false };
+        let queued = leading.begin_plan(&self.state, &self.seat, self.now.mono);
+        let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
+        decisions.extend(
+            queued
+                .into_iter()
+                .chain(self.tasks.own_news(&self.state, &self.config, self.leads_settled()))
+                .chain(own_update(&self.state, &self.config))
+                .chain(own_description(&self.state, &self.config).command)
+                .chain(self.state.zone_change(self.config.node, &self.config.time_zone))
+                .chain(self.trust.certificate_status_update(&self.state, &self.config))
+                .chain(forget_clients(&self.state, &self.config, &self.time, self.now.mono))
+                .map(Decision::Propose),
+        );
+        self.continue_key_distribution();
+        let mut proposed = false;
+        for decision in decisions {
+            proposed |= self.execute(decision);
+        }
+        self.notify();
+        self.upload_backup();
+        proposed
+    }
+
+    fn set_clock_back(&mut self, correction: Command) -> bool {
+        let proposed = self.execute(Decision::Propose(correction));
+        if let Some(leading) = self.leading.as_mut().filter(|_| proposed) {
+            leading.set_back_at = leading.proposed_to;
+        }
+        proposed
+    }
+
+    /// Whether a `ClockSetBack` entry is waiting to be applied. Any command proposed during that wait would get a timestamp from before the
+    /// correction, and would move the cluster's time ahead again.
+    pub(super) fn is_setting_clock_back(&self) -> bool {
+        self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied.index())
+    }
+
+    pub(super) fn execute(&mut self, decision: Decision) -> bool {
+        match decision {
+            // Do not raise the ceiling while a join is waiting to be applied, because the joining node may run an older program.
+            Decision::Propose(Command::KindsAllow(_))
+                if self.seat.unapplied(|command| matches!(command, Command::Join { .. }), self.applied.index()).is_some() =>
+            {
+                false
+            }
+            Decision::Propose(command) => {
+                let (kind, is_launch) = (command.kind(), matches!(command, Command::Launch { .. }));
+                match self.propose(None, None, command) {
+                    Ok((_, index)) => {
+                        if let Some(leading) = &mut self.leading {
+                            leading.holds_plan_until(index);
+                            if is_launch {
+                                leading.observed.launches.proposed(index);
+                            }
+                        }
+                        true
+                    }
+                    // This is a bug in the plan. The plan must check `State::allows` first, because otherwise it plans the same command
+                    // again and again.
+                    Err(Refusal::NotYet) => {
+                        self.outbox.log(
+                            Level::Error,
+                            format!("internal error: the plan contains a command of kind {kind}, which the cluster does not allow yet"),
+                        );
+                        false
+                    }
+                    Err(_) => false,
+                }
+            }
+            Decision::Change(change) => {
+                let Some(consensus) = self.seat.consensus_mut() else { return false };
+                let accepted = consensus.propose_change(&change).is_ok();
+                if accepted {
+                    self.outbox.log(Level::Info, format!("proposed the membership change {change:?}"));
+                }
+                accepted
+            }
+            Decision::Transfer(member) => {
+                if let Some(consensus) = self.seat.consensus_mut().filter(|c| !c.is_transferring()) {
+                    consensus.transfer(member);
+                    return true;
+                }
+                false
+            }
+            Decision::Call(call) => {
+                self.call(call);
+                false
+            }
+        }
+    }
+
+    pub(super) fn call(&mut self, call: Call) {
+        let silent = if call == Call::Describe { self.with_plan_input(plan::silent_machines) } else { None };
+        let Some(leading) = &mut self.leading else { return };
+        let address = |state: &crate::logic::state::State, node: NodeId| state.nodes.get(&node).map(|n| n.address.clone());
+        let provide = match &call {
+            Call::AddMember { node, member } => {
+                let (Some(address), Some(keyring)) = (address(&self.state, *node), self.config.keyring.clone()) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::AddMember { node: *node, address, member: *member, keyring });
+            }
+            Call::RemoveMember { node, member } => {
+                let Some(address) = address(&self.state, *node) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::RemoveMember { node: *node, address, member: *member });
+            }
+            Call::Test { node } => {
+                let Some(address) = address(&self.state, *node) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::Test { node: *node, address });
+            }
+            Call::DeleteVolume { node, name, number } => {
+                let Some(address) = address(&self.state, *node) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::DeleteVolume { node: *node, address, name: name.clone(), number: *number });
+            }
+            Call::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
+            Call::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
+            Call::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
+            Call::Disk(_, call) => ProviderCall::Disk(call.clone()),
+            Call::Certificate(step) => return self.ask_authority(step),
+            Call::Dns { name, addresses } => return self.set_dns(name.clone(), addresses.clone()),
+            Call::Launch(operation) => match launch_request(*operation, &self.state, &self.config) {
+                Some(request) => ProviderCall::Launch(request),
+                None => return,
+            },
+            Call::Describe => ProviderCall::Describe { silent: silent.unwrap_or_default() },
+            Call::Start { id, .. } => ProviderCall::Start { id: id.clone() },
+            Call::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
+            Call::Terminate { id, .. } => ProviderCall::Terminate { id: id.clone() },
+            Call::Attach { ids, address } => ProviderCall::Attach { ids: ids.clone(), address: address.clone() },
+        };
+        let Some(leading) = &mut self.leading else { return };
+        let id = leading.observed.begin(call.key(), self.now.mono);
+        self.outbox.push(Effect::Provide { id: leading.call_id(id), call: provide });
+    }
+
+    pub(super) fn handle_provided(&mut self, id: u64, outcome: Provided) {
+        let now = self.now.mono;
+        let known = known_instances(&self.state, &self.config, self.leading.as_ref(), self.now.mono);
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        let Some((key, began)) = leading.observed.end(id & 0xffff_ffff) else { return };
+        leading.plan_soon = true;
+        match (key, outcome) {
+            (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ Provided::Disk(_)) => self.handle_disk_answer(key, outcome),
+            (key, outcome) => leading.record_provided((key, began), outcome, &known, now, &mut self.outbox),
         }
     }
 
@@ -411,12 +440,12 @@ impl Replica {
 
     pub(super) fn handle_unreachable(&mut self, node: NodeId) {
         let members: Vec<MemberId> = self.state.nodes.get(&node).and_then(|n| n.member).into_iter().collect();
-        if let Some(consensus) = &mut self.consensus {
+        if let Some(consensus) = self.seat.consensus_mut() {
             for member in members {
                 consensus.unreachable(member);
             }
         }
-        self.contact_lost(node);
+        self.contact.record_silent(node, self.now.mono);
         if let Some(leading) = &mut self.leading {
             if !leading.observed.is_unreachable(node) {
                 leading.plan_soon = true;
@@ -427,7 +456,7 @@ impl Replica {
 
     /// Whether this node leads and has applied everything that earlier leaders decided.
     pub(super) fn leads_settled(&self) -> bool {
-        self.leading.as_ref().and_then(|l| l.begins_at).is_some_and(|at| self.applied >= at)
+        self.leading.as_ref().and_then(|l| l.begins_at).is_some_and(|at| self.applied.index() >= at)
     }
 
     /// Called when an administrator wants to remove this leader's node. The plan then makes another node a voter that can take over.
@@ -446,26 +475,13 @@ impl Replica {
 
     pub(super) fn propose_soon(&mut self, command: Command) {
         if let Some(leading) = &mut self.leading {
-            // A node's newer report about its tasks replaces the older one.
-            let reporter = |c: &Command| if let Command::TaskSeen { node, .. } = c { Some(*node) } else { None };
-            leading.queued.retain(|c| *c != command && (reporter(c).is_none() || reporter(c) != reporter(&command)));
-            leading.queued.push(command);
-            leading.plan_soon = true;
+            leading.queue(command);
         }
-    }
-
-    pub(super) fn leading_deadline(&self) -> Option<u64> {
-        let leading = self.leading.as_ref()?;
-        // The next plan waits for the leader's pending entries. It starts as soon as they are applied, so it needs no deadline.
-        if self.applied < leading.begins_at?.max(leading.proposed_to) {
-            return None;
-        }
-        Some(leading.planned_at.max(self.now.mono.saturating_sub(PLAN_EVERY_MS)) + PLAN_EVERY_MS + PLAN_WAITS_MS)
     }
 
     /// Runs `f` on the leader's planning input. `None` if this node does not lead.
     pub(super) fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> Option<T> {
-        let (leading, consensus) = (self.leading.as_ref()?, self.consensus.as_ref()?);
+        let (leading, consensus) = (self.leading.as_ref()?, self.seat.consensus()?);
         let caught_up = |member| consensus.is_caught_up(member);
         Some(f(&PlanInput {
             state: &self.state,
@@ -473,15 +489,31 @@ impl Replica {
             observed: &leading.observed,
             me: self.config.node,
             now: self.now,
-            clock: &self.clock,
+            clock: self.time.clock(),
             lost_after_ms: self.config.timings.lost_after_ms,
             swap_after_ms: self.config.timings.swap_after_ms,
             join_expires_ms: self.config.timings.join_expires_ms,
             older_programs_ms: self.config.timings.older_programs_ms,
             has_provider: self.config.has_provider,
-            authority: self.authority(),
+            authority: authority(&self.state, &self.config),
             order_waits_ms: self.config.timings.order_waits_ms,
             caught_up: &caught_up,
         }))
     }
+}
+
+fn known_instances(state: &State, config: &Config, leading: Option<&Leading>, now: u64) -> Vec<Known> {
+    let Some(leading) = leading else { return Vec::new() };
+    let was_heard = |node: NodeId| {
+        let recently = leading.observed.heard_at(node) + HEARD_RECENTLY_MS > now;
+        node == config.node || leading.observed.has_heard(node) && recently
+    };
+    let alive = state.instances.values().filter(|i| !i.ended());
+    alive
+        .map(|i| Known {
+            operation: i.operation,
+            id: i.id.clone(),
+            expected: i.node.is_some_and(was_heard) || i.id.is_none() && i.desired != InstanceDesired::Terminated,
+        })
+        .collect()
 }

@@ -9,57 +9,51 @@
 //! ready again also cancels that restore.
 
 use super::{Replica, reads::Purpose};
+use crate::logic::state::State;
 use disco_model::{
     ids::{MemberId, NodeId, Now, Ticket},
     lease::Lease,
     node::NodeState,
 };
 
-/// A lease is ignored if the answer that grants it took longer than this to arrive, measured by the wall clock. The machine may have been
-/// suspended meanwhile, and its monotonic clock does not advance during a suspension.
-const ANSWERED_WITHIN_MS: u64 = 15_000;
-
 impl Replica {
-    fn may_get_lease(&self, node: NodeId) -> bool {
-        self.state.nodes.get(&node).is_some_and(|node| node.state != NodeState::Lost)
-    }
-
     /// Answers a report, with a lease if the node needs one. `wall_ms` identifies the report.
     pub(super) fn answer_report(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
         let tasks = self.state.tasks.values().filter(|task| task.node == node);
         let mut specs = tasks.filter_map(|task| self.state.services.get(&task.service)?.specs.get(&task.version));
-        if specs.any(|spec| Lease::of(spec).is_some()) && self.may_get_lease(node) && !self.reads.confirms_lease_of(Some(node)) {
-            self.reads.add(Purpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
+        if specs.any(|spec| Lease::of(spec).is_some())
+            && may_get_lease(node, &self.state)
+            && !self.pending.reads.confirms_lease_of(Some(node))
+        {
+            self.pending.reads.add(Purpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
         } else {
             let answer = self.reported(node, leave_seat, None);
-            self.reply(ticket, answer);
+            self.outbox.reply(ticket, answer);
         }
     }
 
     /// Called once a majority has confirmed that this node still leads. The confirmation was requested after the report arrived.
     pub(super) fn grant_lease(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
-        let answer = self.reported(node, leave_seat, self.may_get_lease(node).then_some(wall_ms));
-        self.reply(ticket, answer);
+        let answer = self.reported(node, leave_seat, may_get_lease(node, &self.state).then_some(wall_ms));
+        self.outbox.reply(ticket, answer);
     }
 
     /// Other nodes get their lease in the answer to a report. The leader does not report to itself, so it asks the majority for a
     /// confirmation directly.
     pub(super) fn ask_for_own_lease(&mut self) {
-        let is_due = || self.tasks.supervisor.lease_due().is_some_and(|at| at <= self.now.mono);
-        if self.leads_settled() && is_due() && self.may_get_lease(self.config.node) && !self.reads.confirms_lease_of(None) {
-            self.reads.add(Purpose::OwnLease(self.now), self.now.mono);
+        let is_due = || self.tasks.supervisor().lease_due().is_some_and(|at| at <= self.now.mono);
+        if self.leads_settled() && is_due() && may_get_lease(self.config.node, &self.state) && !self.pending.reads.confirms_lease_of(None) {
+            self.pending.reads.add(Purpose::OwnLease(self.now), self.now.mono);
         }
     }
 
     pub(super) fn grant_own_lease(&mut self, asked: Now) {
-        if self.may_get_lease(self.config.node) {
-            self.take_lease(asked);
+        if may_get_lease(self.config.node, &self.state) {
+            self.tasks.take_lease(asked, self.now);
         }
     }
+}
 
-    pub(super) fn take_lease(&mut self, asked: Now) {
-        if self.now.wall <= asked.wall.saturating_add(ANSWERED_WITHIN_MS) {
-            self.tasks.supervisor.renew_lease(asked.mono);
-        }
-    }
+fn may_get_lease(node: NodeId, state: &State) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.state != NodeState::Lost)
 }

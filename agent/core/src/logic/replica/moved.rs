@@ -5,8 +5,8 @@
 //! that it knows, and to its seeds. A member that gets such a report remembers the sender's address, and answers with all addresses that it
 //! knows. Raft messages go to these addresses until the state has newer ones.
 
-use super::Replica;
-use crate::logic::raft::Consensus;
+use super::{Config, Replica, seat::OwnSeat};
+use crate::logic::{raft::Consensus, state::State};
 use disco_model::{
     ids::NodeId,
     node::{NodeRecord, is_address},
@@ -28,70 +28,90 @@ struct NewAddress {
     is_reported: bool,
 }
 
-impl Replica {
-    /// The node's newest known address, even if the state does not contain it yet.
-    pub(super) fn newest_address(&self, node: &NodeRecord) -> String {
-        let moved = self.moved.0.get(&node.id).filter(|moved| moved.before == node.address);
-        moved.map_or(&node.address, |moved| &moved.now).clone()
+impl Moved {
+    /// All members with their newest addresses, for another member that knows no leader.
+    pub(super) fn members_with_addresses(&self, state: &State, config: &Config) -> Vec<Peer> {
+        let members = state.nodes.values().filter(|node| node.member.is_some());
+        let address = |node: &NodeRecord| if node.id == config.node { config.address.clone() } else { self.newest_address(node) };
+        members.map(|node| Peer { node: node.id, address: address(node), public_key: node.public_key.clone() }).collect()
     }
 
     /// Called when a member has sent a report to this node, although this node is not the leader.
-    pub(super) fn hear_address(&mut self, node: NodeId, address: &str) {
-        self.learn_address(node, address, true);
+    pub(super) fn hear_address(&mut self, node: NodeId, address: &str, state: &State, config: &Config, seat: &OwnSeat, has_leader: bool) {
+        self.learn_address(node, address, true, state, config, seat, has_leader);
+    }
+
+    /// Records the address, but only while this member has no leader. If there is a leader, it keeps the addresses in the state up to date.
+    fn learn_address(
+        &mut self,
+        node: NodeId,
+        address: &str,
+        is_reported: bool,
+        state: &State,
+        config: &Config,
+        seat: &OwnSeat,
+        has_leader: bool,
+    ) {
+        let Some(record) = state.nodes.get(&node).filter(|record| record.member.is_some() && node != config.node) else { return };
+        if !seat.is_member() || has_leader || !is_address(address) {
+            return;
+        }
+        let known = self.0.get(&node).filter(|known| known.before == record.address);
+        if !is_reported && (known.is_some_and(|known| known.is_reported) || address == record.address) {
+            return;
+        }
+        self.0.retain(|node, _| state.nodes.contains_key(node));
+        let new = NewAddress { before: record.address.clone(), now: address.to_owned(), is_reported };
+        self.0.insert(node, new);
+    }
+
+    /// Remembers the address at which the leader has answered a report. Otherwise a member whose log is behind would send its Raft
+    /// answers to the leader's former address, and would never get the entries that contain the new address.
+    pub(super) fn hear_leaders_address(&mut self, leader: NodeId, address: &str, state: &State, seat: &OwnSeat) {
+        let Some(record) = state.nodes.get(&leader).filter(|_| seat.is_member()) else { return };
+        if record.address == address {
+            self.0.remove(&leader);
+        } else {
+            let new = NewAddress { before: record.address.clone(), now: address.to_owned(), is_reported: true };
+            self.0.insert(leader, new);
+        }
     }
 
     /// Called when a node has reported the same address that the state contains. Any other remembered address of that node is then
     /// outdated. It may have come from a member whose log was behind.
     pub(super) fn confirm_address(&mut self, node: NodeId) {
-        self.moved.0.remove(&node);
+        self.0.remove(&node);
     }
 
-    /// Remembers the address at which the leader has answered a report. Otherwise a member whose log is behind would send its Raft
-    /// answers to the leader's former address, and would never get the entries that contain the new address.
-    pub(super) fn hear_leaders_address(&mut self, leader: NodeId, address: &str) {
-        let Some(record) = self.state.nodes.get(&leader).filter(|_| self.consensus.is_some()) else { return };
-        if record.address == address {
-            self.moved.0.remove(&leader);
-        } else {
-            let new = NewAddress { before: record.address.clone(), now: address.to_owned(), is_reported: true };
-            self.moved.0.insert(leader, new);
-        }
+    /// The node's newest known address, even if the state does not contain it yet.
+    pub(super) fn newest_address(&self, node: &NodeRecord) -> String {
+        let moved = self.0.get(&node.id).filter(|moved| moved.before == node.address);
+        moved.map_or(&node.address, |moved| &moved.now).clone()
     }
+}
 
+impl Replica {
     /// Handles a list of members from another member that also knows no leader.
     ///
     /// If the other member's state is newer than this node's state, the list may contain members that this node does not know yet. This
     /// node must accept their Raft messages, because such a member may have the longest log and need this node's vote. An older list grants
     /// no rights, because it may contain nodes that are no longer managers.
     pub(super) fn handle_members_named(&mut self, mut members: Vec<Peer>, log: LogFacts) {
-        members.iter().for_each(|member| self.learn_address(member.node, &member.address, false));
+        members.iter().for_each(|member| {
+            self.monitors.moved.learn_address(
+                member.node,
+                &member.address,
+                false,
+                &self.state,
+                &self.config,
+                &self.seat,
+                self.leader_address().is_some(),
+            )
+        });
         let is_newer = |consensus: &Consensus| log.epoch >= self.state.epoch && log.committed.index > consensus.commit_index();
-        if self.consensus.as_ref().is_some_and(is_newer) && self.leader_address().is_none() {
+        if self.seat.consensus().is_some_and(is_newer) && self.leader_address().is_none() {
             members.retain(|member| member.node != self.config.node);
             self.contact.learn_newer_members(log.committed.index, members);
         }
-    }
-
-    /// Records the address, but only while this member has no leader. If there is a leader, it keeps the addresses in the state up to date.
-    fn learn_address(&mut self, node: NodeId, address: &str, is_reported: bool) {
-        let Some(record) = self.state.nodes.get(&node).filter(|record| record.member.is_some() && node != self.config.node) else { return };
-        if self.consensus.is_none() || self.leader_address().is_some() || !is_address(address) {
-            return;
-        }
-        let known = self.moved.0.get(&node).filter(|known| known.before == record.address);
-        if !is_reported && (known.is_some_and(|known| known.is_reported) || address == record.address) {
-            return;
-        }
-        let state = &self.state;
-        self.moved.0.retain(|node, _| state.nodes.contains_key(node));
-        let new = NewAddress { before: record.address.clone(), now: address.to_owned(), is_reported };
-        self.moved.0.insert(node, new);
-    }
-
-    /// All members with their newest addresses, for another member that knows no leader.
-    pub(super) fn members_with_addresses(&self) -> Vec<Peer> {
-        let members = self.state.nodes.values().filter(|node| node.member.is_some());
-        let address = |node: &NodeRecord| if node.id == self.config.node { self.config.address.clone() } else { self.newest_address(node) };
-        members.map(|node| Peer { node: node.id, address: address(node), public_key: node.public_key.clone() }).collect()
     }
 }

@@ -28,17 +28,19 @@ impl Replica {
     /// Posts that this manager has no leader, and later that it has one again.
     pub(super) fn notify_outage(&mut self) {
         let (now, name) = (self.now.mono, &self.config.name);
-        let is_wanted = self.consensus.is_some() && !self.stopped && !self.state.destroying;
-        let Some(url) = self.state.settings.notify.as_ref().filter(|_| is_wanted && self.outage.notices.is_due(now)) else { return };
+        let is_wanted = self.seat.is_member() && !self.outbox.has_stopped() && !self.state.destroying;
+        let Some(url) = self.state.settings.notify.as_ref().filter(|_| is_wanted && self.monitors.outage.notices.is_due(now)) else {
+            return;
+        };
         let problem = self.leaderless().map(|why| Problem::new(format!("node {name} leaderless"), format!("{name} has no leader: {why}")));
-        let Outage { notices, posted } = &mut self.outage;
+        let Outage { notices, posted } = &mut self.monitors.outage;
         if let Some(new) = notices.unrecorded() {
             *posted = new.clone();
         }
         notices.look(problem.into_iter().collect(), Some(posted), now);
         if let Some((number, notice)) = notices.next(url, &self.state.name, Some(posted), now) {
             // This id has the term 0, so it differs from the ids of all leaders (`call_id`).
-            self.effects.push_back(Effect::Notify { id: number.into(), notice });
+            self.outbox.push(Effect::Notify { id: number.into(), notice });
         }
     }
 
@@ -60,8 +62,8 @@ impl Replica {
         let posted = self.state.noticed.as_ref();
         leading.notices.look(problems, posted, now);
         if let Some((number, notice)) = leading.notices.next(url, &self.state.name, posted, now) {
-            let id = self.call_id(number.into());
-            self.effects.push_back(Effect::Notify { id, notice });
+            let id = leading.call_id(number.into());
+            self.outbox.push(Effect::Notify { id, notice });
         }
         self.record_notice();
     }
@@ -77,14 +79,14 @@ impl Replica {
         let now = self.now.mono;
         if let Ok(number) = u32::try_from(id) {
             if let Err(why) = &outcome {
-                self.log(Level::Warn, format!("cannot post whether this manager has a leader: {why}"));
+                self.outbox.log(Level::Warn, format!("cannot post whether this manager has a leader: {why}"));
             }
-            return self.outage.notices.answered(number, outcome, now);
+            return self.monitors.outage.notices.answered(number, outcome, now);
         }
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
         leading.notices.answered(id as u32, outcome, now);
         if let Some(why) = self.notices_fail() {
-            self.log(Level::Warn, why);
+            self.outbox.log(Level::Warn, why);
         }
         self.record_notice();
     }

@@ -1,8 +1,11 @@
 //! Lets the leader handle nodes that run from an old copy of their data folder. The leader gives such a node its seat again, and reports
 //! its findings in the status.
 
-use super::Replica;
-use crate::logic::plan::{Call, CallKey};
+use super::{Replica, seat::OwnSeat};
+use crate::logic::{
+    plan::{Call, CallKey},
+    state::State,
+};
 use disco_model::{
     ids::{MemberId, NodeId},
     io::Level,
@@ -29,23 +32,71 @@ pub(super) struct OldData {
     leaders: BTreeMap<NodeId, (u64, u64)>,
 }
 
+impl OldData {
+    pub(super) fn hear_other_leader(&mut self, node: NodeId, now: u64) {
+        self.leaders.retain(|_, (_, last)| *last + OTHER_LEADER_MS > now);
+        self.leaders.entry(node).or_insert((now, now)).1 = now;
+    }
+
+    /// The name of the member that lacked entries, and whether it has them again.
+    fn forgetful<'a>(&self, state: &'a State, seat: &OwnSeat, now: u64) -> Option<(&'a str, bool)> {
+        let (member, needed, at) = self.forgetful?;
+        let is_mended = seat.consensus()?.acknowledged_by(member)? >= needed;
+        (!is_mended || at + NAMED_MS > now).then_some((&state.node_of_member(member)?.name, is_mended))
+    }
+
+    pub(super) fn note(&self, state: &State, seat: &OwnSeat, now: u64) -> Option<String> {
+        let (name, _) = self.forgetful(state, seat, now).filter(|(_, is_mended)| *is_mended)?;
+        Some(format!(
+            "node {name} came back with an old copy of its data folder, and has the whole log again. Check its volumes: they may be old, too"
+        ))
+    }
+
+    pub(super) fn problems(&self, state: &State, seat: &OwnSeat, now: u64) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let name = |node: NodeId| state.nodes.get(&node).map(|node| &node.name);
+        if let Some((name, false)) = self.forgetful(state, seat, now) {
+            let text = format!("node {name} came back with an old copy of its data folder: wait until the leader has sent it the log");
+            problems.push(Problem::new(format!("old data of {name}"), text));
+        }
+        if let Some((node, index, _)) = self.ahead.filter(|(.., at)| at + NAMED_MS > now)
+            && let Some(name) = name(node)
+        {
+            let text = format!(
+                "writes are lost: node {name} has seen log entry {index}, but the managers came back with older data. Remove other \
+                 managers that have newer data with `disco node rm`, restart discod on the workers, and apply your changes again"
+            );
+            problems.push(Problem::new("lost writes", text));
+        }
+        let lasting = self.leaders.iter().filter(|(_, (first, last))| first + STEPS_DOWN_WITHIN_MS < *last && last + OTHER_LEADER_MS > now);
+        for name in lasting.filter_map(|(node, _)| name(*node)) {
+            let text = format!(
+                "node {name} leads a second cluster with the same name, because managers came back with old data: stop the managers of \
+                 one of the two, and remove them from the other with `disco node rm`"
+            );
+            problems.push(Problem::new(format!("second leader {name}"), text));
+        }
+        problems
+    }
+}
+
 impl Replica {
     /// Checks whether a member has lost entries that it had acknowledged. Call this after processing Raft messages.
     pub(super) fn check_forgetful(&mut self) {
-        let Some(member) = self.consensus.as_mut().and_then(|consensus| consensus.take_forgetful()) else { return };
+        let Some(member) = self.seat.consensus_mut().and_then(|consensus| consensus.take_forgetful()) else { return };
         if let Some(leading) = &mut self.leading {
-            leading.old_data.forgetful = Some((member, self.applied, self.now.mono));
+            leading.old_data.forgetful = Some((member, self.applied.index(), self.now.mono));
         } else {
             // This can happen without a restart of the process: a virtual machine can be reverted to a snapshot that includes its memory.
-            self.returning.ask(self.now.mono);
-            self.log(Level::Warn, "this node lacks log entries that it has acknowledged: its data folder is an old copy".into());
+            self.monitors.returning.ask(self.now.mono);
+            self.outbox.log(Level::Warn, "this node lacks log entries that it has acknowledged: its data folder is an old copy".into());
         }
     }
 
     /// Compares a node's report with what this leader knows about the node.
     pub(super) fn check_reported_data(&mut self, report: &Report) {
         let is_settled = self.leads_settled();
-        let (Some(leading), Some(consensus)) = (&mut self.leading, &self.consensus) else { return };
+        let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else { return };
         if report.applied > consensus.last_index() {
             leading.old_data.ahead = Some((report.node, report.applied, self.now.mono));
         }
@@ -64,60 +115,9 @@ impl Replica {
     pub(super) fn remove_stray_member(&mut self, node: NodeId, member: MemberId) {
         let now = self.now.mono;
         let free = self.leading.as_ref().is_some_and(|l| l.observed.may_call(CallKey::RemoveMember(member), now));
-        let in_group = self.consensus.as_ref().is_some_and(|c| c.membership().contains(member));
+        let in_group = self.seat.consensus().is_some_and(|c| c.membership().contains(member));
         if free && !in_group && self.state.node_of_member(member).is_none() {
             self.call(Call::RemoveMember { node, member });
         }
-    }
-
-    pub(super) fn hear_other_leader(&mut self, node: NodeId) {
-        let now = self.now.mono;
-        if let Some(leading) = &mut self.leading {
-            leading.old_data.leaders.retain(|_, (_, last)| *last + OTHER_LEADER_MS > now);
-            leading.old_data.leaders.entry(node).or_insert((now, now)).1 = now;
-        }
-    }
-
-    /// The name of the member that lacked entries, and whether it has them again.
-    fn forgetful(&self) -> Option<(&str, bool)> {
-        let (member, needed, at) = self.leading.as_ref()?.old_data.forgetful?;
-        let is_mended = self.consensus.as_ref()?.acknowledged_by(member)? >= needed;
-        (!is_mended || at + NAMED_MS > self.now.mono).then_some((&self.state.node_of_member(member)?.name, is_mended))
-    }
-
-    pub(super) fn old_data_note(&self) -> Option<String> {
-        let (name, _) = self.forgetful().filter(|(_, is_mended)| *is_mended)?;
-        Some(format!(
-            "node {name} came back with an old copy of its data folder, and has the whole log again. Check its volumes: they may be old, too"
-        ))
-    }
-
-    pub(super) fn old_data_problems(&self) -> Vec<Problem> {
-        let Some(found) = self.leading.as_ref().map(|leading| &leading.old_data) else { return Vec::new() };
-        let (mut problems, now) = (Vec::new(), self.now.mono);
-        let name = |node: NodeId| self.state.nodes.get(&node).map(|node| &node.name);
-        if let Some((name, false)) = self.forgetful() {
-            let text = format!("node {name} came back with an old copy of its data folder: wait until the leader has sent it the log");
-            problems.push(Problem::new(format!("old data of {name}"), text));
-        }
-        if let Some((node, index, _)) = found.ahead.filter(|(.., at)| at + NAMED_MS > now)
-            && let Some(name) = name(node)
-        {
-            let text = format!(
-                "writes are lost: node {name} has seen log entry {index}, but the managers came back with older data. Remove other \
-                 managers that have newer data with `disco node rm`, restart discod on the workers, and apply your changes again"
-            );
-            problems.push(Problem::new("lost writes", text));
-        }
-        let lasting =
-            found.leaders.iter().filter(|(_, (first, last))| first + STEPS_DOWN_WITHIN_MS < *last && last + OTHER_LEADER_MS > now);
-        for name in lasting.filter_map(|(node, _)| name(*node)) {
-            let text = format!(
-                "node {name} leads a second cluster with the same name, because managers came back with old data: stop the managers of \
-                 one of the two, and remove them from the other with `disco node rm`"
-            );
-            problems.push(Problem::new(format!("second leader {name}"), text));
-        }
-        problems
     }
 }

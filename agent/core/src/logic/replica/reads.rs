@@ -1,6 +1,6 @@
 //! Linearizable reads: a quorum confirms the leader once per batch of reads, which are then answered from the applied state.
 
-use super::Replica;
+use super::{Config, Replica, outbox::Outbox, seat::OwnSeat};
 use disco_model::{
     ids::{MemberId, NodeId, Now, Ticket},
     limits::{READS_PENDING_MAX, REQUEST_TIMEOUT_MS},
@@ -77,7 +77,7 @@ impl Reads {
     }
 
     pub(super) fn deadline(&self) -> Option<u64> {
-        // If raft-rs has not accepted the request for a confirmation yet, no deadline is needed: `ask_reads` tries again after each input,
+        // If raft-rs has not accepted the request for a confirmation yet, no deadline is needed: `ask` tries again after each input,
         // and the next input comes with this leader's next heartbeat at the latest.
         self.asked.map(|(_, at)| at + ASK_AGAIN_MS)
     }
@@ -97,57 +97,62 @@ impl Reads {
             reads.retain(|r| r.ticket() != Some(ticket));
         }
     }
+
+    /// Requests a confirmation if reads are waiting and no confirmation is under way. Returns true if raft has new output.
+    pub(super) fn ask(&mut self, config: &Config, seat: &mut OwnSeat, now: u64) -> bool {
+        if self.asked.is_some_and(|(_, at)| at + ASK_AGAIN_MS <= now) {
+            self.asked = None;
+            let mut confirming = std::mem::take(&mut self.confirming);
+            confirming.append(&mut self.waiting);
+            self.waiting = confirming;
+        }
+        if self.asked.is_some() || self.waiting.is_empty() {
+            return false;
+        }
+        let Some(consensus) = seat.consensus_mut() else { return false };
+        // The context contains the random boot number, so that it differs from the contexts of an earlier process.
+        let context = config.boot.rotate_left(24) ^ self.contexts;
+        if !consensus.read_index(context) {
+            return false;
+        }
+        self.contexts += 1;
+        self.asked = Some((context, now));
+        self.confirming = std::mem::take(&mut self.waiting);
+        true
+    }
+
+    pub(super) fn fail(&mut self, answer: &Answer, outbox: &mut Outbox) {
+        for ticket in self.take_all().iter().filter_map(Read::ticket) {
+            outbox.reply(ticket, answer.clone());
+        }
+    }
 }
 
 impl Replica {
     pub(super) fn handle_read(&mut self, ticket: Ticket, stale: bool, query: Query) {
         if stale || query == Query::Member {
-            let answer = Answer::Read { index: self.applied, view: self.view(&query) };
-            return self.reply(ticket, answer);
+            let answer = Answer::Read { index: self.applied.index(), view: self.view(&query) };
+            return self.outbox.reply(ticket, answer);
         }
         if self.leading.is_none() {
             let answer = self.redirect();
-            return self.reply(ticket, answer);
+            return self.outbox.reply(ticket, answer);
         }
-        if self.reads.len() >= READS_PENDING_MAX {
-            return self.reply(ticket, Answer::Busy);
+        if self.pending.reads.len() >= READS_PENDING_MAX {
+            return self.outbox.reply(ticket, Answer::Busy);
         }
-        self.reads.add(Purpose::Query(ticket, query), self.now.mono);
-    }
-
-    /// Requests a confirmation if reads are waiting and no confirmation is under way. Returns true if raft has new output.
-    pub(super) fn ask_reads(&mut self) -> bool {
-        self.ask_for_own_lease();
-        let reads = &mut self.reads;
-        if reads.asked.is_some_and(|(_, at)| at + ASK_AGAIN_MS <= self.now.mono) {
-            reads.asked = None;
-            let mut confirming = std::mem::take(&mut reads.confirming);
-            confirming.append(&mut reads.waiting);
-            reads.waiting = confirming;
-        }
-        if reads.asked.is_some() || reads.waiting.is_empty() {
-            return false;
-        }
-        let Some(consensus) = &mut self.consensus else { return false };
-        // The context contains the random boot number, so that it differs from the contexts of an earlier process.
-        let context = self.config.boot.rotate_left(24) ^ reads.contexts;
-        if !consensus.read_index(context) {
-            return false;
-        }
-        reads.contexts += 1;
-        reads.asked = Some((context, self.now.mono));
-        reads.confirming = std::mem::take(&mut reads.waiting);
-        true
+        self.pending.reads.add(Purpose::Query(ticket, query), self.now.mono);
     }
 
     pub(super) fn answer_reads(&mut self) {
-        let applied = self.applied;
-        let due: Vec<Read> = self.reads.confirmed.extract_if(.., |(index, _)| *index <= applied).flat_map(|(_, reads)| reads).collect();
+        let applied = self.applied.index();
+        let due: Vec<Read> =
+            self.pending.reads.confirmed.extract_if(.., |(index, _)| *index <= applied).flat_map(|(_, reads)| reads).collect();
         for read in due {
             match read.purpose {
                 Purpose::Query(ticket, query) => {
                     let answer = Answer::Read { index: applied, view: self.view(&query) };
-                    self.reply(ticket, answer);
+                    self.outbox.reply(ticket, answer);
                 }
                 Purpose::Lease { ticket, node, leave_seat, wall_ms } => self.grant_lease(ticket, node, leave_seat, wall_ms),
                 Purpose::OwnLease(asked) => self.grant_own_lease(asked),
@@ -155,17 +160,11 @@ impl Replica {
         }
     }
 
-    pub(super) fn fail_reads(&mut self, answer: &Answer) {
-        for ticket in self.reads.take_all().iter().filter_map(Read::ticket) {
-            self.reply(ticket, answer.clone());
-        }
-    }
-
     pub(super) fn expire_reads(&mut self) {
-        let oldest = self.reads.all().map(|read| read.deadline).min();
+        let oldest = self.pending.reads.all().map(|read| read.deadline).min();
         if oldest.is_some_and(|by| by <= self.now.mono) {
             let answer = self.unavailable();
-            self.fail_reads(&answer);
+            self.pending.reads.fail(&answer, &mut self.outbox);
         }
     }
 }

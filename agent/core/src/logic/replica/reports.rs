@@ -4,7 +4,12 @@
 //! changes that matter. It also limits the rate of log entries for each node. The limit is high enough for an honest node with many busy
 //! tasks. A change that the leader skips is not lost, because the node's next report contains it again.
 
-use super::Replica;
+use super::{
+    Replica,
+    contact::{own_description, peers_in},
+    seat::OwnSeat,
+};
+use crate::logic::state::State;
 use disco_model::{
     command::Command,
     ids::{MemberId, NodeId, Ticket},
@@ -80,53 +85,65 @@ pub(super) struct Description {
 
 impl Replica {
     pub(super) fn handle_report(&mut self, ticket: Ticket, report: Report) {
-        if self.is_doubled(&report) {
+        if self.monitors.processes.is_doubled(&report, &self.state, &self.config, self.leading.as_ref(), self.now.mono) {
             // The node may simply have moved, in which case it is waiting for the leader to accept its new address. So it must not be
             // marked as lost.
             self.heard(report.node);
-            return self.refuse(ticket, DOUBLED, format!("another process is running as node {}", report.node));
+            return self.outbox.refuse(ticket, DOUBLED, format!("another process is running as node {}", report.node));
         }
         if report.node == self.config.node {
-            return self.refuse(ticket, "invalid", "a node does not report to itself".into());
+            return self.outbox.refuse(ticket, "invalid", "a node does not report to itself".into());
         }
         if report.leads {
-            return self.reply(ticket, Answer::Leaderless { members: Vec::new(), log: self.log_facts() });
+            return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log: self.seat.log_facts(&self.state) });
         }
         if self.leading.is_none() {
-            self.hear_address(report.node, &report.address);
+            self.monitors.moved.hear_address(
+                report.node,
+                &report.address,
+                &self.state,
+                &self.config,
+                &self.seat,
+                self.leader_address().is_some(),
+            );
             if report.member.is_none() {
-                self.hear_seatless(report.node);
+                self.contact.hear_seatless(report.node, &self.state, self.now.mono);
             }
             // Do not redirect a node to itself. The sender may be the former leader, which has restarted so quickly that this node still
             // considers it the leader.
             let answer = match self.leader_address().filter(|(leader, _)| *leader != report.node) {
-                None if self.consensus.is_some() => Answer::Leaderless { members: self.members_with_addresses(), log: self.log_facts() },
+                None if self.seat.is_member() => Answer::Leaderless {
+                    members: self.monitors.moved.members_with_addresses(&self.state, &self.config),
+                    log: self.seat.log_facts(&self.state),
+                },
                 _ => self.redirect(),
             };
-            return self.reply(ticket, answer);
+            return self.outbox.reply(ticket, answer);
         }
         let Some(node) = self.state.nodes.get(&report.node) else {
             let removed = self.state.removed.contains(&report.node);
             let code = if removed { "removed" } else { "not_found" };
-            return self.refuse(ticket, code, format!("node {} is not in this cluster", report.node));
+            return self.outbox.refuse(ticket, code, format!("node {} is not in this cluster", report.node));
         };
         // Refuse an invalid address now. Otherwise each report would cause the same proposal again.
         if !is_address(&report.address) {
-            return self.refuse(ticket, "invalid", "a node's address must be host:port, in ASCII characters".into());
+            return self.outbox.refuse(ticket, "invalid", "a node's address must be host:port, in ASCII characters".into());
         }
         let outdated = is_outdated(node, &report.address, report.cpus, report.memory, report.commands_known);
         let is_recorded = report.address == node.address;
         let stray_seat = report.member.filter(|m| node.member != Some(*m));
-        let leave_seat = report.member.filter(|held| self.has_left_group(*held));
-        let left_seat = node.member.filter(|seat| report.member.is_none() && node.seated && self.has_left_group(*seat));
+        let leave_seat = report.member.filter(|held| has_left_group(*held, &self.state, &self.seat, self.leads_settled()));
+        let left_seat = node
+            .member
+            .filter(|seat| report.member.is_none() && node.seated && has_left_group(*seat, &self.state, &self.seat, self.leads_settled()));
         let (reporter, round_trip_ms, wall_ms) = (report.node, report.round_trip_ms, report.wall_ms);
         let task_users = report.task_users;
         let has_way_back = !report.unreached.contains(&self.config.address);
         self.check_reported_data(&report);
         if is_recorded {
-            self.confirm_address(reporter);
+            self.monitors.moved.confirm_address(reporter);
         }
-        self.hear_clocks(reporter, Clocks { wall_ms, ..Clocks::default() });
+        self.time.hear_clocks(reporter, Clocks { wall_ms, ..Clocks::default() }, &self.state, self.leading.is_some(), self.now.mono);
         if !self.leading.as_ref().is_some_and(|leading| leading.allowances.is_used_up(reporter, self.now.mono)) {
             self.record_news(report, outdated);
         }
@@ -142,7 +159,7 @@ impl Replica {
             // The new leader may not know yet which tasks earlier leaders ordered. Incomplete orders would stop tasks, so send no orders.
             // But the node must learn who leads.
             let answer = Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() };
-            return self.reply(ticket, answer);
+            return self.outbox.reply(ticket, answer);
         }
         if let Some(member) = stray_seat {
             self.remove_stray_member(reporter, member);
@@ -153,46 +170,24 @@ impl Replica {
     /// The leader's answer to a report. `lease`: see `Orders::lease`.
     pub(super) fn reported(&self, reporter: NodeId, leave_seat: Option<MemberId>, lease: Option<u64>) -> Answer {
         let orders = Box::new(Orders { lease, ..self.orders_for(reporter) });
-        let group = self.consensus.as_ref().map(|c| c.membership()).unwrap_or_default();
+        let group = self.seat.group();
         Answer::Reported {
             leader: self.config.node,
             leader_address: self.config.address.clone(),
-            managers: self.peers_in(&group),
+            managers: peers_in(&group, &self.state),
             removed: self.state.removed.iter().copied().collect(),
             orders,
             authorities: self.state.authorities(),
             leave_seat,
             calls_back: self.is_hidden(reporter),
-            log: self.log_facts(),
-        }
-    }
-
-    /// Whether this seat was in the group and has left it for good.
-    fn has_left_group(&self, seat: MemberId) -> bool {
-        let group = self.consensus.as_ref().map(|c| c.membership()).unwrap_or_default();
-        let was_inside = match self.state.node_of_member(seat) {
-            Some(owner) => owner.seated,
-            None => seat.0 < self.state.next_member,
-        };
-        self.leads_settled() && was_inside && !group.pending && !group.is_joint() && !group.contains(seat)
-    }
-
-    pub(super) fn description(&self, node: &NodeRecord, name: &str, labels: &BTreeMap<String, String>) -> Description {
-        let command = |labels: &BTreeMap<String, String>| -> Result<Option<Command>, String> {
-            let changes = self.state.description_of(node, name, labels)?.is_some();
-            Ok(changes.then(|| Command::NodeDescribe { node: node.id, name: name.to_owned(), labels: labels.clone() }))
-        };
-        match command(labels) {
-            Ok(command) => Description { command, refused_labels: None },
-            // The new labels were refused. The node keeps its old labels, but it can still get its new name.
-            Err(why) => Description { command: command(&node.labels).unwrap_or_default(), refused_labels: Some(why) },
+            log: self.seat.log_facts(&self.state),
         }
     }
 
     /// Adopts the name and the labels from the node's configuration. Earlier releases do not report them.
     fn handle_reported_description(&mut self, report: &Report) {
         let Some(node) = self.state.nodes.get(&report.node).filter(|_| !report.name.is_empty()) else { return };
-        let Description { command, refused_labels } = self.description(node, &report.name, &report.labels);
+        let Description { command, refused_labels } = description(node, &report.name, &report.labels, &self.state);
         if let Some(leading) = &mut self.leading {
             leading.refused_labels.remove(&report.node);
             leading.refused_labels.extend(refused_labels.map(|why| (report.node, why)));
@@ -205,7 +200,7 @@ impl Replica {
     /// Returns a problem for each node whose labels are not allowed.
     pub(super) fn label_problems(&self) -> Vec<Problem> {
         let Some(leading) = &self.leading else { return Vec::new() };
-        let own = self.own_description().refused_labels.map(|why| (self.config.node, why));
+        let own = own_description(&self.state, &self.config).refused_labels.map(|why| (self.config.node, why));
         let refused = leading.refused_labels.iter().map(|(node, why)| (*node, why.clone())).chain(own);
         let problem = |(node, why): (NodeId, String)| {
             let name = &self.state.nodes.get(&node)?.name;
@@ -229,6 +224,28 @@ impl Replica {
             let Report { node, address, cpus, memory, commands_known, .. } = report;
             self.propose_soon(Command::NodeUpdate { node, address, cpus, memory, commands_known });
         }
+    }
+}
+
+/// Whether this seat was in the group and has left it for good.
+fn has_left_group(member: MemberId, state: &State, seat: &OwnSeat, leads_settled: bool) -> bool {
+    let group = seat.group();
+    let was_inside = match state.node_of_member(member) {
+        Some(owner) => owner.seated,
+        None => member.0 < state.next_member,
+    };
+    leads_settled && was_inside && !group.pending && !group.is_joint() && !group.contains(member)
+}
+
+pub(super) fn description(node: &NodeRecord, name: &str, labels: &BTreeMap<String, String>, state: &State) -> Description {
+    let command = |labels: &BTreeMap<String, String>| -> Result<Option<Command>, String> {
+        let changes = state.description_of(node, name, labels)?.is_some();
+        Ok(changes.then(|| Command::NodeDescribe { node: node.id, name: name.to_owned(), labels: labels.clone() }))
+    };
+    match command(labels) {
+        Ok(command) => Description { command, refused_labels: None },
+        // The new labels were refused. The node keeps its old labels, but it can still get its new name.
+        Err(why) => Description { command: command(&node.labels).unwrap_or_default(), refused_labels: Some(why) },
     }
 }
 

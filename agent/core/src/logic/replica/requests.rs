@@ -2,7 +2,11 @@
 
 use super::{
     Replica,
+    joining::admission,
+    outbox::Outbox,
     propose::{NOT_YET, Refusal, no_room},
+    seat::OwnSeat,
+    secrets::seal_secret,
 };
 use crate::logic::{
     plan,
@@ -13,7 +17,6 @@ use crate::logic::{
 use disco_model::{
     command::{Command, Proposal},
     ids::{MemberId, RequestId, Ticket},
-    io::Effect,
     limits::{COMMAND_BYTES_MAX, REQUEST_TIMEOUT_MS, REQUESTS_PENDING_MAX},
     node::Role,
     project::Project,
@@ -21,9 +24,14 @@ use disco_model::{
     secret::SecretName,
     topic::Topic,
 };
+use std::collections::BTreeMap;
+
+/// The writes that wait for their answer, by log index.
+#[derive(Default)]
+pub(super) struct Writes(BTreeMap<u64, Waiting>);
 
 /// A write in the log whose client waits for the answer.
-pub(super) struct Waiting {
+struct Waiting {
     /// Term of the entry. An entry of another term at the same index is not this write.
     term: u64,
     deadline: u64,
@@ -32,13 +40,49 @@ pub(super) struct Waiting {
     token: Option<String>,
 }
 
+impl Writes {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    fn add(&mut self, index: u64, waiting: Waiting) {
+        self.0.insert(index, waiting);
+    }
+
+    fn take(&mut self, index: u64) -> Option<Waiting> {
+        self.0.remove(&index)
+    }
+
+    fn forget(&mut self, ticket: Ticket) {
+        self.0.retain(|_, waiting| waiting.ticket != ticket);
+    }
+
+    /// Gives this answer to the writes whose deadline is not after `due_by`.
+    fn fail(&mut self, due_by: u64, answer: &Answer, outbox: &mut Outbox) {
+        for (_, waiting) in self.0.extract_if(.., |_, waiting| waiting.deadline <= due_by) {
+            outbox.reply(waiting.ticket, answer.clone());
+        }
+    }
+
+    /// Handles a write whose log index was taken by another entry. The write will never be applied at this index.
+    pub(super) fn lost_write(&mut self, index: u64, outbox: &mut Outbox) {
+        if let Some(waiting) = self.take(index) {
+            outbox.reply(waiting.ticket, lost_leadership());
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<u64> {
+        self.0.values().map(|w| w.deadline).min()
+    }
+}
+
 impl Replica {
     pub(super) fn handle_request(&mut self, ticket: Ticket, principal: &Principal, request: Request) {
         match (request, principal) {
             (request, Principal::Deploy(project)) => self.handle_deploy(ticket, project, request),
-            (Request::Write { id, op }, Principal::Admin | Principal::Script { .. }) => match self.may_write(principal, &op) {
+            (Request::Write { id, op }, Principal::Admin | Principal::Script { .. }) => match may_write(principal, &op, &self.seat) {
                 Ok(fence) => self.handle_write(ticket, id, op, fence),
-                Err((code, why)) => self.refuse(ticket, code, why),
+                Err((code, why)) => self.outbox.refuse(ticket, code, why),
             },
             (Request::Read { stale, query }, Principal::Admin | Principal::Node(_) | Principal::Script { .. }) => {
                 self.handle_read(ticket, stale, query)
@@ -57,12 +101,16 @@ impl Replica {
             (Request::Fetch { token }, _) => self.handle_fetch(ticket, &token),
             (Request::Report(report), Principal::Node(node)) if *node == report.node => self.handle_report(ticket, report),
             (Request::Report(report), Principal::Node(node)) => {
-                self.refuse(ticket, "denied", format!("node {node} may not report for node {}", report.node));
+                self.outbox.refuse(ticket, "denied", format!("node {node} may not report for node {}", report.node));
             }
             (Request::Write { .. }, Principal::Node(node)) => {
-                self.refuse(ticket, "denied", format!("node {node} is a worker: only administrators and managers may change the cluster"));
+                self.outbox.refuse(
+                    ticket,
+                    "denied",
+                    format!("node {node} is a worker: only administrators and managers may change the cluster"),
+                );
             }
-            _ => self.refuse(ticket, "denied", "only administrators may do this".into()),
+            _ => self.outbox.refuse(ticket, "denied", "only administrators may do this".into()),
         }
     }
 
@@ -72,35 +120,7 @@ impl Replica {
             Request::Write { id, op } if op.topic() == Topic::Modules(own.clone()) => self.handle_write(ticket, id, op, None),
             Request::Read { stale, query: Query::Status } => self.handle_read(ticket, stale, Query::ProjectStatus(own.clone())),
             Request::Plan { project, modules } if project == *own => self.handle_plan(ticket, project, modules, false),
-            _ => self.refuse(ticket, "denied", format!("this certificate may apply project `{own}` and nothing else")),
-        }
-    }
-
-    /// Checks that the client may perform this write. If a script sent the write, returns the script's term as a fence: the write takes
-    /// effect only in that term.
-    fn may_write(&self, principal: &Principal, op: &Op) -> Result<Option<u64>, (&'static str, String)> {
-        let denied = |why: &str| Err(("denied", why.to_owned()));
-        let Principal::Script { term, project } = principal else {
-            return match op.topic() {
-                Topic::Keys(_) | Topic::Modules(_) | Topic::Copies(_) | Topic::Size | Topic::Cluster => Ok(None),
-                Topic::Service(_) => denied("only cluster.js may change services: declare them there and run `disco apply`"),
-                Topic::Declaration(_) | Topic::Leader => denied("only the leader may send this command"),
-            };
-        };
-        let now = self.consensus.as_ref().filter(|c| c.is_leader()).map(|c| c.term());
-        if now != Some(*term) {
-            return Err(("stale", format!("the script belongs to term {term}, in which this node was the leader; that term has ended")));
-        }
-        match op.topic() {
-            Topic::Keys(of) | Topic::Service(of) | Topic::Copies(of) if of == *project => Ok(Some(*term)),
-            Topic::Keys(_) | Topic::Service(_) | Topic::Copies(_) => {
-                denied("a script may change only the keys and services of its own project")
-            }
-            Topic::Size if project.is_first() => Ok(Some(*term)),
-            Topic::Size => denied("only the script of the cluster's first project may change the number of nodes"),
-            Topic::Modules(_) | Topic::Cluster | Topic::Declaration(_) | Topic::Leader => {
-                denied("a script may change only keys, services and the number of nodes")
-            }
+            _ => self.outbox.refuse(ticket, "denied", format!("this certificate may apply project `{own}` and nothing else")),
         }
     }
 
@@ -108,7 +128,7 @@ impl Replica {
     fn handle_write(&mut self, ticket: Ticket, id: RequestId, op: Op, fence: Option<u64>) {
         if self.leading.is_none() {
             let answer = self.redirect();
-            return self.reply(ticket, answer);
+            return self.outbox.reply(ticket, answer);
         }
         let names_node = matches!(op, Op::NodeRemove(_) | Op::NodeDrain { .. } | Op::NodePrefer { .. });
         let needs_state = names_node || matches!(op, Op::TokenCreate { .. } | Op::CaRotate(_) | Op::UpgradeFinish);
@@ -121,7 +141,7 @@ impl Replica {
             Op::Command(Command::Project { project, change }) => Command::within(project, change),
             Op::Command(command) => command,
             Op::TokenCreate { role, ttl_ms, uses, labels } => {
-                let Some(keyring) = &self.config.keyring else { return self.reply(ticket, Answer::Busy) };
+                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
                 let new_token = token::person_token(keyring, &self.state.ca, id);
                 token = Some(new_token.text);
                 let (hash, key) = match self.state.allows(token::KIND_OF_KEYS) {
@@ -135,7 +155,7 @@ impl Replica {
             }
             Op::NodeRemove(text) => {
                 let Some(node) = self.state.find_node(&text).map(|n| n.id) else {
-                    return self.refuse(ticket, "not_found", format!("no node `{text}`"));
+                    return self.outbox.refuse(ticket, "not_found", format!("no node `{text}`"));
                 };
                 if node == self.config.node {
                     return self.leave_first(ticket);
@@ -144,29 +164,29 @@ impl Replica {
             }
             Op::NodeDrain { node, drain } => {
                 let Some(node) = self.state.find_node(&node).map(|n| n.id) else {
-                    return self.refuse(ticket, "not_found", format!("no node `{node}`"));
+                    return self.outbox.refuse(ticket, "not_found", format!("no node `{node}`"));
                 };
                 Command::NodeDrain { node, drain }
             }
             Op::CaRotate(keys) => return self.handle_ca_rotate(ticket, id, *keys),
             Op::SecretSet { project, name, value } => {
-                let Some(keyring) = &self.config.keyring else { return self.reply(ticket, Answer::Busy) };
-                match Replica::seal_secret(keyring, SecretName { project, name }, &value) {
+                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                match seal_secret(keyring, SecretName { project, name }, &value) {
                     Ok(command) => command,
-                    Err(why) => return self.refuse(ticket, "invalid", why),
+                    Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
             Op::UpgradeFinish => match self.with_plan_input(plan::kinds_to_allow) {
                 Some(Ok(kinds)) => Command::KindsAllow(kinds),
-                Some(Err(why)) => return self.refuse(ticket, "too_old", why),
+                Some(Err(why)) => return self.outbox.refuse(ticket, "too_old", why),
                 None => return self.ask_again(ticket),
             },
             Op::NodePrefer { node: text, role } => {
                 let Some(node) = self.state.find_node(&text).map(|n| n.id) else {
-                    return self.refuse(ticket, "not_found", format!("no node `{text}`"));
+                    return self.outbox.refuse(ticket, "not_found", format!("no node `{text}`"));
                 };
                 if let Some(Err(why)) = self.with_plan_input(|input| plan::can_change_role(input, node, role)) {
-                    return self.refuse(ticket, "no_partner", why);
+                    return self.outbox.refuse(ticket, "no_partner", why);
                 }
                 Command::NodePrefer { node, role }
             }
@@ -178,15 +198,16 @@ impl Replica {
     /// repeat the request to the next leader. If the leader is the only voter, another node must become a voter first.
     fn leave_first(&mut self, ticket: Ticket) {
         let can_leave = self.with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok()).unwrap_or_default();
-        let Some(consensus) = &mut self.consensus else { return };
+        let Some(consensus) = self.seat.consensus_mut() else { return };
         let me = consensus.member();
         let others: Vec<_> = consensus.membership().voters.into_iter().filter(|m| *m != me).collect();
         match consensus.most_caught_up(&others) {
             Some(successor) => consensus.transfer(successor),
             None if can_leave => self.ask_to_step_down(),
-            None => return self.refuse(ticket, "invalid", ONLY_MANAGER.into()),
+            None => return self.outbox.refuse(ticket, "invalid", ONLY_MANAGER.into()),
         }
-        self.reply(ticket, Answer::Unavailable { why: "that node is the leader, and is transferring leadership now; try again".into() });
+        self.outbox
+            .reply(ticket, Answer::Unavailable { why: "that node is the leader, and is transferring leadership now; try again".into() });
     }
 
     pub(super) fn propose_for(
@@ -198,28 +219,28 @@ impl Replica {
         token: Option<String>,
     ) {
         let has_room = request.is_none_or(|id| self.can_remember_client(id.client));
-        if self.writes.len() >= REQUESTS_PENDING_MAX || !has_room {
-            return self.reply(ticket, Answer::Busy);
+        if self.pending.writes.len() >= REQUESTS_PENDING_MAX || !has_room {
+            return self.outbox.reply(ticket, Answer::Busy);
         }
         match self.propose(request, fence, command) {
             Ok((term, index)) => {
                 let deadline = self.now.mono + REQUEST_TIMEOUT_MS;
-                self.writes.insert(index, Waiting { term, deadline, ticket, token });
+                self.pending.writes.add(index, Waiting { term, deadline, ticket, token });
             }
             Err(Refusal::TooLarge(bytes)) => {
-                self.refuse(ticket, "limit", format!("the request has {bytes} bytes, but at most {COMMAND_BYTES_MAX} are allowed"))
+                self.outbox.refuse(ticket, "limit", format!("the request has {bytes} bytes, but at most {COMMAND_BYTES_MAX} are allowed"))
             }
-            Err(Refusal::NoRoom(taken)) => self.refuse(ticket, "limit", no_room(taken)),
-            Err(Refusal::TooOld(name)) => self.refuse(
+            Err(Refusal::NoRoom(taken)) => self.outbox.refuse(ticket, "limit", no_room(taken)),
+            Err(Refusal::TooOld(name)) => self.outbox.refuse(
                 ticket,
                 "too_old",
                 format!("node {name} runs an older release that does not know this command; upgrade it first"),
             ),
-            Err(Refusal::NotYet) => self.refuse(ticket, "too_old", NOT_YET.into()),
-            Err(Refusal::Raft(NotProposed::Full)) => self.reply(ticket, Answer::Busy),
+            Err(Refusal::NotYet) => self.outbox.refuse(ticket, "too_old", NOT_YET.into()),
+            Err(Refusal::Raft(NotProposed::Full)) => self.outbox.reply(ticket, Answer::Busy),
             Err(Refusal::Raft(NotProposed::NotLeader)) => {
                 let answer = self.unavailable();
-                self.reply(ticket, answer);
+                self.outbox.reply(ticket, answer);
             }
         }
     }
@@ -232,13 +253,13 @@ impl Replica {
         let from = proposal.stamp_ms.max(self.state.stamp_ms);
         let (applied_at, outcome) = (self.config.build.apply)(&mut self.state, index, term, proposal);
         if checks {
-            self.checked = Some((index, self.state.digest()));
+            self.applied.record_check(index, &self.state);
         }
         let to = self.state.stamp_ms;
         if to < from && set_back {
-            self.clock.set_back(SetBack { from, to }, self.now.mono);
+            self.time.clock_mut().set_back(SetBack { from, to }, self.now.mono);
         }
-        self.clock.applied(index, to, self.now.mono);
+        self.time.clock_mut().applied(index, to, self.now.mono);
         if let Outcome::Refused { code, why } = &outcome
             && let Topic::Declaration(project) = &topic
             && *code != "stale"
@@ -247,68 +268,43 @@ impl Replica {
         }
         if !matches!(topic, Topic::Keys(_)) {
             self.plan_soon();
-            self.orders_changed();
+            self.tasks.orders_changed();
         }
-        let Some(waiting) = self.writes.remove(&index) else { return };
+        let Some(waiting) = self.pending.writes.take(index) else { return };
         if waiting.term != term {
             let answer = lost_leadership();
-            return self.reply(waiting.ticket, answer);
+            return self.outbox.reply(waiting.ticket, answer);
         }
         let written = |result| Answer::Written { index: applied_at, result };
         let answer = match outcome {
             Outcome::Done => written(Written::Done),
             Outcome::Existed(existed) => written(Written::Existed(existed)),
             Outcome::TokenCreated { id } => written(Written::TokenCreated { id, token: waiting.token.unwrap_or_default() }),
-            Outcome::Joined { node, stamp_ms } => self.admission(node, stamp_ms),
+            Outcome::Joined { node, stamp_ms } => admission(node, stamp_ms, &self.state, &self.seat),
             Outcome::AdminIssued { name, stamp_ms } => written(Written::AdminIssued { name, stamp_ms }),
             Outcome::Refused { code: BUSY, .. } => Answer::Busy,
             Outcome::Refused { code, why } => Answer::Refused { code, why },
         };
-        self.reply(waiting.ticket, answer);
-    }
-
-    /// Handles a write whose log index was taken by another entry. The write will never be applied at this index.
-    pub(super) fn lost_write(&mut self, index: u64) {
-        if let Some(waiting) = self.writes.remove(&index) {
-            self.reply(waiting.ticket, lost_leadership());
-        }
+        self.outbox.reply(waiting.ticket, answer);
     }
 
     pub(super) fn fail_all(&mut self, why: &str) {
         let answer = Answer::Unavailable { why: format!("{why}; retrying the same request is safe") };
-        for (_, waiting) in std::mem::take(&mut self.writes) {
-            self.reply(waiting.ticket, answer.clone());
-        }
-        self.fail_reads(&answer);
+        self.pending.writes.fail(u64::MAX, &answer, &mut self.outbox);
+        self.pending.reads.fail(&answer, &mut self.outbox);
         self.fail_key_distribution(&answer);
     }
 
     pub(super) fn expire_writes(&mut self) {
-        let now = self.now.mono;
-        let late: Vec<u64> = self.writes.iter().filter(|(_, w)| w.deadline <= now).map(|(index, _)| *index).collect();
-        for index in late {
+        if self.pending.writes.deadline().is_some_and(|by| by <= self.now.mono) {
             let answer = self.unavailable();
-            if let Some(waiting) = self.writes.remove(&index) {
-                self.reply(waiting.ticket, answer);
-            }
+            self.pending.writes.fail(self.now.mono, &answer, &mut self.outbox);
         }
     }
 
-    pub(super) fn writes_deadline(&self) -> Option<u64> {
-        self.writes.values().map(|w| w.deadline).min()
-    }
-
     pub(super) fn forget(&mut self, ticket: Ticket) {
-        self.writes.retain(|_, w| w.ticket != ticket);
-        self.reads.forget(ticket);
-    }
-
-    pub(super) fn reply(&mut self, ticket: Ticket, answer: Answer) {
-        self.effects.push_back(Effect::Reply { ticket, answer });
-    }
-
-    pub(super) fn refuse(&mut self, ticket: Ticket, code: &'static str, why: String) {
-        self.reply(ticket, Answer::Refused { code, why });
+        self.pending.writes.forget(ticket);
+        self.pending.reads.forget(ticket);
     }
 
     /// The answer that sends the client to the leader.
@@ -322,7 +318,7 @@ impl Replica {
     /// Asks the client to repeat its request. Used until a new leader has applied all decisions of earlier leaders, because until then it
     /// could wrongly refuse the request.
     pub(super) fn ask_again(&mut self, ticket: Ticket) {
-        self.reply(ticket, Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() });
+        self.outbox.reply(ticket, Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() });
     }
 
     /// The answer to send while the cluster cannot make decisions. It includes the reason.
@@ -337,13 +333,13 @@ impl Replica {
 
     /// Names the managers that are missing, as far as this node knows.
     fn why_leaderless(&self) -> String {
-        if let Some(why) = self.why_refused() {
+        if let Some(why) = self.monitors.processes.why_refused(self.now.mono) {
             return why;
         }
-        let Some(consensus) = &self.consensus else { return "this node knows no leader yet".into() };
+        let Some(consensus) = self.seat.consensus() else { return "this node knows no leader yet".into() };
         let group = consensus.membership();
         let leaves = group.outgoing.iter().filter(|m| !group.voters.contains(m));
-        let is_missed = |m: &&MemberId| **m != consensus.member() && self.is_missed(**m);
+        let is_missed = |m: &&MemberId| **m != consensus.member() && self.contact.is_missed(**m, &self.state, self.now.mono);
         let missing: Vec<String> = group
             .voters
             .iter()
@@ -353,7 +349,11 @@ impl Replica {
             .collect();
         let voters = group.voters.len();
         match missing.is_empty() {
-            true => self.why_behind().unwrap_or_else(|| "no leader is elected at the moment".into()),
+            true => self
+                .monitors
+                .returning
+                .why_behind(&self.config, &self.seat, &self.contact, self.now.mono)
+                .unwrap_or_else(|| "no leader is elected at the moment".into()),
             false => format!("no majority of the {voters} managers: waiting for {}", missing.join(", ")),
         }
     }
@@ -363,4 +363,32 @@ const ONLY_MANAGER: &str = "it is the only manager, and no other node can become
 
 fn lost_leadership() -> Answer {
     Answer::Unavailable { why: "another node became the leader before the request was complete; retrying the same request is safe".into() }
+}
+
+/// Checks that the client may perform this write. If a script sent the write, returns the script's term as a fence: the write takes
+/// effect only in that term.
+fn may_write(principal: &Principal, op: &Op, seat: &OwnSeat) -> Result<Option<u64>, (&'static str, String)> {
+    let denied = |why: &str| Err(("denied", why.to_owned()));
+    let Principal::Script { term, project } = principal else {
+        return match op.topic() {
+            Topic::Keys(_) | Topic::Modules(_) | Topic::Copies(_) | Topic::Size | Topic::Cluster => Ok(None),
+            Topic::Service(_) => denied("only cluster.js may change services: declare them there and run `disco apply`"),
+            Topic::Declaration(_) | Topic::Leader => denied("only the leader may send this command"),
+        };
+    };
+    let now = seat.consensus().filter(|c| c.is_leader()).map(|c| c.term());
+    if now != Some(*term) {
+        return Err(("stale", format!("the script belongs to term {term}, in which this node was the leader; that term has ended")));
+    }
+    match op.topic() {
+        Topic::Keys(of) | Topic::Service(of) | Topic::Copies(of) if of == *project => Ok(Some(*term)),
+        Topic::Keys(_) | Topic::Service(_) | Topic::Copies(_) => {
+            denied("a script may change only the keys and services of its own project")
+        }
+        Topic::Size if project.is_first() => Ok(Some(*term)),
+        Topic::Size => denied("only the script of the cluster's first project may change the number of nodes"),
+        Topic::Modules(_) | Topic::Cluster | Topic::Declaration(_) | Topic::Leader => {
+            denied("a script may change only keys, services and the number of nodes")
+        }
+    }
 }

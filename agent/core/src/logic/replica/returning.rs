@@ -7,8 +7,11 @@
 //! risk that the member stops waiting too early and is elected. To detect this later, a leader keeps sending reports to the nodes that are
 //! marked as lost. `docs/decisions/0012` explains the limits of this protection.
 
-use super::Replica;
-use crate::logic::raft::Supported;
+use super::{Config, Replica, contact::Contact, seat::OwnSeat};
+use crate::logic::{
+    raft::{Consensus, Supported},
+    state::State,
+};
 use disco_model::{
     ids::NodeId,
     io::Level,
@@ -62,101 +65,130 @@ impl Returning {
             asking.tried_at = began.filter(|_| !has_leader);
         }
     }
-}
-
-impl Replica {
-    pub(super) fn log_facts(&self) -> LogFacts {
-        self.consensus.as_ref().map(|consensus| consensus.log_facts(self.state.epoch)).unwrap_or_default()
-    }
-
-    pub(super) fn handle_log_seen(&mut self, node: NodeId, log: LogFacts) {
-        let (Some(consensus), returning) = (&mut self.consensus, &mut self.returning) else { return };
-        let was_recovered = log.epoch > self.state.epoch;
-        if was_recovered || returning.is_asking() {
-            returning.committed = returning.committed.max(log.committed);
-        }
-        if let Some(asking) = &mut returning.asking {
-            asking.answered.insert(node);
-            let group = consensus.membership();
-            let seat = self.state.nodes.get(&node).and_then(|node| node.member);
-            if log.leads || seat.is_some_and(|seat| group.voters.contains(&seat) || group.outgoing.contains(&seat)) {
-                returning.term = returning.term.max(log.term);
-                if log.term > consensus.term() && !was_recovered {
-                    consensus.follow_in(log.term);
-                }
-                if !log.leads {
-                    returning.preferred = (returning.preferred.0.max(log.last), self.now.mono + PREFERRED_MS);
-                }
-            }
-            // A leader's answer is enough to stop asking. The exception is a leader from before a recovery (with a lower epoch), because it
-            // does not know what this member has acknowledged since. An older build sends neither term nor epoch, so its answer is
-            // accepted.
-            if log.leads && (log.epoch >= self.state.epoch || log.term == 0) {
-                returning.asking = None;
-            }
-        }
-        if was_recovered && consensus.is_leader() {
-            consensus.follow_in(0);
-            self.log(Level::Warn, format!("node {node} says that the cluster was recovered without this node"));
-        } else if log.leads {
-            self.hear_other_leader(node);
-        }
-    }
-
-    /// Tells Raft which candidates this member supports now. Returns whether that has changed.
-    pub(super) fn restrict_elections(&mut self) -> bool {
-        if self.returning.asking.as_ref().is_some_and(|asking| self.has_asked_enough(asking)) {
-            self.returning.asking = None;
-        }
-        let is_removed = self.is_removed();
-        let Some(consensus) = &mut self.consensus else { return false };
-        if is_removed && consensus.is_leader() {
-            consensus.follow_in(0);
-        }
-        let Returning { asking, committed, preferred: (preferred, until), term } = &self.returning;
-        let log = if self.now.mono < *until { *committed.max(preferred) } else { *committed };
-        let supported = if asking.is_some() || is_removed { Supported::NONE } else { Supported { log, after_term: *term } };
-        let has_changed = consensus.supported() != supported;
-        consensus.support(supported);
-        has_changed
-    }
-
-    fn has_asked_enough(&self, asking: &Asking) -> bool {
-        let Some(waited_ms) = self.now.mono.checked_sub(asking.since) else { return false };
-        // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
-        if self.consensus.as_ref().is_none_or(|consensus| self.applied < consensus.commit_index()) {
-            return false;
-        }
-        let mut members = self.state.nodes.values().filter(|node| node.member.is_some() && node.id != self.config.node);
-        // If a member has not answered, require a report that began after `WAITS_MS` had passed. An earlier report may have been sent just
-        // before that member started.
-        let is_complete =
-            asking.tried_at.is_some_and(|at| at >= asking.since + WAITS_MS || members.all(|node| asking.answered.contains(&node.id)));
-        is_complete || waited_ms >= WAITS_MS_MAX || self.report_addresses().is_empty() && self.possible_managers().next().is_none()
-    }
-
-    /// The nodes that might have become managers without this node knowing. If this node leads, returns only lost nodes.
-    pub(super) fn possible_managers(&self) -> impl Iterator<Item = ManagerAddress> {
-        let may_manage = |node: &&NodeRecord| node.admitted == Role::Manager || node.preference == Some(Role::Manager);
-        let is_unknown = |node: &&NodeRecord| if self.leading.is_some() { node.state == NodeState::Lost } else { node.member.is_none() };
-        let nodes = self.state.nodes.values().filter(|node| node.id != self.config.node).filter(may_manage).filter(is_unknown);
-        nodes.map(|node| ManagerAddress::to(node.id, node.address.clone()))
-    }
-
-    /// Whether another member has committed entries that this member lacks.
-    pub(super) fn is_behind(&self) -> bool {
-        self.consensus.as_ref().is_some_and(|consensus| consensus.last_position() < self.returning.committed)
-    }
 
     /// Returns a message for the user if this member cannot lead because its log is behind.
-    pub(super) fn why_behind(&self) -> Option<String> {
-        let (name, needed) = (&self.config.name, self.returning.committed.index);
+    pub(super) fn why_behind(&self, config: &Config, seat: &OwnSeat, contact: &Contact, now: u64) -> Option<String> {
+        let (name, needed) = (&config.name, self.committed.index);
         // Report this only after some time without a leader, because a leader would send the missing entries at once.
-        (self.is_behind() && self.leaderless_for_ms() >= WAITS_MS).then(|| {
+        (self.is_behind(seat) && contact.leaderless_for_ms(now) >= WAITS_MS).then(|| {
             format!(
                 "{name} lacks the committed log entry {needed}, so it cannot lead. If the data folders of managers are old copies, stop \
                  these managers and run `disco recover`"
             )
         })
     }
+
+    /// Whether another member has committed entries that this member lacks.
+    pub(super) fn is_behind(&self, seat: &OwnSeat) -> bool {
+        seat.consensus().is_some_and(|consensus| consensus.last_position() < self.committed)
+    }
+
+    fn supported(&self, now: u64) -> Supported {
+        let (preferred, until) = self.preferred;
+        let log = if now < until { self.committed.max(preferred) } else { self.committed };
+        if self.is_asking() { Supported::NONE } else { Supported { log, after_term: self.term } }
+    }
+
+    fn has_asked_enough(
+        &self,
+        knows_no_node: impl Fn() -> bool,
+        state: &State,
+        config: &Config,
+        seat: &OwnSeat,
+        applied: u64,
+        now: u64,
+    ) -> bool {
+        let Some(asking) = &self.asking else { return false };
+        let Some(waited_ms) = now.checked_sub(asking.since) else { return false };
+        // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
+        if seat.consensus().is_none_or(|consensus| applied < consensus.commit_index()) {
+            return false;
+        }
+        let mut members = state.nodes.values().filter(|node| node.member.is_some() && node.id != config.node);
+        // If a member has not answered, require a report that began after `WAITS_MS` had passed. An earlier report may have been sent just
+        // before that member started.
+        let is_complete =
+            asking.tried_at.is_some_and(|at| at >= asking.since + WAITS_MS || members.all(|node| asking.answered.contains(&node.id)));
+        is_complete || waited_ms >= WAITS_MS_MAX || knows_no_node()
+    }
+
+    fn stop_asking(&mut self) {
+        self.asking = None;
+    }
+
+    fn hear_log(&mut self, node: NodeId, log: &LogFacts, state: &State, consensus: &mut Consensus, now: u64) {
+        let was_recovered = log.epoch > state.epoch;
+        if was_recovered || self.is_asking() {
+            self.committed = self.committed.max(log.committed);
+        }
+        if let Some(asking) = &mut self.asking {
+            asking.answered.insert(node);
+            let group = consensus.membership();
+            let seat = state.nodes.get(&node).and_then(|node| node.member);
+            if log.leads || seat.is_some_and(|seat| group.voters.contains(&seat) || group.outgoing.contains(&seat)) {
+                self.term = self.term.max(log.term);
+                if log.term > consensus.term() && !was_recovered {
+                    consensus.follow_in(log.term);
+                }
+                if !log.leads {
+                    self.preferred = (self.preferred.0.max(log.last), now + PREFERRED_MS);
+                }
+            }
+            // A leader's answer is enough to stop asking. The exception is a leader from before a recovery (with a lower epoch), because it
+            // does not know what this member has acknowledged since. An older build sends neither term nor epoch, so its answer is
+            // accepted.
+            if log.leads && (log.epoch >= state.epoch || log.term == 0) {
+                self.asking = None;
+            }
+        }
+    }
+}
+
+impl Replica {
+    pub(super) fn handle_log_seen(&mut self, node: NodeId, log: LogFacts) {
+        let Some(consensus) = self.seat.consensus_mut() else { return };
+        let was_recovered = log.epoch > self.state.epoch;
+        self.monitors.returning.hear_log(node, &log, &self.state, consensus, self.now.mono);
+        if was_recovered && consensus.is_leader() {
+            consensus.follow_in(0);
+            self.outbox.log(Level::Warn, format!("node {node} says that the cluster was recovered without this node"));
+        } else if let Some(leading) = self.leading.as_mut().filter(|_| log.leads) {
+            leading.old_data.hear_other_leader(node, self.now.mono);
+        }
+    }
+
+    /// Tells Raft which candidates this member supports now. Returns whether that has changed.
+    pub(super) fn restrict_elections(&mut self) -> bool {
+        let knows_no_node = || {
+            self.contact.report_addresses(&self.state, &self.config, &self.monitors.moved, &self.monitors.returning).is_empty()
+                && possible_managers(&self.state, &self.config, self.leading.is_some()).next().is_none()
+        };
+        if self.monitors.returning.has_asked_enough(
+            knows_no_node,
+            &self.state,
+            &self.config,
+            &self.seat,
+            self.applied.index(),
+            self.now.mono,
+        ) {
+            self.monitors.returning.stop_asking();
+        }
+        let is_removed = self.tasks.is_removed();
+        let Some(consensus) = self.seat.consensus_mut() else { return false };
+        if is_removed && consensus.is_leader() {
+            consensus.follow_in(0);
+        }
+        let supported = if is_removed { Supported::NONE } else { self.monitors.returning.supported(self.now.mono) };
+        let has_changed = consensus.supported() != supported;
+        consensus.support(supported);
+        has_changed
+    }
+}
+
+/// The nodes that might have become managers without this node knowing. If this node leads, returns only lost nodes.
+pub(super) fn possible_managers<'a>(state: &'a State, config: &'a Config, leads: bool) -> impl Iterator<Item = ManagerAddress> {
+    let may_manage = |node: &&NodeRecord| node.admitted == Role::Manager || node.preference == Some(Role::Manager);
+    let is_unknown = move |node: &&NodeRecord| if leads { node.state == NodeState::Lost } else { node.member.is_none() };
+    let nodes = state.nodes.values().filter(|node| node.id != config.node).filter(may_manage).filter(is_unknown);
+    nodes.map(|node| ManagerAddress::to(node.id, node.address.clone()))
 }

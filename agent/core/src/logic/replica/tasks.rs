@@ -8,11 +8,12 @@
 //! The latest orders from a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows
 //! these stored orders after a while. Until then, running tasks keep running, but tasks that end are not started again.
 
-use super::Replica;
-use crate::logic::supervisor::TaskSupervisor;
+use super::{Config, Replica, images::Images, outbox::Outbox, seat::OwnSeat};
+use crate::logic::{state::State, supervisor::TaskSupervisor};
 use disco_model::{
     codec,
     command::Command,
+    ids::Now,
     ingress::IngressTable,
     io::{Effect, Level},
     lease::LAPSED,
@@ -24,10 +25,14 @@ use disco_model::{
 const NEWS_INTERVAL_MS: u64 = 100;
 /// How long a node waits for its tasks to end if it was removed, or if it must end its tasks before it stops.
 const LEAVE_WITHIN_MS: u64 = 15_000;
+/// A lease is ignored if the answer that grants it took longer than this to arrive, measured by the wall clock. The machine may have been
+/// suspended meanwhile, and its monotonic clock does not advance during a suspension.
+const ANSWERED_WITHIN_MS: u64 = 15_000;
 
 #[derive(Default)]
 pub(super) struct Tasks {
-    pub(super) supervisor: TaskSupervisor,
+    supervisor: TaskSupervisor,
+    pub(super) images: Images,
     /// The newest orders that a leader has sent since the daemon started; `None` until the first ones arrive.
     answered: Option<Orders>,
     orders_are_old: bool,
@@ -55,147 +60,86 @@ impl Tasks {
         let assigned = remembered.as_ref().map(digest);
         Tasks { orders_are_old: true, assigned, remembered, stored_orders_at, ..Tasks::default() }
     }
-}
 
-impl Replica {
-    pub(super) fn handle_task(&mut self, number: TaskNumber, event: TaskEvent) {
-        if matches!(&event, TaskEvent::Failed { why, .. } if why == LAPSED) {
-            self.log(Level::Warn, format!("task {} was {LAPSED}", number.0));
-        }
-        self.tasks.supervisor.handle(number, event, self.now.mono);
+    pub(super) fn supervisor(&self) -> &TaskSupervisor {
+        &self.supervisor
     }
 
-    pub(super) fn handle_tasks_found(&mut self, orders: Vec<TaskOrder>) {
-        self.tasks.supervisor.handle_found(orders, self.now.mono);
+    pub(super) fn handle_task(&mut self, number: TaskNumber, event: TaskEvent, now: u64, outbox: &mut Outbox) {
+        if matches!(&event, TaskEvent::Failed { why, .. } if why == LAPSED) {
+            outbox.log(Level::Warn, format!("task {} was {LAPSED}", number.0));
+        }
+        self.supervisor.handle(number, event, now);
+    }
+
+    pub(super) fn handle_found(&mut self, orders: Vec<TaskOrder>, now: u64) {
+        self.supervisor.handle_found(orders, now);
     }
 
     /// Handles the removal of this node from the cluster: first its tasks end, then the daemon.
-    pub(super) fn handle_removed(&mut self) {
-        self.tasks.leaving_by.get_or_insert(self.now.mono + LEAVE_WITHIN_MS);
+    pub(super) fn handle_removed(&mut self, now: u64) {
+        self.leaving_by.get_or_insert(now + LEAVE_WITHIN_MS);
     }
 
     pub(super) fn is_removed(&self) -> bool {
-        self.tasks.leaving_by.is_some()
+        self.leaving_by.is_some()
     }
 
     pub(super) fn postpone_stored_orders(&mut self, until: u64) {
-        self.tasks.stored_orders_at = self.tasks.stored_orders_at.max(until);
+        self.stored_orders_at = self.stored_orders_at.max(until);
     }
 
     /// The highest log index that this node has applied, or has seen in its orders.
-    pub(super) fn newest_index(&self) -> u64 {
-        self.tasks.answered.as_ref().map_or(0, |orders| orders.index).max(self.applied)
+    pub(super) fn newest_index(&self, applied: u64) -> u64 {
+        self.answered.as_ref().map_or(0, |orders| orders.index).max(applied)
     }
 
     /// Ends this node's tasks, because the daemon must stop together with them. Returns how long that may take, in milliseconds.
-    pub(super) fn end_tasks(&mut self) -> u64 {
-        self.tasks.ending = true;
+    pub(super) fn end_all(&mut self) -> u64 {
+        self.ending = true;
         LEAVE_WITHIN_MS
     }
 
-    pub(super) fn tasks_are_ending(&self) -> bool {
-        self.tasks.ending && self.tasks.supervisor.has_found_tasks() && !self.tasks.supervisor.is_idle()
+    pub(super) fn are_ending(&self) -> bool {
+        self.ending && self.supervisor.has_found_tasks() && !self.supervisor.is_idle()
     }
 
     /// Handles the leader's orders: the tasks that this node must run.
     pub(super) fn handle_orders(&mut self, orders: Orders) {
-        if self.tasks.follows_stored || self.tasks.answered.as_ref().is_none_or(|known| known.index <= orders.index) {
-            self.tasks.follows_stored = false;
-            self.tasks.answered = Some(orders);
-            self.tasks.orders_are_old = true;
+        if self.follows_stored || self.answered.as_ref().is_none_or(|known| known.index <= orders.index) {
+            self.follows_stored = false;
+            self.answered = Some(orders);
+            self.orders_are_old = true;
         }
-    }
-
-    /// Copies this node's orders from the state, because the node is about to give up its copy of the state.
-    pub(super) fn keep_orders(&mut self) {
-        let known = self.tasks.answered.as_ref().map(|answered| answered.index);
-        if self.knows_own_tasks() && known.is_some_and(|index| index <= self.applied) {
-            self.tasks.answered = Some(self.orders_for(self.config.node));
-        }
-        self.tasks.orders_are_old = true;
     }
 
     /// Must be called when the state's tasks or services may have changed.
     pub(super) fn orders_changed(&mut self) {
-        self.tasks.orders_are_old = true;
+        self.orders_are_old = true;
     }
 
-    /// Gives the supervisor its orders, and passes the supervisor's calls on to the runtime.
-    pub(super) fn update_tasks(&mut self) {
-        if self.stopped {
-            return;
-        }
-        if self.tasks.ending {
-            self.tasks.supervisor.set_orders([]);
-            self.tasks.supervisor.set_trusted(true);
-            let calls = self.tasks.supervisor.poll(self.now.mono);
-            return self.effects.extend(calls.into_iter().map(Effect::Task));
-        }
-        self.follow_stored_orders_if_alone();
-        if std::mem::take(&mut self.tasks.orders_are_old) {
-            self.refresh_orders();
-            self.refresh_images();
-        }
-        if let Some(by) = self.tasks.leaving_by {
-            self.set_links(LinkTable::default());
-            self.set_ingress(IngressTable::default());
-            self.tasks.supervisor.set_orders([]);
-            self.tasks.supervisor.set_trusted(true);
-            let calls = self.tasks.supervisor.poll(self.now.mono);
-            self.effects.extend(calls.into_iter().map(Effect::Task));
-            if !self.tasks.supervisor.has_found_tasks() || self.tasks.supervisor.is_idle() || self.now.mono >= by {
-                self.stop(true, "this node was removed from the cluster".into());
-            }
-            return;
-        }
-        let calls = self.tasks.supervisor.poll(self.now.mono);
-        calls.iter().for_each(|call| self.free_ports_for(call));
-        self.effects.extend(calls.into_iter().map(Effect::Task));
-        if self.own_news().is_some() {
-            self.plan_soon();
+    /// Stops forwarding the public ports that a starting task needs, so that the task can use them.
+    fn free_ports_for(&mut self, call: &TaskCall, outbox: &mut Outbox) {
+        let (TaskCall::Start { order, .. }, Some(links)) = (call, &self.links) else { return };
+        let is_needed = |port: &PublishedPort| order.spec.ports.iter().any(|own| !own.udp && own.public == Some(port.public));
+        if links.published.iter().any(is_needed) {
+            let published = links.published.iter().filter(|port| !is_needed(port)).cloned().collect();
+            self.set_links(LinkTable { published, ..links.clone() }, outbox);
         }
     }
 
-    fn knows_own_tasks(&self) -> bool {
-        self.consensus.is_some() && self.state.nodes.contains_key(&self.config.node)
-    }
-
-    fn set_links(&mut self, links: LinkTable) {
-        if self.tasks.links.as_ref() != Some(&links) {
-            self.tasks.links = Some(links.clone());
-            self.effects.push_back(Effect::Links(links));
+    fn set_links(&mut self, links: LinkTable, outbox: &mut Outbox) {
+        if self.links.as_ref() != Some(&links) {
+            self.links = Some(links.clone());
+            outbox.push(Effect::Links(links));
         }
     }
 
-    fn set_ingress(&mut self, ingress: IngressTable) {
-        if self.tasks.ingress.as_ref() != Some(&ingress) {
-            self.tasks.ingress = Some(ingress.clone());
-            self.effects.push_back(Effect::Ingress(ingress));
+    fn set_ingress(&mut self, ingress: IngressTable, outbox: &mut Outbox) {
+        if self.ingress.as_ref() != Some(&ingress) {
+            self.ingress = Some(ingress.clone());
+            outbox.push(Effect::Ingress(ingress));
         }
-    }
-
-    fn refresh_orders(&mut self) {
-        if self.leads_settled() && self.tasks.answered.is_none() {
-            self.tasks.answered = Some(Orders { index: self.applied, ..Orders::default() });
-        }
-        let Some(answered) = &self.tasks.answered else {
-            // No leader has answered yet, so the orders may be outdated. The supervisor may watch running tasks, but must not start or end
-            // any task.
-            return self.tasks.supervisor.set_trusted(false);
-        };
-        let orders =
-            if self.knows_own_tasks() && self.applied >= answered.index { self.orders_for(self.config.node) } else { answered.clone() };
-        let digest = digest(&orders);
-        if self.tasks.assigned != Some(digest) && !(self.tasks.assigned.is_none() && orders.tasks.is_empty()) {
-            self.tasks.assigned = Some(digest);
-            self.effects.push_back(Effect::Assignment(orders.clone()));
-        }
-        self.tasks.supervisor.set_trusted(true);
-        self.tasks.supervisor.set_secrets(orders.secrets);
-        self.tasks.supervisor.set_next_images(orders.next_images);
-        self.tasks.supervisor.set_orders(orders.tasks);
-        self.set_links(self.with_ports_of_awaited_images(*orders.links));
-        self.set_ingress(*orders.ingress);
     }
 
     /// Keeps public ports open while a task waits for its image. If a node runs no task of a service, it forwards the service's public port
@@ -203,82 +147,165 @@ impl Replica {
     /// take minutes to arrive. To bridge that gap, a port that is already open keeps forwarding to the service's other tasks until the
     /// local task starts (`free_ports_for`).
     fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
-        for port in self.tasks.links.iter().flat_map(|before| &before.published) {
-            if self.tasks.supervisor.awaits_image(&port.target) && links.published.iter().all(|other| other.public != port.public) {
+        for port in self.links.iter().flat_map(|before| &before.published) {
+            if self.supervisor.awaits_image(&port.target) && links.published.iter().all(|other| other.public != port.public) {
                 links.published.push(port.clone());
             }
         }
         links
     }
 
-    /// Stops forwarding the public ports that a starting task needs, so that the task can use them.
-    fn free_ports_for(&mut self, call: &TaskCall) {
-        let (TaskCall::Start { order, .. }, Some(links)) = (call, &self.tasks.links) else { return };
-        let is_needed = |port: &PublishedPort| order.spec.ports.iter().any(|own| !own.udp && own.public == Some(port.public));
-        if links.published.iter().any(is_needed) {
-            let published = links.published.iter().filter(|port| !is_needed(port)).cloned().collect();
-            self.set_links(LinkTable { published, ..links.clone() });
-        }
-    }
-
     /// Uses the last stored orders if no manager has answered in time.
-    fn follow_stored_orders_if_alone(&mut self) {
-        if self.tasks.answered.is_some() {
-            self.tasks.remembered = None;
-        } else if self.now.mono >= self.tasks.stored_orders_at
-            && let Some(orders) = self.tasks.remembered.take()
+    fn follow_stored_orders_if_alone(&mut self, now: u64, outbox: &mut Outbox) {
+        if self.answered.is_some() {
+            self.remembered = None;
+        } else if now >= self.stored_orders_at
+            && let Some(orders) = self.remembered.take()
         {
-            self.log(Level::Warn, "no manager answers: this node runs its tasks according to the last orders that it stored".into());
-            (self.tasks.answered, self.tasks.follows_stored, self.tasks.orders_are_old) = (Some(orders), true, true);
+            outbox.log(Level::Warn, "no manager answers: this node runs its tasks according to the last orders that it stored".into());
+            (self.answered, self.follows_stored, self.orders_are_old) = (Some(orders), true, true);
         }
     }
 
     /// Runs on the leader. Returns the command that records changes in the leader's own tasks, if the state does not reflect these changes
     /// yet.
-    pub(super) fn own_news(&self) -> Option<Command> {
-        if !self.leads_settled() || !self.tasks.supervisor.has_work() {
+    pub(super) fn own_news(&self, state: &State, config: &Config, leads_settled: bool) -> Option<Command> {
+        if !leads_settled || !self.supervisor.has_work() {
             return None;
         }
-        let tasks = self.state.news_of(self.config.node, &self.tasks.supervisor.seen());
-        (!tasks.is_empty()).then_some(Command::TaskSeen { node: self.config.node, tasks })
+        let tasks = state.news_of(config.node, &self.supervisor.seen());
+        (!tasks.is_empty()).then_some(Command::TaskSeen { node: config.node, tasks })
     }
 
     /// The state of this node's tasks, for a report.
-    pub(super) fn report_tasks(&mut self) -> Vec<TaskSeen> {
-        self.tasks.reported = self.tasks.supervisor.seen();
-        self.tasks.reported_at = self.now.mono;
-        self.tasks.reported.clone()
+    pub(super) fn report(&mut self, now: u64) -> Vec<TaskSeen> {
+        self.reported = self.supervisor.seen();
+        self.reported_at = now;
+        self.reported.clone()
     }
 
     /// When the next report about a change in a task's state is due. Always `None` on the leader.
-    pub(super) fn news_due(&self) -> Option<u64> {
-        if !self.tasks.supervisor.has_found_tasks() || self.consensus.as_ref().is_some_and(|c| c.is_leader()) {
+    pub(super) fn news_due(&self, state: &State, config: &Config, seat: &OwnSeat) -> Option<u64> {
+        if !self.supervisor.has_found_tasks() || seat.consensus().is_some_and(|c| c.is_leader()) {
             return None;
         }
         // A node without tasks may still have links, and serve visitors of public services.
-        let has_orders =
-            || self.state.tasks.values().any(|t| t.node == self.config.node) || !self.state.links_of(self.config.node).is_empty();
-        let needs_orders = self.knows_own_tasks() && self.tasks.answered.is_none() && has_orders();
-        if !needs_orders && !self.tasks.supervisor.has_work() {
+        let has_orders = || state.tasks.values().any(|t| t.node == config.node) || !state.links_of(config.node).is_empty();
+        let needs_orders = knows_own_tasks(state, config, seat) && self.answered.is_none() && has_orders();
+        if !needs_orders && !self.supervisor.has_work() {
             return None;
         }
-        let seen = self.tasks.supervisor.seen();
-        let unreported = seen != self.tasks.reported;
-        let unrecorded = self.knows_own_tasks() && !self.state.news_of(self.config.node, &seen).is_empty();
+        let seen = self.supervisor.seen();
+        let unreported = seen != self.reported;
+        let unrecorded = knows_own_tasks(state, config, seat) && !state.news_of(config.node, &seen).is_empty();
         match (unreported, unrecorded || needs_orders) {
-            (true, _) => Some(self.tasks.reported_at + NEWS_INTERVAL_MS),
-            (false, true) => Some(self.tasks.reported_at + disco_model::limits::REPORT_INTERVAL_MS),
+            (true, _) => Some(self.reported_at + NEWS_INTERVAL_MS),
+            (false, true) => Some(self.reported_at + disco_model::limits::REPORT_INTERVAL_MS),
             (false, false) => None,
         }
     }
 
-    pub(super) fn tasks_deadline(&self) -> Option<u64> {
-        let leaving = self.tasks.leaving_by.into_iter();
-        let follows_stored = self.tasks.remembered.is_some().then_some(self.tasks.stored_orders_at);
-        self.tasks.supervisor.deadline().into_iter().chain(leaving).chain(follows_stored).min()
+    pub(super) fn deadline(&self) -> Option<u64> {
+        let leaving = self.leaving_by.into_iter();
+        let follows_stored = self.remembered.is_some().then_some(self.stored_orders_at);
+        self.supervisor.deadline().into_iter().chain(leaving).chain(follows_stored).min()
+    }
+
+    pub(super) fn take_lease(&mut self, asked: Now, now: Now) {
+        if now.wall <= asked.wall.saturating_add(ANSWERED_WITHIN_MS) {
+            self.supervisor.renew_lease(asked.mono);
+        }
+    }
+
+    /// Stores the orders if they have changed, and carries them out.
+    fn follow(&mut self, orders: Orders, outbox: &mut Outbox) {
+        let digest = digest(&orders);
+        if self.assigned != Some(digest) && !(self.assigned.is_none() && orders.tasks.is_empty()) {
+            self.assigned = Some(digest);
+            outbox.push(Effect::Assignment(orders.clone()));
+        }
+        self.supervisor.set_trusted(true);
+        self.supervisor.set_secrets(orders.secrets);
+        self.supervisor.set_next_images(orders.next_images);
+        self.supervisor.set_orders(orders.tasks);
+        self.set_links(self.with_ports_of_awaited_images(*orders.links), outbox);
+        self.set_ingress(*orders.ingress, outbox);
+    }
+
+    /// Passes the supervisor's calls on to the runtime. A node that was removed ends its tasks, and then stops.
+    fn poll(&mut self, now: u64, outbox: &mut Outbox) {
+        if let Some(by) = self.leaving_by {
+            self.set_links(LinkTable::default(), outbox);
+            self.set_ingress(IngressTable::default(), outbox);
+            self.run_nothing(now, outbox);
+            if !self.supervisor.has_found_tasks() || self.supervisor.is_idle() || now >= by {
+                outbox.stop(true, "this node was removed from the cluster".into());
+            }
+            return;
+        }
+        let calls = self.supervisor.poll(now);
+        calls.iter().for_each(|call| self.free_ports_for(call, outbox));
+        outbox.extend(calls.into_iter().map(Effect::Task));
+    }
+
+    fn run_nothing(&mut self, now: u64, outbox: &mut Outbox) {
+        self.supervisor.set_orders([]);
+        self.supervisor.set_trusted(true);
+        outbox.extend(self.supervisor.poll(now).into_iter().map(Effect::Task));
+    }
+}
+
+impl Replica {
+    /// Copies this node's orders from the state, because the node is about to give up its copy of the state.
+    pub(super) fn keep_orders(&mut self) {
+        let known = self.tasks.answered.as_ref().map(|answered| answered.index);
+        if knows_own_tasks(&self.state, &self.config, &self.seat) && known.is_some_and(|index| index <= self.applied.index()) {
+            self.tasks.answered = Some(self.orders_for(self.config.node));
+        }
+        self.tasks.orders_are_old = true;
+    }
+
+    /// Gives the supervisor its orders, and passes the supervisor's calls on to the runtime.
+    pub(super) fn update_tasks(&mut self) {
+        if self.outbox.has_stopped() {
+            return;
+        }
+        if self.tasks.ending {
+            return self.tasks.run_nothing(self.now.mono, &mut self.outbox);
+        }
+        self.tasks.follow_stored_orders_if_alone(self.now.mono, &mut self.outbox);
+        if std::mem::take(&mut self.tasks.orders_are_old) {
+            self.refresh_orders();
+            self.tasks.images.refresh(&self.state, &self.seat, &mut self.outbox);
+        }
+        self.tasks.poll(self.now.mono, &mut self.outbox);
+        if !self.tasks.is_removed() && self.tasks.own_news(&self.state, &self.config, self.leads_settled()).is_some() {
+            self.plan_soon();
+        }
+    }
+
+    fn refresh_orders(&mut self) {
+        if self.leads_settled() && self.tasks.answered.is_none() {
+            self.tasks.answered = Some(Orders { index: self.applied.index(), ..Orders::default() });
+        }
+        let Some(answered) = &self.tasks.answered else {
+            // No leader has answered yet, so the orders may be outdated. The supervisor may watch running tasks, but must not start or end
+            // any task.
+            return self.tasks.supervisor.set_trusted(false);
+        };
+        let orders = if knows_own_tasks(&self.state, &self.config, &self.seat) && self.applied.index() >= answered.index {
+            self.orders_for(self.config.node)
+        } else {
+            answered.clone()
+        };
+        self.tasks.follow(orders, &mut self.outbox);
     }
 }
 
 fn digest(orders: &Orders) -> u64 {
     codec::fingerprint(&codec::encode(&(&orders.tasks, &orders.secrets, &orders.links, &orders.ingress)))
+}
+
+fn knows_own_tasks(state: &State, config: &Config, seat: &OwnSeat) -> bool {
+    seat.is_member() && state.nodes.contains_key(&config.node)
 }

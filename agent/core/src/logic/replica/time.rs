@@ -5,11 +5,14 @@
 //! cluster's time jumps to it at once. If they keep showing an earlier time for a while, a log entry sets the cluster's time back. Setting
 //! the time back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
 
-use super::Replica;
-use crate::logic::state::rough;
+use super::{Config, Replica, outbox::Outbox, seat::OwnSeat};
+use crate::logic::{
+    clock::ClusterClock,
+    state::{State, rough},
+};
 use disco_model::{
     command::Command,
-    ids::{MemberId, NodeId},
+    ids::{MemberId, NodeId, Now},
     io::{Clocks, Level},
     limits::{CLOCK_TOLERANCE_MS, CLOCKS_SET_SINCE_MS},
     notice::Problem,
@@ -22,18 +25,120 @@ const HEARD_WITHIN_MS: u64 = 10_000;
 /// Builds that understand this kind of command also send their wall-clock time.
 const CLOCKS_SENT_SINCE_KIND: u32 = 6;
 
-#[derive(Debug, Default)]
-pub(super) struct OtherClocks {
+pub(super) struct Time {
+    clock: ClusterClock,
     /// The time that each node's wall clock showed, and when this node received it.
     heard: BTreeMap<NodeId, (u64, u64)>,
     /// Since when most voters' clocks have shown an earlier time than the cluster's.
     early_since: Option<u64>,
 }
 
-impl OtherClocks {
+impl Time {
+    pub(super) fn new(now: u64) -> Time {
+        Time { clock: ClusterClock::new(0, 0, now), heard: BTreeMap::new(), early_since: None }
+    }
+
+    /// The cluster's time at the monotonic time `now`.
+    pub(super) fn reading(&self, now: u64) -> u64 {
+        self.clock.reading(now)
+    }
+
+    pub(super) fn clock(&self) -> &ClusterClock {
+        &self.clock
+    }
+
+    pub(super) fn clock_mut(&mut self) -> &mut ClusterClock {
+        &mut self.clock
+    }
+
     /// Restarts the measurement of how long the voters' clocks have been behind the cluster's time. Called when a node begins to lead.
     pub(super) fn restart_measurement(&mut self) {
         self.early_since = None;
+    }
+
+    /// Handles another node's clock readings. Only the leader sends the cluster's time, because any other node may have just started and
+    /// not know it yet.
+    pub(super) fn hear_clocks(&mut self, node: NodeId, shown: Clocks, state: &State, leads: bool, now: u64) {
+        if shown.wall_ms > 0 && state.nodes.contains_key(&node) {
+            self.heard.retain(|node, _| state.nodes.contains_key(node));
+            self.heard.insert(node, (shown.wall_ms, now));
+        }
+        if shown.cluster_ms > 0 && !leads {
+            self.clock.follow(shown.cluster_ms, now);
+        }
+    }
+
+    pub(super) fn clock_problems(&self, state: &State, config: &Config, seat: &OwnSeat, leads: bool, now: Now) -> Vec<Problem> {
+        let sentence = |clock: WrongClock| {
+            let name = state.nodes.get(&clock.node).map_or_else(String::new, |node| node.name.clone());
+            let direction = if clock.ahead_ms > 0 { "ahead" } else { "behind" };
+            let wrong = rough(clock.ahead_ms.unsigned_abs());
+            Problem::new(
+                format!("clock of {name}"),
+                format!("the clock of node {name} is {wrong} {direction}: correct it, or let the machine use a time server"),
+            )
+        };
+        self.wrong_clocks(state, config, seat, leads, now).into_iter().map(sentence).collect()
+    }
+
+    /// The nodes with a wrong clock, and how far off each clock is, as far as this leader knows.
+    pub(super) fn wrong_clocks(&self, state: &State, config: &Config, seat: &OwnSeat, leads: bool, now: Now) -> Vec<WrongClock> {
+        if !leads {
+            return Vec::new();
+        }
+        let right = self.agreed_ms(state, config, seat, now).unwrap_or(self.reading(now.mono));
+        let ahead = |node: &NodeId| {
+            Some(WrongClock { node: *node, ahead_ms: self.wall_of(*node, config, now)?.cast_signed() - right.cast_signed() })
+        };
+        let is_wrong = |clock: &WrongClock| clock.ahead_ms.unsigned_abs() > CLOCK_TOLERANCE_MS;
+        state.nodes.keys().filter_map(ahead).filter(is_wrong).collect()
+    }
+
+    /// Runs on the leader before it plans. Returns the correction to propose, if one is due.
+    pub(super) fn correct_clock(
+        &mut self,
+        state: &State,
+        config: &Config,
+        seat: &OwnSeat,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Option<Command> {
+        let early_since = self.early_since.take();
+        let (agreed, now) = (self.agreed_ms(state, config, seat, now)?, now.mono);
+        self.clock.catch_up(agreed, now);
+        if self.reading(now) <= agreed + CLOCK_TOLERANCE_MS || !state.allows(CLOCKS_SENT_SINCE_KIND) {
+            return None;
+        }
+        let since = early_since.unwrap_or(now);
+        self.early_since = Some(since);
+        if now < since + config.timings.set_back_after_ms {
+            return None;
+        }
+        let ahead = rough(self.reading(now) - agreed);
+        outbox.log(Level::Warn, format!("the cluster's time is {ahead} ahead of most managers' clocks, so it is being set back"));
+        Some(Command::ClockSetBack(agreed))
+    }
+
+    /// The time that most voters' clocks show, if most agree. Voters with older builds do not send their time, so they count as if they
+    /// agreed with this node.
+    fn agreed_ms(&self, state: &State, config: &Config, seat: &OwnSeat, now: Now) -> Option<u64> {
+        let voters = seat.consensus()?.membership().voters;
+        let wall = |member: &MemberId| {
+            let node = state.node_of_member(*member)?;
+            if node.commands_known < CLOCKS_SENT_SINCE_KIND { Some(now.wall) } else { self.wall_of(node.id, config, now) }
+        };
+        let clocks = voters.iter().filter_map(wall).filter(|wall| *wall >= CLOCKS_SET_SINCE_MS).collect();
+        agreement(clocks, voters.len() / 2 + 1)
+    }
+
+    /// The time that a node's wall clock shows now, if it is known.
+    fn wall_of(&self, node: NodeId, config: &Config, now: Now) -> Option<u64> {
+        if node == config.node {
+            return Some(now.wall);
+        }
+        let (wall, at) = self.heard.get(&node)?;
+        let ago = now.mono - at;
+        (ago < HEARD_WITHIN_MS).then_some(wall + ago)
     }
 }
 
@@ -44,85 +149,9 @@ impl Replica {
         Clocks {
             boot: self.config.boot,
             wall_ms: self.now.wall,
-            cluster_ms: if leads { self.clock.reading(self.now.mono) } else { 0 },
-            disk: self.disks.facts(self.now.mono),
+            cluster_ms: if leads { self.time.reading(self.now.mono) } else { 0 },
+            disk: self.monitors.disks.facts(self.now.mono),
         }
-    }
-
-    /// Handles another node's clock readings. Only the leader sends the cluster's time, because any other node may have just started and
-    /// not know it yet.
-    pub(super) fn hear_clocks(&mut self, node: NodeId, shown: Clocks) {
-        if shown.wall_ms > 0 && self.state.nodes.contains_key(&node) {
-            self.others.heard.retain(|node, _| self.state.nodes.contains_key(node));
-            self.others.heard.insert(node, (shown.wall_ms, self.now.mono));
-        }
-        if shown.cluster_ms > 0 && self.leading.is_none() {
-            self.clock.follow(shown.cluster_ms, self.now.mono);
-        }
-    }
-
-    /// The time that a node's wall clock shows now, if it is known.
-    fn wall_of(&self, node: NodeId) -> Option<u64> {
-        if node == self.config.node {
-            return Some(self.now.wall);
-        }
-        let (wall, at) = self.others.heard.get(&node)?;
-        let ago = self.now.mono - at;
-        (ago < HEARD_WITHIN_MS).then_some(wall + ago)
-    }
-
-    /// The time that most voters' clocks show, if most agree. Voters with older builds do not send their time, so they count as if they
-    /// agreed with this node.
-    fn agreed_ms(&self) -> Option<u64> {
-        let voters = self.consensus.as_ref()?.membership().voters;
-        let wall = |member: &MemberId| {
-            let node = self.state.node_of_member(*member)?;
-            if node.commands_known < CLOCKS_SENT_SINCE_KIND { Some(self.now.wall) } else { self.wall_of(node.id) }
-        };
-        let clocks = voters.iter().filter_map(wall).filter(|wall| *wall >= CLOCKS_SET_SINCE_MS).collect();
-        agreement(clocks, voters.len() / 2 + 1)
-    }
-
-    /// Runs on the leader before it plans. Returns the correction to propose, if one is due.
-    pub(super) fn correct_clock(&mut self) -> Option<Command> {
-        let (now, early_since) = (self.now.mono, self.others.early_since.take());
-        let agreed = self.agreed_ms()?;
-        self.clock.catch_up(agreed, now);
-        if self.clock.reading(now) <= agreed + CLOCK_TOLERANCE_MS || !self.state.allows(CLOCKS_SENT_SINCE_KIND) {
-            return None;
-        }
-        let since = early_since.unwrap_or(now);
-        self.others.early_since = Some(since);
-        if now < since + self.config.timings.set_back_after_ms {
-            return None;
-        }
-        let ahead = rough(self.clock.reading(now) - agreed);
-        self.log(Level::Warn, format!("the cluster's time is {ahead} ahead of most managers' clocks, so it is being set back"));
-        Some(Command::ClockSetBack(agreed))
-    }
-
-    /// The nodes with a wrong clock, and how far off each clock is, as far as this leader knows.
-    pub(super) fn wrong_clocks(&self) -> Vec<WrongClock> {
-        if self.leading.is_none() {
-            return Vec::new();
-        }
-        let right = self.agreed_ms().unwrap_or(self.clock.reading(self.now.mono));
-        let ahead = |node: &NodeId| Some(WrongClock { node: *node, ahead_ms: self.wall_of(*node)?.cast_signed() - right.cast_signed() });
-        let is_wrong = |clock: &WrongClock| clock.ahead_ms.unsigned_abs() > CLOCK_TOLERANCE_MS;
-        self.state.nodes.keys().filter_map(ahead).filter(is_wrong).collect()
-    }
-
-    pub(super) fn clock_problems(&self) -> Vec<Problem> {
-        let sentence = |clock: WrongClock| {
-            let name = self.state.nodes.get(&clock.node).map_or_else(String::new, |node| node.name.clone());
-            let direction = if clock.ahead_ms > 0 { "ahead" } else { "behind" };
-            let wrong = rough(clock.ahead_ms.unsigned_abs());
-            Problem::new(
-                format!("clock of {name}"),
-                format!("the clock of node {name} is {wrong} {direction}: correct it, or let the machine use a time server"),
-            )
-        };
-        self.wrong_clocks().into_iter().map(sentence).collect()
     }
 }
 

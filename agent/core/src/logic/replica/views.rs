@@ -1,7 +1,7 @@
 //! The answers to queries about the state.
 
-use super::Replica;
-use crate::logic::{plan, plan::Unplaced};
+use super::{Replica, applied::Applied, backup::backup_note, certificates::certificates_view, seat::OwnSeat};
+use crate::logic::{plan, plan::Unplaced, state::State};
 use disco_model::{
     ids::MemberId,
     image::{ImageView, PushedImage, owner},
@@ -23,55 +23,19 @@ impl Replica {
             Query::Status => View::Status(Box::new(self.status())),
             Query::Facts => View::Status(Box::new(self.facts())),
             Query::ProjectStatus(project) => View::Status(Box::new(self.status_for(project))),
-            Query::KvGet(key) => self.key_view(&Project::FIRST, key),
-            Query::KvList { prefix, after, limit } => self.keys_view(&Project::FIRST, prefix, after, *limit),
-            Query::ProjectKey { project, key } => self.key_view(project, key),
-            Query::ProjectKeys { project, prefix, after, limit } => self.keys_view(project, prefix, after, *limit),
+            Query::KvGet(key) => key_view(&Project::FIRST, key, &self.state),
+            Query::KvList { prefix, after, limit } => keys_view(&Project::FIRST, prefix, after, *limit, &self.state),
+            Query::ProjectKey { project, key } => key_view(project, key, &self.state),
+            Query::ProjectKeys { project, prefix, after, limit } => keys_view(project, prefix, after, *limit, &self.state),
             Query::Tokens => View::Tokens(self.state.tokens.values().cloned().collect()),
             Query::Events { after, limit } => {
                 let new = self.state.events.iter().filter(|e| e.id > *after);
                 View::Events(new.take(bounded(*limit)).cloned().collect())
             }
-            Query::Member => View::Member(self.member_view()),
+            Query::Member => View::Member(member_view(&self.state, &self.seat, &self.applied)),
             Query::Admins => View::Admins(self.state.admins.clone()),
-            Query::Secrets(project) => View::Secrets(self.secrets_view(project)),
+            Query::Secrets(project) => View::Secrets(secrets_view(project, &self.state)),
         }
-    }
-
-    fn key_view(&self, project: &Project, key: &str) -> View {
-        match self.state.key(project, key) {
-            Some(record) => View::Kv { value: Some(record.value.clone()), version: record.version },
-            None => View::Kv { value: None, version: 0 },
-        }
-    }
-
-    fn keys_view(&self, project: &Project, prefix: &str, after: &str, limit: u32) -> View {
-        let (entries, more) = self.state.kv_page(project, prefix, after, bounded(limit));
-        View::KvPage { entries, more }
-    }
-
-    fn secrets_view(&self, project: &Project) -> Vec<SecretView> {
-        let own = self.state.secrets.iter().flatten().filter(|(key, _)| key.project == *project);
-        own.map(|(key, record)| SecretView {
-            name: key.name.clone(),
-            changed_ms: record.changed_ms,
-            used_by: self.state.users_of_secret(key),
-        })
-        .collect()
-    }
-
-    fn projects(&self) -> Vec<ProjectView> {
-        let view = |project: &Project| {
-            let script = self.state.script_of(project)?;
-            Some(ProjectView {
-                project: project.clone(),
-                version: script.version,
-                applied: script.applied,
-                error: script.error.clone(),
-                keys: self.state.keys_of(project)?.len(),
-            })
-        };
-        self.state.projects().filter_map(view).collect()
     }
 
     /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why tasks cannot be placed. The services are
@@ -82,7 +46,7 @@ impl Replica {
         status.problems = self.problems(&unplaced).into_iter().map(|problem| problem.text).collect();
         status.problems.extend(self.notices_fail());
         // A slow disk is only a note while there is a leader. Without a leader it is a problem, because it may be preventing the election.
-        let slow = self.slow_disks();
+        let slow = self.monitors.disks.slow_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono);
         if status.leader.is_some() {
             status.notes.extend(slow)
         } else {
@@ -90,8 +54,8 @@ impl Replica {
         }
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
-        status.notes.extend(self.old_data_note());
-        status.notes.extend(self.backup_note());
+        status.notes.extend(self.leading.as_ref().and_then(|leading| leading.old_data.note(&self.state, &self.seat, self.now.mono)));
+        status.notes.extend(backup_note(&self.state));
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         explain(&mut status.services, unplaced);
         status
@@ -101,18 +65,20 @@ impl Replica {
     pub(super) fn problems(&self, unplaced: &Unplaced) -> Vec<Problem> {
         let leaderless = || self.leaderless().map(|text| Problem::new("leader", text)).into_iter().collect();
         let mut problems = self.with_plan_input(|input| plan::problems(input, unplaced)).unwrap_or_else(leaderless);
-        problems.extend(self.clock_problems());
+        problems.extend(self.time.clock_problems(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now));
         problems.extend(self.label_problems());
-        problems.extend(self.full_disks());
-        problems.extend(self.backup_problem());
-        problems.extend(self.old_data_problems());
-        problems.extend(self.doubled_nodes());
+        problems.extend(self.monitors.disks.full_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono));
+        if let Some(leading) = &self.leading {
+            problems.extend(leading.uploads.problem(&self.state));
+            problems.extend(leading.old_data.problems(&self.state, &self.seat, self.now.mono));
+        }
+        problems.extend(self.monitors.processes.doubled_nodes(&self.state, self.now.mono));
         problems
     }
 
     /// The part of the status that can be built without running the plan: everything except `problems`, `notes` and `unplaced`.
     fn facts(&self) -> StatusView {
-        let group = self.consensus.as_ref().map(|c| c.membership()).unwrap_or_default();
+        let group = self.seat.group();
         let events = &self.state.events;
         StatusView {
             cluster: self.state.cluster,
@@ -124,25 +90,25 @@ impl Replica {
             instances: self.state.instances.values().cloned().collect(),
             provider: self.with_plan_input(plan::provider_view).unwrap_or_default(),
             events: events.iter().skip(events.len().saturating_sub(STATUS_EVENTS)).cloned().collect(),
-            term: self.consensus.as_ref().map_or(0, |c| c.term()),
+            term: self.seat.consensus().map_or(0, |c| c.term()),
             problems: Vec::new(),
             notes: Vec::new(),
             answered_by: self.config.node,
             // Until the group leaves a joint configuration, it cannot decide anything without the old voters.
             voters: if group.is_joint() { group.outgoing } else { group.voters },
             learners: group.learners,
-            services: self.services(),
+            services: services(&self.state),
             ending_tasks: self.state.tasks.values().filter(|task| task.removed.is_some() && self.state.is_alive(task)).count() as u32,
-            projects: self.projects(),
-            wrong_clocks: self.wrong_clocks(),
-            volumes: self.volumes(),
+            projects: projects(&self.state),
+            wrong_clocks: self.time.wrong_clocks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now),
+            volumes: volumes(&self.state),
             given_up_volumes: self.state.given_up_volumes().cloned().collect(),
             volume_sizes: self.state.volume_sizes(),
             disks: self.state.volumes.as_ref().map(|volumes| volumes.disks.clone()).unwrap_or_default(),
             task_users: self.with_plan_input(|input| input.observed.task_users().clone()).unwrap_or_default(),
             unreachable: self.with_plan_input(plan::unreachable).unwrap_or_default(),
-            images: self.pushed_images(),
-            certificates: self.certificates_view(),
+            images: pushed_images(&self.state),
+            certificates: certificates_view(&self.state, &self.config, &self.time, self.now.mono),
             rotation: self.state.rotation.as_ref().map(|r| RotationView { stage: r.stage, waits_for: self.state.ca_waits_for() }),
         }
     }
@@ -165,53 +131,6 @@ impl Replica {
         status.provider.launch.retain(|name, _| name == parameter::ADDRESS);
         StatusView { instances: Vec::new(), ..status }
     }
-
-    fn services(&self) -> Vec<ServiceView> {
-        let view = |record: &ServiceRecord| ServiceView {
-            record: record.clone(),
-            desired: self.state.desired(record),
-            tasks: self.state.tasks_of(&record.name).cloned().collect(),
-            unplaced: Vec::new(),
-        };
-        self.state.services.values().map(view).collect()
-    }
-
-    fn volumes(&self) -> Vec<VolumeView> {
-        let view = |(name, record): (&str, &VolumeRecord)| VolumeView {
-            name: name.to_owned(),
-            record: record.clone(),
-            used_by: self.state.users_of_volume(name).map(str::to_owned).collect(),
-            copies: self.state.repositories_of(record.number).map(|(number, copies)| (number, copies.clone())).collect(),
-            moves: self.state.moving().filter(|moving| moving.has(name)).map(|moving| (moving.to, moving.step)),
-        };
-        self.state.volumes().map(view).collect()
-    }
-
-    fn pushed_images(&self) -> Vec<ImageView> {
-        let view = |(name, record): (&str, &PushedImage)| ImageView {
-            name: name.to_owned(),
-            record: record.clone(),
-            used_by: self.state.users_of_image(name),
-        };
-        self.state.pushed_images().map(view).collect()
-    }
-
-    fn member_view(&self) -> MemberView {
-        let Some(consensus) = &self.consensus else {
-            return MemberView { role: "none", ..MemberView::default() };
-        };
-        MemberView {
-            member: consensus.member().0,
-            term: consensus.term(),
-            commit: consensus.commit_index(),
-            applied: self.applied,
-            digest: self.state.digest(),
-            role: consensus.role(),
-            leader_member: consensus.leader().map_or(0, |m: MemberId| m.0),
-            checked: self.checked,
-            kinds_allowed: self.state.kinds_allowed(),
-        }
-    }
 }
 
 fn explain(services: &mut [ServiceView], mut unplaced: Unplaced) {
@@ -222,4 +141,83 @@ fn explain(services: &mut [ServiceView], mut unplaced: Unplaced) {
 
 fn bounded(limit: u32) -> usize {
     (if limit == 0 { PAGE_MAX } else { limit.min(PAGE_MAX) }) as usize
+}
+
+fn member_view(state: &State, seat: &OwnSeat, applied: &Applied) -> MemberView {
+    let Some(consensus) = seat.consensus() else {
+        return MemberView { role: "none", ..MemberView::default() };
+    };
+    MemberView {
+        member: consensus.member().0,
+        term: consensus.term(),
+        commit: consensus.commit_index(),
+        applied: applied.index(),
+        digest: state.digest(),
+        role: consensus.role(),
+        leader_member: consensus.leader().map_or(0, |m: MemberId| m.0),
+        checked: applied.checked(),
+        kinds_allowed: state.kinds_allowed(),
+    }
+}
+
+fn key_view(project: &Project, key: &str, state: &State) -> View {
+    match state.key(project, key) {
+        Some(record) => View::Kv { value: Some(record.value.clone()), version: record.version },
+        None => View::Kv { value: None, version: 0 },
+    }
+}
+
+fn keys_view(project: &Project, prefix: &str, after: &str, limit: u32, state: &State) -> View {
+    let (entries, more) = state.kv_page(project, prefix, after, bounded(limit));
+    View::KvPage { entries, more }
+}
+
+fn secrets_view(project: &Project, state: &State) -> Vec<SecretView> {
+    let own = state.secrets.iter().flatten().filter(|(key, _)| key.project == *project);
+    own.map(|(key, record)| SecretView { name: key.name.clone(), changed_ms: record.changed_ms, used_by: state.users_of_secret(key) })
+        .collect()
+}
+
+fn projects(state: &State) -> Vec<ProjectView> {
+    let view = |project: &Project| {
+        let script = state.script_of(project)?;
+        Some(ProjectView {
+            project: project.clone(),
+            version: script.version,
+            applied: script.applied,
+            error: script.error.clone(),
+            keys: state.keys_of(project)?.len(),
+        })
+    };
+    state.projects().filter_map(view).collect()
+}
+
+fn services(state: &State) -> Vec<ServiceView> {
+    let view = |record: &ServiceRecord| ServiceView {
+        record: record.clone(),
+        desired: state.desired(record),
+        tasks: state.tasks_of(&record.name).cloned().collect(),
+        unplaced: Vec::new(),
+    };
+    state.services.values().map(view).collect()
+}
+
+fn volumes(state: &State) -> Vec<VolumeView> {
+    let view = |(name, record): (&str, &VolumeRecord)| VolumeView {
+        name: name.to_owned(),
+        record: record.clone(),
+        used_by: state.users_of_volume(name).map(str::to_owned).collect(),
+        copies: state.repositories_of(record.number).map(|(number, copies)| (number, copies.clone())).collect(),
+        moves: state.moving().filter(|moving| moving.has(name)).map(|moving| (moving.to, moving.step)),
+    };
+    state.volumes().map(view).collect()
+}
+
+fn pushed_images(state: &State) -> Vec<ImageView> {
+    let view = |(name, record): (&str, &PushedImage)| ImageView {
+        name: name.to_owned(),
+        record: record.clone(),
+        used_by: state.users_of_image(name),
+    };
+    state.pushed_images().map(view).collect()
 }

@@ -11,9 +11,11 @@ mod json;
 mod questions;
 mod timetable;
 
-use super::Replica;
+use super::{Config, Replica, outbox::Outbox};
+use crate::logic::state::State;
 use disco_model::{
     event::Event,
+    ids::Now,
     io::{Effect, Level},
     limits::SCRIPT_TURN_MS,
     project::Project,
@@ -54,91 +56,158 @@ impl<T> Running<T> {
     }
 }
 
+impl Scripting {
+    pub(super) fn deadline(&self, state: &State, now: u64) -> Option<u64> {
+        let own = self.timetables.iter().filter_map(|timetable| self.timetable_deadline(timetable, state, now));
+        let waits = |timetable: &Timetable| {
+            timetable.running.is_none() && (!timetable.queue.is_empty() || self.due_once(timetable, state, now).is_some())
+        };
+        let next_turn = self.hooks_turn_ends(now).filter(|_| self.timetables.iter().any(waits));
+        own.chain(next_turn).chain(self.questions_deadline(now)).min()
+    }
+
+    fn begin_term(&mut self, term: Option<u64>, state: &State, outbox: &mut Outbox) {
+        // Scripts get only the events of this term. The first event of a term is named `leader`.
+        let first = state.events.iter().rev().find(|e| e.name == "leader").map_or(state.next_event, |e| e.id);
+        let unfinished = self.timetables.iter().any(|timetable| timetable.running.is_some());
+        *self = Scripting { term, event_before: first.saturating_sub(1), ids: self.ids, ..Scripting::default() };
+        if unfinished {
+            outbox.push(Effect::ScriptEnd { project: None });
+        }
+    }
+
+    /// Abandons all running calls. Only the `follower` hooks remain to be called, with the old term.
+    fn end_term(&mut self, old: u64, config: &Config, now: Now, outbox: &mut Outbox) {
+        let script = std::mem::take(self);
+        self.ids = script.ids;
+        for question in script.answering.into_iter().map(|running| running.request).chain(script.questions) {
+            outbox.reply(question.ticket, Answer::Unavailable { why: "this node is no longer the leader; ask again".into() });
+        }
+        outbox.push(Effect::ScriptEnd { project: None });
+        if outbox.has_stopped() {
+            return;
+        }
+        let event = Event { id: 0, at_ms: now.wall, name: "follower".into(), subject: config.name.clone(), text: String::new() };
+        let loaded = script.timetables.into_iter().filter(|timetable| timetable.loaded.is_some());
+        self.timetables = loaded.map(|timetable| timetable.after_term(old, &event)).collect();
+    }
+
+    /// Adds timetables for new projects (after their first `disco apply`), and removes those of removed projects (`disco project rm`).
+    fn match_projects(&mut self, state: &State, outbox: &mut Outbox) {
+        if self.timetables.iter().map(|timetable| &timetable.project).eq(state.projects()) {
+            return;
+        }
+        let mut known = std::mem::take(&mut self.timetables);
+        for project in state.projects() {
+            let new = || Timetable::new(project.clone(), self.event_before);
+            let at = known.iter().position(|timetable| timetable.project == *project);
+            let timetable = at.map_or_else(new, |at| known.swap_remove(at));
+            self.timetables.push(timetable);
+        }
+        for removed in known {
+            self.end_executors(removed.project, outbox);
+        }
+    }
+
+    /// Ends the executors of a project's script. If an executor was answering a user's question, the question is queued again.
+    fn end_executors(&mut self, project: Project, outbox: &mut Outbox) {
+        let interrupted = self.answering.extract_if(.., |running| running.request.project == project);
+        for question in interrupted.map(|running| running.request).collect::<Vec<_>>() {
+            self.questions.push_front(question);
+        }
+        outbox.push(Effect::ScriptEnd { project: Some(project) });
+    }
+
+    /// Calls the next hook, unless it is still another hook's turn.
+    fn call_next_hook(&mut self, state: &State, now: u64, outbox: &mut Outbox) {
+        if self.hooks_turn_ends(now).is_some() {
+            return;
+        }
+        let count = self.timetables.len();
+        for turn in 1..=count {
+            let at = (self.last + turn) % count;
+            let hook = match self.timetables[at].running {
+                Some(_) => None,
+                None => self.due_once(&self.timetables[at], state, now).or_else(|| self.timetables[at].queue.pop_front()),
+            };
+            if let Some(hook) = hook {
+                self.last = at;
+                return self.call_hook(at, hook, state, now, outbox);
+            }
+        }
+    }
+
+    fn call_hook(&mut self, at: usize, hook: Hook, state: &State, now: u64, outbox: &mut Outbox) {
+        let timetable = &self.timetables[at];
+        let (project, modules) = (timetable.project.clone(), timetable.loaded.clone().unwrap_or_default());
+        let term = timetable.term_over.or(self.term).unwrap_or(0);
+        let id = self.call_script(project, modules, term, hook.clone(), state, outbox);
+        self.timetables[at].running = Some(Running { id, since: now, request: hook });
+    }
+
+    fn call_script(&mut self, project: Project, modules: Arc<ModuleSet>, term: u64, hook: Hook, state: &State, outbox: &mut Outbox) -> u64 {
+        self.ids += 1;
+        let id = self.ids;
+        let script = state.script_of(&project);
+        let stay = script.is_some_and(|script| script.applied == modules.version);
+        let mut by_name = script.and_then(|script| script.images.clone()).unwrap_or_default();
+        if !stay {
+            // For new modules, image names are resolved again at their registries. If a registry does not answer, a service keeps its
+            // current image, which `disco service update` may have chosen.
+            by_name.extend(state.images_of_services(&project));
+        }
+        let images = KnownImages {
+            by_name,
+            stay,
+            volumes: state.volumes_of_images(&project),
+            // The modules of a plan have no version.
+            local_volumes: state.has_rules_of_kind_8(&project, modules.version == 0).then(|| state.local_volumes(&project)),
+            pushed: state.pushed_images().map(|(name, image)| (name.to_owned(), image.digest)).collect(),
+        };
+        outbox.push(Effect::Script { id, call: ScriptCall { project, modules, term, hook, images } });
+        id
+    }
+
+    /// When the running hook's turn ends. `None`: another hook may be called now.
+    fn hooks_turn_ends(&self, now: u64) -> Option<u64> {
+        let running = self.timetables.iter().filter_map(|timetable| timetable.running.as_ref());
+        running.map(Running::turn_ends).filter(|ends| *ends > now).max()
+    }
+}
+
 impl Replica {
     /// SIGHUP: evaluates the modules of all projects and runs their `configure` hooks again.
     pub(super) fn handle_reload(&mut self) {
         if self.script.term.is_none() {
-            return self.log(Level::Info, "this node is not the leader, so it runs no scripts to reload".into());
+            return self.outbox.log(Level::Info, "this node is not the leader, so it runs no scripts to reload".into());
         }
         for at in 0..self.script.timetables.len() {
-            self.with_timetable(at, Replica::reset_script);
+            self.with_timetable(at, |replica, timetable| replica.script.reset_script(timetable, &mut replica.outbox));
         }
     }
 
     /// Called in each round of `settle`: starts or stops the scripts if the leadership has changed, and makes the calls that are due.
     pub(super) fn call_due_scripts(&mut self) {
-        let term = self.consensus.as_ref().map(|c| c.term()).filter(|_| self.leads_settled());
+        let term = self.seat.consensus().map(|c| c.term()).filter(|_| self.leads_settled());
         if self.script.term != term {
             if let Some(old) = self.script.term.take() {
-                self.end_script_term(old);
+                self.script.end_term(old, &self.config, self.now, &mut self.outbox);
             }
             if term.is_some() {
-                self.begin_script_term(term);
+                self.script.begin_term(term, &self.state, &mut self.outbox);
             }
         }
         if term.is_some() {
-            self.match_projects();
+            self.script.match_projects(&self.state, &mut self.outbox);
             for at in 0..self.script.timetables.len() {
                 self.with_timetable(at, |replica, timetable| {
-                    replica.notice_new_modules(timetable);
-                    replica.queue_due_calls(timetable);
+                    replica.script.notice_new_modules(timetable, &replica.state, &mut replica.outbox);
+                    timetable.queue_due_calls(&replica.state, replica.now.mono, &mut replica.outbox);
                 });
             }
         }
-        self.call_next_hook();
-        self.ask_next_question();
-    }
-
-    fn begin_script_term(&mut self, term: Option<u64>) {
-        // Scripts get only the events of this term. The first event of a term is named `leader`.
-        let first = self.state.events.iter().rev().find(|e| e.name == "leader").map_or(self.state.next_event, |e| e.id);
-        let unfinished = self.script.timetables.iter().any(|timetable| timetable.running.is_some());
-        self.script = Scripting { term, event_before: first.saturating_sub(1), ids: self.script.ids, ..Scripting::default() };
-        if unfinished {
-            self.effects.push_back(Effect::ScriptEnd { project: None });
-        }
-    }
-
-    /// Abandons all running calls. Only the `follower` hooks remain to be called, with the old term.
-    fn end_script_term(&mut self, old: u64) {
-        let script = std::mem::take(&mut self.script);
-        self.script.ids = script.ids;
-        for question in script.answering.into_iter().map(|running| running.request).chain(script.questions) {
-            self.reply(question.ticket, Answer::Unavailable { why: "this node is no longer the leader; ask again".into() });
-        }
-        self.effects.push_back(Effect::ScriptEnd { project: None });
-        if self.stopped {
-            return;
-        }
-        let event = Event { id: 0, at_ms: self.now.wall, name: "follower".into(), subject: self.config.name.clone(), text: String::new() };
-        let loaded = script.timetables.into_iter().filter(|timetable| timetable.loaded.is_some());
-        self.script.timetables = loaded.map(|timetable| timetable.after_term(old, &event)).collect();
-    }
-
-    /// Adds timetables for new projects (after their first `disco apply`), and removes those of removed projects (`disco project rm`).
-    fn match_projects(&mut self) {
-        if self.script.timetables.iter().map(|timetable| &timetable.project).eq(self.state.projects()) {
-            return;
-        }
-        let mut known = std::mem::take(&mut self.script.timetables);
-        for project in self.state.projects() {
-            let new = || Timetable::new(project.clone(), self.script.event_before);
-            let at = known.iter().position(|timetable| timetable.project == *project);
-            let timetable = at.map_or_else(new, |at| known.swap_remove(at));
-            self.script.timetables.push(timetable);
-        }
-        for removed in known {
-            self.end_executors(removed.project);
-        }
-    }
-
-    /// Ends the executors of a project's script. If an executor was answering a user's question, the question is queued again.
-    fn end_executors(&mut self, project: Project) {
-        let interrupted = self.script.answering.extract_if(.., |running| running.request.project == project);
-        for question in interrupted.map(|running| running.request).collect::<Vec<_>>() {
-            self.script.questions.push_front(question);
-        }
-        self.effects.push_back(Effect::ScriptEnd { project: Some(project) });
+        self.script.call_next_hook(&self.state, self.now.mono, &mut self.outbox);
+        self.script.ask_next_question(&self.state, self.now.mono, &mut self.outbox);
     }
 
     /// Runs `work` on one project's timetable, which is taken out of the list meanwhile.
@@ -147,62 +216,6 @@ impl Replica {
         let result = work(self, &mut timetable);
         self.script.timetables[at] = timetable;
         result
-    }
-
-    /// Calls the next hook, unless it is still another hook's turn.
-    fn call_next_hook(&mut self) {
-        if self.hooks_turn_ends().is_some() {
-            return;
-        }
-        let count = self.script.timetables.len();
-        for turn in 1..=count {
-            let at = (self.script.last + turn) % count;
-            let hook = self.with_timetable(at, |replica, timetable| match timetable.running {
-                Some(_) => None,
-                None => replica.due_once(timetable).or_else(|| timetable.queue.pop_front()),
-            });
-            if let Some(hook) = hook {
-                self.script.last = at;
-                return self.call_hook(at, hook);
-            }
-        }
-    }
-
-    fn call_hook(&mut self, at: usize, hook: Hook) {
-        let timetable = &self.script.timetables[at];
-        let (project, modules) = (timetable.project.clone(), timetable.loaded.clone().unwrap_or_default());
-        let term = timetable.term_over.or(self.script.term).unwrap_or(0);
-        let id = self.call_script(project, modules, term, hook.clone());
-        self.script.timetables[at].running = Some(Running { id, since: self.now.mono, request: hook });
-    }
-
-    fn call_script(&mut self, project: Project, modules: Arc<ModuleSet>, term: u64, hook: Hook) -> u64 {
-        self.script.ids += 1;
-        let id = self.script.ids;
-        let script = self.state.script_of(&project);
-        let stay = script.is_some_and(|script| script.applied == modules.version);
-        let mut by_name = script.and_then(|script| script.images.clone()).unwrap_or_default();
-        if !stay {
-            // For new modules, image names are resolved again at their registries. If a registry does not answer, a service keeps its
-            // current image, which `disco service update` may have chosen.
-            by_name.extend(self.state.images_of_services(&project));
-        }
-        let images = KnownImages {
-            by_name,
-            stay,
-            volumes: self.state.volumes_of_images(&project),
-            // The modules of a plan have no version.
-            local_volumes: self.state.has_rules_of_kind_8(&project, modules.version == 0).then(|| self.state.local_volumes(&project)),
-            pushed: self.state.pushed_images().map(|(name, image)| (name.to_owned(), image.digest)).collect(),
-        };
-        self.effects.push_back(Effect::Script { id, call: ScriptCall { project, modules, term, hook, images } });
-        id
-    }
-
-    /// When the running hook's turn ends. `None`: another hook may be called now.
-    fn hooks_turn_ends(&self) -> Option<u64> {
-        let running = self.script.timetables.iter().filter_map(|timetable| timetable.running.as_ref());
-        running.map(Running::turn_ends).filter(|ends| *ends > self.now.mono).max()
     }
 
     pub(super) fn handle_scripted(&mut self, id: u64, outcome: Result<ScriptReport, String>) {
@@ -226,13 +239,5 @@ impl Replica {
         {
             self.with_timetable(at, |replica, timetable| replica.cannot_declare(timetable, why));
         }
-    }
-
-    pub(super) fn script_deadline(&self) -> Option<u64> {
-        let own = self.script.timetables.iter().filter_map(|timetable| self.timetable_deadline(timetable));
-        let waits =
-            |timetable: &Timetable| timetable.running.is_none() && (!timetable.queue.is_empty() || self.due_once(timetable).is_some());
-        let next_turn = self.hooks_turn_ends().filter(|_| self.script.timetables.iter().any(waits));
-        own.chain(next_turn).chain(self.questions_deadline()).min()
     }
 }

@@ -4,13 +4,14 @@
 //! call the functions that `configure` registered. If a call fails, the status shows the error. After a failure, `configure`, `leader` and
 //! timers are retried later.
 
-use super::{Running, json};
+use super::{Running, Scripting, json};
 use crate::logic::{
     replica::{
         Replica,
+        outbox::Outbox,
         propose::{NOT_YET, Refusal, no_room},
     },
-    state::{bounded, digest},
+    state::{State, bounded, digest},
 };
 use disco_model::{
     codec,
@@ -77,122 +78,122 @@ impl Timetable {
     fn script(&self) -> String {
         if self.project.is_first() { "the script".into() } else { format!("the script of project {}", self.project) }
     }
-}
-
-impl Replica {
-    /// Ends the project's executors and forgets what its script registered.
-    pub(super) fn reset_script(&mut self, timetable: &mut Timetable) {
-        self.end_executors(timetable.project.clone());
-        let Timetable { project, loaded, failing, event, dropped, .. } = std::mem::take(timetable);
-        *timetable = Timetable { project, loaded, failing, event, dropped, ..Timetable::default() };
-    }
-
-    pub(super) fn notice_new_modules(&mut self, timetable: &mut Timetable) {
-        let loaded = timetable.loaded.as_ref().map_or(0, |set| set.version);
-        let Some(script) = self.state.script_of(&timetable.project).filter(|script| script.version != loaded) else { return };
-        let modules = script.current().cloned().map(Arc::new);
-        if loaded != 0 {
-            self.reset_script(timetable);
-        }
-        timetable.loaded = modules;
-    }
 
     /// Queues the calls that timers, events and changed keys have triggered.
-    pub(super) fn queue_due_calls(&mut self, timetable: &mut Timetable) {
-        let now = self.now.mono;
+    pub(super) fn queue_due_calls(&mut self, state: &State, now: u64, outbox: &mut Outbox) {
         let mut due: Vec<(u32, String)> = Vec::new();
         // Event ids are ascending, and usually no event is new.
-        let seen = self.state.events.partition_point(|e| e.id <= timetable.event);
-        let new_events = self.state.events.iter().skip(seen);
-        for registration in &timetable.registered {
+        let seen = state.events.partition_point(|e| e.id <= self.event);
+        let new_events = state.events.iter().skip(seen);
+        for registration in &self.registered {
             let number = registration.number;
             match &registration.kind {
                 RegistrationKind::Every { interval_ms } => {
-                    let Some(at) = timetable.timers.get(&number).copied() else { continue };
+                    let Some(at) = self.timers.get(&number).copied() else { continue };
                     if at <= now {
-                        timetable.timers.insert(number, (at + interval_ms).max(now + 1));
+                        self.timers.insert(number, (at + interval_ms).max(now + 1));
                         due.push((number, "null".into()));
                     }
                 }
                 RegistrationKind::On { event } => {
-                    let matching = new_events.clone().filter(|e| e.name == *event).filter_map(|e| event_for_project(&timetable.project, e));
+                    let matching = new_events.clone().filter(|e| e.name == *event).filter_map(|e| event_for_project(&self.project, e));
                     due.extend(matching.map(|e| (number, json::event(&e))));
                 }
                 RegistrationKind::Key { name } => {
-                    let record = self.state.key(&timetable.project, name);
-                    if timetable.keys.get(name).is_some_and(|seen| *seen != record.map(|record| record.version)) {
+                    let record = state.key(&self.project, name);
+                    if self.keys.get(name).is_some_and(|seen| *seen != record.map(|record| record.version)) {
                         due.push((number, record.map_or("null".into(), |r| json::string(&String::from_utf8_lossy(&r.value)))));
                     }
                 }
             }
         }
-        if timetable.configured.is_some() {
-            timetable.event = self.state.next_event.saturating_sub(1);
+        if self.configured.is_some() {
+            self.event = state.next_event.saturating_sub(1);
         }
-        for (name, seen) in &mut timetable.keys {
-            *seen = self.state.key(&timetable.project, name).map(|record| record.version);
+        for (name, seen) in &mut self.keys {
+            *seen = state.key(&self.project, name).map(|record| record.version);
         }
         for (number, argument) in due {
-            self.enqueue(timetable, Hook::Registered { number, argument });
+            self.enqueue(Hook::Registered { number, argument }, outbox);
         }
     }
 
     /// Queues a call. A timer call is dropped if the previous one is still queued or running. If the queue is full, the oldest call is
     /// dropped.
-    fn enqueue(&mut self, timetable: &mut Timetable, hook: Hook) {
-        let running = timetable.running.iter().map(|running| &running.request);
-        let is_tick = matches!(&hook, Hook::Registered { number, .. } if timetable.timers.contains_key(number));
-        if is_tick && running.chain(&timetable.queue).any(|waiting| *waiting == hook) {
+    fn enqueue(&mut self, hook: Hook, outbox: &mut Outbox) {
+        let running = self.running.iter().map(|running| &running.request);
+        let is_tick = matches!(&hook, Hook::Registered { number, .. } if self.timers.contains_key(number));
+        if is_tick && running.chain(&self.queue).any(|waiting| *waiting == hook) {
             return;
         }
-        if timetable.queue.len() >= SCRIPT_CALLS_MAX {
-            let oldest = timetable.queue.iter().position(|hook| matches!(hook, Hook::Registered { .. }));
+        if self.queue.len() >= SCRIPT_CALLS_MAX {
+            let oldest = self.queue.iter().position(|hook| matches!(hook, Hook::Registered { .. }));
             let Some(oldest) = oldest else { return };
-            timetable.queue.remove(oldest);
-            timetable.dropped += 1;
-            if timetable.dropped.is_power_of_two() {
-                let text =
-                    format!("{} is too slow: {} of its calls were dropped so far in this term", timetable.script(), timetable.dropped);
-                self.log(Level::Warn, text);
+            self.queue.remove(oldest);
+            self.dropped += 1;
+            if self.dropped.is_power_of_two() {
+                let text = format!("{} is too slow: {} of its calls were dropped so far in this term", self.script(), self.dropped);
+                outbox.log(Level::Warn, text);
             }
         }
-        timetable.queue.push_back(hook);
+        self.queue.push_back(hook);
+    }
+}
+
+impl Scripting {
+    pub(super) fn notice_new_modules(&mut self, timetable: &mut Timetable, state: &State, outbox: &mut Outbox) {
+        let loaded = timetable.loaded.as_ref().map_or(0, |set| set.version);
+        let Some(script) = state.script_of(&timetable.project).filter(|script| script.version != loaded) else { return };
+        let modules = script.current().cloned().map(Arc::new);
+        if loaded != 0 {
+            self.reset_script(timetable, outbox);
+        }
+        timetable.loaded = modules;
+    }
+
+    /// Ends the project's executors and forgets what its script registered.
+    pub(super) fn reset_script(&mut self, timetable: &mut Timetable, outbox: &mut Outbox) {
+        self.end_executors(timetable.project.clone(), outbox);
+        let Timetable { project, loaded, failing, event, dropped, .. } = std::mem::take(timetable);
+        *timetable = Timetable { project, loaded, failing, event, dropped, ..Timetable::default() };
+    }
+
+    pub(super) fn timetable_deadline(&self, timetable: &Timetable, state: &State, now: u64) -> Option<u64> {
+        let unfinished = || {
+            let led = state.script_of(&timetable.project).is_some_and(|script| self.term <= Some(script.led_term));
+            timetable.loaded.as_ref().is_some_and(|set| timetable.configured != Some(set.version) || !led)
+        };
+        let retry = (timetable.running.is_none() && unfinished()).then_some(timetable.retry_at).filter(|at| *at > now);
+        timetable.timers.values().copied().chain(retry).min()
     }
 
     /// Returns `configure` or `leader` if one of them is due now. These two hooks run before all queued calls.
-    pub(super) fn due_once(&self, timetable: &Timetable) -> Option<Hook> {
-        let (term, set) = (self.script.term?, timetable.loaded.as_ref()?);
-        if self.now.mono < timetable.retry_at {
+    pub(super) fn due_once(&self, timetable: &Timetable, state: &State, now: u64) -> Option<Hook> {
+        let (term, set) = (self.term?, timetable.loaded.as_ref()?);
+        if now < timetable.retry_at {
             return None;
         }
         if timetable.configured != Some(set.version) {
             return Some(Hook::Configure);
         }
-        let script = self.state.script_of(&timetable.project)?;
+        let script = state.script_of(&timetable.project)?;
         (script.led_term < term && script.applied == set.version).then_some(Hook::Leader)
     }
+}
 
-    pub(super) fn timetable_deadline(&self, timetable: &Timetable) -> Option<u64> {
-        let unfinished = || {
-            let led = self.state.script_of(&timetable.project).is_some_and(|script| self.script.term <= Some(script.led_term));
-            timetable.loaded.as_ref().is_some_and(|set| timetable.configured != Some(set.version) || !led)
-        };
-        let retry = (timetable.running.is_none() && unfinished()).then_some(timetable.retry_at).filter(|at| *at > self.now.mono);
-        timetable.timers.values().copied().chain(retry).min()
-    }
-
+impl Replica {
     pub(super) fn hook_ended(&mut self, timetable: &mut Timetable, outcome: Result<ScriptReport, String>) {
         let Some(Running { request: hook, .. }) = timetable.running.take() else { return };
         match outcome {
             Err(error) if timetable.term_over.is_some() => {
-                self.log(Level::Warn, format!("{} failed in `follower()`: {error}", timetable.script()));
+                self.outbox.log(Level::Warn, format!("{} failed in `follower()`: {error}", timetable.script()));
             }
             Ok(_) if timetable.term_over.is_some() => {}
             Ok(report) => return self.hook_succeeded(timetable, hook, report),
             Err(error) => return self.hook_failed(timetable, hook, error),
         }
         if timetable.queue.is_empty() {
-            self.effects.push_back(Effect::ScriptEnd { project: Some(timetable.project.clone()) });
+            self.outbox.push(Effect::ScriptEnd { project: Some(timetable.project.clone()) });
         }
     }
 
@@ -273,7 +274,7 @@ impl Replica {
     }
 
     fn hook_failed(&mut self, timetable: &mut Timetable, hook: Hook, error: String) {
-        self.log(Level::Warn, format!("{} failed: {error}", timetable.script()));
+        self.outbox.log(Level::Warn, format!("{} failed: {error}", timetable.script()));
         if matches!(hook, Hook::Configure | Hook::Leader) {
             timetable.failures += 1;
             timetable.retry_at = self.now.mono + (RETRY_MS_MIN << (timetable.failures - 1).min(10)).min(RETRY_MS_MAX);
