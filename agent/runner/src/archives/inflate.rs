@@ -1,17 +1,11 @@
 //! Decompresses an image layer. A layer is compressed with gzip or zstd, or is uncompressed.
 
 use flate2::bufread::MultiGzDecoder;
-use ruzstd::decoding::{
-    BlockDecodingStrategy, FrameDecoder,
-    errors::{FrameDecoderError, ReadFrameHeaderError},
-};
 use std::io::{self, BufRead, Cursor, ErrorKind, Read};
 
 /// Unpacking zstd takes as much memory as the "window" that the compressor has chosen: up to 8 MiB at the usual levels, and 32 MiB at the
-/// highest level that common image builders use.
-const WINDOW_BYTES_MAX: u64 = 32 * 1024 * 1024;
-const GZIP: &[u8] = &[0x1f, 0x8b];
-const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+/// highest level that common image builders use. This is the logarithm of that size.
+const WINDOW_LOG_MAX: u32 = 25;
 
 /// Returns a reader that decompresses `from`.
 ///
@@ -20,54 +14,70 @@ const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 pub fn inflate<'a>(mut from: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut begin = Vec::new();
     (&mut from).take(4).read_to_end(&mut begin)?;
-    let (is_gzip, is_zstd) = (begin.starts_with(GZIP), begin.starts_with(ZSTD));
-    let whole = Cursor::new(begin).chain(from);
-    Ok(match () {
-        () if is_gzip => Box::new(MultiGzDecoder::new(whole)),
-        () if is_zstd => Box::new(Zstd::new(whole)),
-        () => Box::new(whole),
+    let whole = Cursor::new(begin.clone()).chain(from);
+    Ok(match begin[..] {
+        [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(whole)),
+        // The second form begins a skippable frame, which holds data for other programs, such as a table of contents (RFC 8878, 3.1.2).
+        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
+            let mut frames = zstd::Decoder::with_buffer(whole)?;
+            frames.window_log_max(WINDOW_LOG_MAX)?;
+            Box::new(Zstd(frames))
+        }
+        _ => Box::new(whole),
     })
 }
 
-/// Unpacks all frames of a zstd stream (RFC 8878).
-struct Zstd<R> {
-    from: R,
-    frame: FrameDecoder,
-}
-
-impl<R: BufRead> Zstd<R> {
-    fn new(from: R) -> Zstd<R> {
-        let mut frame = FrameDecoder::new();
-        frame.set_max_window_size(WINDOW_BYTES_MAX);
-        Zstd { from, frame }
-    }
-
-    /// Begins the next frame. Returns `false` if there are no more frames.
-    fn begin(&mut self) -> io::Result<bool> {
-        while !self.from.fill_buf()?.is_empty() {
-            match self.frame.reset(&mut self.from) {
-                Ok(()) => return Ok(true),
-                // Skippable frames hold data that is meant for other programs, such as a table of contents.
-                Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
-                    io::copy(&mut (&mut self.from).take(length.into()), &mut io::sink())?;
-                }
-                Err(error) => return Err(io::Error::new(ErrorKind::InvalidData, error.to_string())),
-            }
-        }
-        Ok(false)
-    }
-}
+/// Unpacks all frames of a zstd stream, and reports damaged or incomplete data as `InvalidData`.
+struct Zstd<R: BufRead>(zstd::Decoder<'static, R>);
 
 impl<R: BufRead> Read for Zstd<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.frame.can_collect() == 0 {
-            if !self.frame.is_finished() {
-                let decoded = self.frame.decode_blocks(&mut self.from, BlockDecodingStrategy::UptoBlocks(1));
-                decoded.map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
-            } else if !self.begin()? {
-                return Ok(0);
+        self.0.read(into).map_err(|error| match error.kind() {
+            ErrorKind::Other | ErrorKind::UnexpectedEof => io::Error::new(ErrorKind::InvalidData, error),
+            _ => error,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    fn unpacked(packed: &[u8]) -> Result<Vec<u8>, ErrorKind> {
+        let mut plain = Vec::new();
+        inflate(packed).and_then(|mut from| from.read_to_end(&mut plain)).map_err(|error| error.kind())?;
+        Ok(plain)
+    }
+
+    fn frame(plain: &[u8], window_log: u32) -> Vec<u8> {
+        let mut encoder = zstd::Encoder::new(Vec::new(), 1).expect("the level exists");
+        encoder.window_log(window_log).expect("zstd has such windows");
+        encoder.write_all(plain).expect("memory can be written");
+        encoder.finish().expect("memory can be written")
+    }
+
+    #[test]
+    fn zstd_is_read_frame_by_frame_and_must_not_end_inside_of_one() {
+        let skippable = [&0x184D_2A50_u32.to_le_bytes()[..], &3_u32.to_le_bytes(), b"toc"].concat();
+        let frames =
+            [(skippable.clone(), ""), (frame(b"one", 20), "one"), (skippable.clone(), ""), (frame(b"two", 20), "two"), (skippable, "")];
+        let (mut packed, mut plain) = (Vec::new(), Vec::new());
+        for (frame, text) in frames {
+            // With less than four bytes, the format is not known yet.
+            let cuts = (packed.len() + 1).max(4)..packed.len() + frame.len();
+            packed.extend(frame);
+            plain.extend(text.bytes());
+            assert_eq!(unpacked(&packed).as_ref(), Ok(&plain));
+            for cut in cuts {
+                assert_eq!(unpacked(&packed[..cut]), Err(ErrorKind::InvalidData), "{cut} bytes");
             }
         }
-        self.frame.read(into)
+    }
+
+    #[test]
+    fn a_frame_with_too_large_a_window_is_refused() {
+        assert_eq!(unpacked(&frame(b"one", WINDOW_LOG_MAX)), Ok(b"one".to_vec()));
+        assert_eq!(unpacked(&[frame(b"one", 20), frame(b"two", WINDOW_LOG_MAX + 1)].concat()), Err(ErrorKind::InvalidData));
     }
 }

@@ -209,6 +209,14 @@ fn every_package_comes_from_the_registry_or_this_repository() {
     }
 }
 
+/// `cargo install --git` reads the workspace's manifest, but not its `.cargo/config.toml`.
+#[test]
+fn the_build_needs_no_settings_for_cargo_and_no_protoc() {
+    assert!(!Path::new(ROOT).join(".cargo").exists(), "`cargo install --git` would build without these settings");
+    let generator = packages(&policy()).into_iter().find(|package| package.name == "protobuf-build");
+    assert!(generator.is_none_or(|package| package.source.is_none()), "the real protobuf-build needs a protoc; proto/raft replaces it");
+}
+
 #[test]
 fn the_stated_rust_version_is_the_newest_that_a_dependency_needs() {
     let number = |version: &str| -> Vec<u32> {

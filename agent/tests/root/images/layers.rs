@@ -9,7 +9,6 @@ use crate::images::{
 };
 use disco_model::digest::Digest;
 use disco_os::syscall;
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use std::{
     fs::{self, Metadata},
     os::unix::fs::{FileTypeExt, MetadataExt},
@@ -197,7 +196,7 @@ fn an_incomplete_layer_leaves_no_files() {
     });
     until("the second process ends", BOUND, || unpacking(false).is_none().then_some(()));
     assert_eq!(rig.layers().into_iter().collect::<Vec<_>>(), [format!("{}.new", name.hex())]);
-    let packed = compress_to_vec(plain, CompressionLevel::Fastest);
+    let packed = zstd::encode_all(plain, 1).expect("memory can be read");
     // Some programs append a table of contents in a skippable frame (RFC 8878, 3.1.2).
     let note = [&0x184D_2A50_u32.to_le_bytes()[..], &3_u32.to_le_bytes(), b"toc"].concat();
     rig.unpack(&[packed, note].concat(), name, &[], usize::MAX).expect("the remains of the killed process do no harm");

@@ -54,7 +54,7 @@ fn the_model_needs_no_operating_system() {
     let root = fs::read_to_string(Path::new(ROOT).join("agent/model/src/lib.rs")).expect("the crate exists");
     assert!(root.lines().any(|line| line == "#![no_std]"));
     // `#![no_std]` does not reach dependencies, so name those that are known to do without std.
-    let known = ["minicbor", "heapless", "hash32", "byteorder", "stable_deref_trait", "hex"];
+    let known = ["minicbor", "heapless", "hash32", "byteorder", "stable_deref_trait", "hex", "jiff", "jiff-core"];
     let others = below("disco-model", "normal,no-proc-macro").into_iter().filter(|name| !known.contains(&name.as_str()));
     assert_none("the model has a dependency that may need std", others.collect());
 }
