@@ -140,18 +140,38 @@ build_release() { release_of -p agent -p ctl && link_release disco discod; }
 # Builds target/bin/memprof in release mode, so that the measuring program does not slow the measurement down. memprof is built separately,
 # because in a combined build cargo would compile the crates of `disco` and `discod` with the features that memprof needs.
 build_memprof() { release_of -p memprof && link_release memprof; }
-release_of() {
+release_of() { static_build release "$@"; }
+# static_build PROFILE ARGUMENT ...
+static_build() {
     need_toolchain
     name_commit
     # A position-independent program would relocate its pointers at start, which takes a megabyte of private memory in each process.
     RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static -C relocation-model=static -C force-unwind-tables=no" \
-        cargo build --release --locked --target "$(host)" "$@" --bins
+        cargo build --profile "$1" --locked --target "$(host)" "${@:2}" --bins
 }
 link_release() {
     mkdir -p target/bin
     # These are links and not copies, so that they always point to the newest build.
     ln -sf "${@/#/../$(host)/release/}" target/bin/
 }
+
+# Links the programs for the examples into target/up: those in DISCO_BIN, or else a static build that takes little time. target/bin has only
+# releases, because the scripts that measure use that folder.
+build_for_examples() {
+    local from program
+    if [ -n "${DISCO_BIN-}" ]; then
+        from=$(realpath -m "$DISCO_BIN")
+    else
+        static_build quick -p agent -p ctl || return
+        from=$(realpath -m "${CARGO_TARGET_DIR:-target}/$(host)/quick")
+    fi
+    for program in disco discod; do [ -x "$from/$program" ] || die "there is no program $from/$program"; done
+    [ ! "$from" -ef target/up ] || return 0
+    mkdir -p target/up
+    ln -sfr "$from/disco" "$from/discod" target/up/
+}
+# Prints the path of the `disco` for the examples. An earlier scripts/up has put it in target/bin.
+examples_disco() { if [ -x "$root/target/up/disco" ]; then echo "$root/target/up/disco"; else echo "$root/target/bin/disco"; fi; }
 
 # bare_cluster BIN FOLDER: makes a cluster of three nodes in that new folder, without any service.
 bare_cluster() {
@@ -220,7 +240,7 @@ as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi; }
 disco_in() {
     local dir=$root/scripts/examples/$1 user=()
     [ ! -e "$dir/.disco" ] || [ -O "$dir/.disco" ] || user=(as_root)
-    "${user[@]}" "$root/target/bin/disco" --dir "$dir" "${@:2}"
+    "${user[@]}" "$(examples_disco)" --dir "$dir" "${@:2}"
 }
 
 # service_addresses EXAMPLE SERVICE: the addresses of its tasks, one host:port per line.
