@@ -220,7 +220,7 @@ fn run(options: &Options) -> Result<bool, Box<dyn Error>> {
                     }
                     if breaches.is_empty() { passed += 1 } else { failed += 1 }
                 }
-                for note in loose_budget_notes(&budgets, &outcomes)? {
+                for note in budget_notes(&budgets, &outcomes)? {
                     eprintln!("note: {note}");
                 }
                 all.extend(outcomes);
@@ -242,14 +242,14 @@ fn run(options: &Options) -> Result<bool, Box<dyn Error>> {
     Ok(failed == 0)
 }
 
-/// Messages about budgets that are far above what was measured.
-fn loose_budget_notes(budgets: &Budgets, outcomes: &[Outcome]) -> Result<Vec<String>, BudgetError> {
+/// Messages about peaks above their budgets, and about budgets far above what was measured.
+fn budget_notes(budgets: &Budgets, outcomes: &[Outcome]) -> Result<Vec<String>, BudgetError> {
     let mut largest: BTreeMap<&str, u64> = BTreeMap::new();
     for outcome in outcomes {
         let most = largest.entry(outcome.phase).or_default();
         *most = budgets.of(outcome.phase)?.counted(&outcome.measured).max(*most);
     }
-    let note = |(phase, most)| Ok(budgets.of(phase)?.loose_budget_note(phase, most));
+    let note = |(phase, most)| Ok(budgets.of(phase)?.note(phase, most));
     largest.into_iter().map(note).filter_map(Result::transpose).collect()
 }
 

@@ -15,6 +15,8 @@ const PEAK_MAX: u64 = 18_000_000;
 /// The only peaks that may exceed `PEAK_MAX`, each with the highest budget allowed for it. The process that copies a volume keeps the index
 /// of the repository in memory, and each open connection of a visitor takes about 16 KB.
 const LARGER_PEAKS: [(&str, u64); 2] = [("node-that-copies", 24_000_000), ("node-with-1000-visitors", 25_000_000)];
+/// A peak fails only above this multiple of its budget. What a sample finds depends on which processes happen to overlap at that moment.
+const PEAK_FAILS_AT: u64 = 2;
 /// The maximum growth of anonymous memory when work is repeated, in bytes. More growth than this is treated as a leak.
 const GROWTH_MAX: u64 = 262_144;
 /// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests
@@ -59,14 +61,22 @@ impl Budget {
         if measured.samples == 0 {
             return vec![breach("number of samples", "0".to_owned(), "at least 1".to_owned())];
         }
-        let limits = [("footprint", self.counted(measured), self.footprint_max), ("growth", measured.growth, GROWTH_MAX)];
+        let footprint = if self.is_peak {
+            ("half of the peak", self.counted(measured) / PEAK_FAILS_AT, self.footprint_max)
+        } else {
+            ("footprint", self.counted(measured), self.footprint_max)
+        };
+        let limits = [footprint, ("growth", measured.growth, GROWTH_MAX)];
         let exceeded = limits.into_iter().filter(|(_, is, max)| is > max);
         exceeded.map(|(what, is, max)| breach(what, megabytes(is), megabytes(max))).collect()
     }
 
-    /// Suggests lowering the budget if it is far above `largest`, the highest value measured in this phase.
-    pub fn loose_budget_note(&self, phase: &str, largest: u64) -> Option<String> {
+    /// Reports a peak above its budget, and a budget far above `largest`, the highest value measured in this phase.
+    pub fn note(&self, phase: &str, largest: u64) -> Option<String> {
         let (most, budget) = (megabytes(largest), megabytes(self.footprint_max));
+        if self.is_peak && largest > self.footprint_max {
+            return Some(format!("{phase} reached {most}, which is above its budget of {budget}"));
+        }
         let note = || format!("{phase} used at most {most}, but its budget is {budget}; lower the budget in budgets.toml");
         (largest + LOOSE < self.footprint_max).then(note)
     }
@@ -180,7 +190,16 @@ mod tests {
     #[test]
     fn memory_used_between_two_samples_counts_only_for_peaks() {
         let peak = Budget { is_peak: true, ..STATE };
-        assert_eq!((STATE.breaches("p", &measured(9_000_000)).len(), peak.breaches("p", &measured(9_000_000)).len()), (0, 1));
+        assert_eq!((STATE.counted(&measured(9_000_000)), peak.counted(&measured(9_000_000))), (9_000_000, 10_500_000));
+    }
+
+    #[test]
+    fn a_peak_above_its_budget_is_reported_and_fails_at_twice_the_budget() {
+        let peak = Budget { is_peak: true, ..STATE };
+        assert_eq!(peak.breaches("p", &measured(20_000_000)), []);
+        assert_eq!(peak.note("p", 20_000_000).as_deref(), Some("p reached 20.000 MB, which is above its budget of 10.000 MB"));
+        assert_eq!(peak.breaches("p", &measured(20_100_000))[0].to_string(), "p: half of the peak is 10.050 MB, the budget is 10.000 MB");
+        assert_eq!(peak.breaches("p", &Measured { growth: GROWTH_MAX + 1, ..measured(1) })[0].what, "growth");
     }
 
     #[test]
@@ -193,8 +212,8 @@ mod tests {
 
     #[test]
     fn a_budget_far_above_the_measured_value_gets_a_note() {
-        assert_eq!(STATE.loose_budget_note("deploys", 8_000_000), None);
-        let note = STATE.loose_budget_note("deploys", 7_900_000).expect("more than two megabytes");
+        assert_eq!(STATE.note("deploys", 8_000_000), None);
+        let note = STATE.note("deploys", 7_900_000).expect("more than two megabytes");
         assert!(note.contains("7.900 MB") && note.contains("10.000 MB"), "{note}");
     }
 

@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 /// Time limit for one step of a healthy cluster. It is long enough even if load makes the machine ten times slower.
 pub const BOUND: Duration = Duration::from_secs(200);
 
+/// Most conditions of [`wait_until`] run `disco`. Without a pause, one waiting test would take a whole core from the others.
+const BETWEEN_COMMANDS: Duration = Duration::from_millis(100);
+
 /// Calls `look` until it returns a value.
 ///
 /// # Panics
@@ -31,6 +34,11 @@ pub fn wait_until(within: Duration, what: &str, mut condition: impl FnMut() -> b
     let until = Instant::now() + within;
     while !condition() {
         assert!(Instant::now() < until, "not within {within:?}: {what}\n{}", explain());
-        std::thread::yield_now();
+        std::thread::park_timeout(BETWEEN_COMMANDS);
     }
+}
+
+/// Waits until the condition is true, for at most [`BOUND`].
+pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    until(what, BOUND, || holds().then_some(()));
 }

@@ -21,8 +21,8 @@ use tempfile::TempDir;
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts");
 const ARCH: &str = std::env::consts::ARCH;
 
-/// The release that all tests here install.
-static RELEASE: LazyLock<PathBuf> = LazyLock::new(|| make_release("release"));
+/// The release that the tests here install. Each test may run in a process of its own, so the folder has the name of the first test.
+static RELEASE: LazyLock<PathBuf> = LazyLock::new(|| make_release(&std::thread::current().name().unwrap_or("release").replace(':', "-")));
 
 /// Makes a release for this machine's architecture in a folder with this name.
 fn make_release(name: &str) -> PathBuf {

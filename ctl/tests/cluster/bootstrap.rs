@@ -14,6 +14,7 @@ use std::{
     sync::mpsc::{Receiver, channel},
     time::{Duration, Instant},
 };
+use testkit::wait::eventually;
 
 /// Time limit for one step. It allows for a machine that is ten times slower than an idle one.
 const LONG: Duration = Duration::from_secs(300);
@@ -71,14 +72,6 @@ fn kill_all(project: &Cluster) {
         project.kill_if_owned(pid);
     }
     eventually("every process is gone", || processes_in(&project.dir()).is_empty());
-}
-
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < LONG, "not within {LONG:?}: {what}");
-        std::thread::yield_now();
-    }
 }
 
 /// A running command that keeps printing until it is stopped. `lines` receives its output.

@@ -6,13 +6,8 @@ use disco_model::{
     query::LaunchRequest,
 };
 use disco_provider::{FirstLaunch, Provider, ProviderError, carry_out, first_operation};
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
-
-/// How long to wait for a change to become visible.
-const BOUND: Duration = Duration::from_secs(200);
+use std::{collections::BTreeMap, time::Duration};
+use testkit::wait::eventually;
 
 /// The environment in which a provider is tested, for one cluster.
 pub trait Stage: Sync {
@@ -51,16 +46,8 @@ fn seen(stage: &impl Stage, id: &str) -> Option<InstanceSeen> {
     stage.provider().describe().expect("the provider answers").into_iter().find(|seen| seen.id == id)
 }
 
-fn until(what: &str, mut look: impl FnMut() -> bool) {
-    let deadline = Instant::now() + BOUND;
-    while !look() {
-        assert!(Instant::now() < deadline, "not within {BOUND:?}: {what}");
-        std::thread::park_timeout(Duration::from_millis(20));
-    }
-}
-
 fn is(stage: &impl Stage, id: &str, state: InstanceState) {
-    until(&format!("{id} is {state:?}"), || seen(stage, id).is_some_and(|seen| seen.state == state));
+    eventually(&format!("{id} is {state:?}"), || seen(stage, id).is_some_and(|seen| seen.state == state));
 }
 
 fn a_repeated_launch_creates_one_instance(stage: &impl Stage) {
@@ -69,7 +56,7 @@ fn a_repeated_launch_creates_one_instance(stage: &impl Stage) {
     assert_ne!(first.id, second.id);
     assert_eq!(stage.provider().launch_first(&stage.first()).expect("the instance exists"), first);
     assert_eq!(stage.provider().launch(&stage.request(2)).expect("the instance exists"), second);
-    until("two instances are billed", || stage.billed() == 2);
+    eventually("two instances are billed", || stage.billed() == 2);
 }
 
 pub fn a_launch_whose_answer_was_lost_can_be_repeated(stage: &impl Stage) {
@@ -77,12 +64,12 @@ pub fn a_launch_whose_answer_was_lost_can_be_repeated(stage: &impl Stage) {
     let request = stage.request(2);
     let mut launched = None;
     // Repeat the launch until it is answered, as the leader does.
-    until("the launch is answered", || {
+    eventually("the launch is answered", || {
         launched = stage.provider().launch(&request).ok();
         launched.is_some()
     });
     assert_eq!(stage.provider().launch(&request).ok(), launched);
-    until("one instance is billed", || stage.billed() == 1);
+    eventually("one instance is billed", || stage.billed() == 1);
 }
 
 pub fn simultaneous_launches_create_one_instance(stage: &impl Stage) {
@@ -91,7 +78,7 @@ pub fn simultaneous_launches_create_one_instance(stage: &impl Stage) {
         launches.into_iter().map(|launch| launch.join().expect("the thread does not panic").expect("the instance is launched").id).collect()
     });
     assert!(launched.iter().all(|id| *id == launched[0]), "{launched:?}");
-    until("one instance is billed", || stage.billed() == 1);
+    eventually("one instance is billed", || stage.billed() == 1);
 }
 
 fn a_new_provider_lists_existing_instances(stage: &impl Stage) {
@@ -129,7 +116,7 @@ fn a_repeated_stop_or_start_succeeds(stage: &impl Stage) {
     }
     is(stage, &launched.id, InstanceState::Running);
     assert_eq!(stage.provider().launch(&stage.request(2)).expect("the instance exists").id, launched.id);
-    until("one instance is billed", || stage.billed() == 1);
+    eventually("one instance is billed", || stage.billed() == 1);
 }
 
 fn a_terminated_instance_cannot_be_started(stage: &impl Stage) {
@@ -138,8 +125,8 @@ fn a_terminated_instance_cannot_be_started(stage: &impl Stage) {
     for _ in 0..2 {
         stage.provider().terminate(&launched.id).expect("the instance is terminated");
     }
-    until("no instance is billed", || stage.billed() == 0);
-    until("the instance has ended", || seen(stage, &launched.id).is_none_or(|seen| seen.state == InstanceState::Terminated));
+    eventually("no instance is billed", || stage.billed() == 0);
+    eventually("the instance has ended", || seen(stage, &launched.id).is_none_or(|seen| seen.state == InstanceState::Terminated));
     for call in [ProviderCall::Launch(stage.request(2)), ProviderCall::Start { id: launched.id.clone() }] {
         let outcome = carry_out(&*stage.provider(), &call);
         assert!(matches!(outcome, Provided::Failed { final_: true, .. }), "{call:?}: {outcome:?}");
@@ -193,5 +180,5 @@ fn an_unknown_instance_is_named_in_the_error(stage: &impl Stage) {
         Provided::Done,
         "terminating a nonexistent instance must succeed"
     );
-    until("one instance is billed", || stage.billed() == 1);
+    eventually("one instance is billed", || stage.billed() == 1);
 }

@@ -1,5 +1,5 @@
 //! Measures how much memory the leader takes while it launches three machines in the test cloud. The leader runs the release build.
-//! `memprof/budgets.toml` has the limit. DISCO_BIN must name the folder of the release build: `scripts/test aws` sets it.
+//! `memprof/budgets.toml` has the limit. DISCO_BIN must name the folder of the release build: `scripts/test machines` sets it.
 
 use crate::on_aws::cloud::{Cloud, Project};
 use memprof::{Budgets, Measured, Sampler};
@@ -15,7 +15,7 @@ fn a_leader_that_launches_three_machines_stays_within_its_budget() {
     let project = Project::new(&cloud).with(&fs::canonicalize(bin.join("disco")).expect("the program exists"));
     project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(1)"));
     project.ok(&["bootstrap", "--yes"]);
-    let leader = Sampler::start(daemon());
+    let leader = Sampler::start(daemon(&cloud));
     project.ok(&["scale", "4"]);
     let measured = Measured::of(&leader.finish());
     println!(
@@ -38,10 +38,13 @@ fn mega(bytes: u64) -> f64 {
 
 /// Returns the process id of the daemon on the cluster's only machine. The function compares the whole command line, to tell the daemon
 /// apart from its script executor, which runs the same program.
-fn daemon() -> u32 {
+fn daemon(cloud: &Cloud) -> u32 {
+    // Other tests have machines too, each with its own namespace for process ids.
+    let machine = cloud.prints(&cloud.instances()[0].id, "readlink /proc/self/ns/pid");
     let installed = |pid: &u32| {
         let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         words == b"/usr/local/bin/discod\0--config\0/etc/disco/disco.toml\0"
+            && fs::read_link(format!("/proc/{pid}/ns/pid")).is_ok_and(|is| is == Path::new(machine.trim()))
     };
     let all = fs::read_dir(Path::new("/proc")).expect("proc(5)").flatten();
     let found: Vec<u32> = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(installed).collect();
