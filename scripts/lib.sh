@@ -48,7 +48,7 @@ need_python() {
 
 # sim ARGUMENT ...: runs the simulator with an optimized core, which simulates three times as many histories per second. Other tests use an
 # unoptimized core, which compiles three times as fast.
-sim() { cargo test --config 'profile.dev.package.disco-core.opt-level=1' --workspace --locked --test sim -- "$@"; }
+sim() { cargo test --config=profile.dev.package.disco-{core,model}.opt-level=1 --workspace --locked --test sim -- "$@"; }
 
 # chaos ARGUMENT ...: runs the chaos test, if possible in network namespaces.
 chaos() {

@@ -1,5 +1,5 @@
 //! Tests clusters on existing machines: `disco` logs in over a real sshd and installs real nodes. Needs root and Debian's packages
-//! (`scripts/test hosts`).
+//! (`scripts/test machines`).
 
 mod lab;
 mod logins;

@@ -3,7 +3,7 @@
 //! During an upgrade, members with different builds apply the same entries. Once their states differ, they stay different. So until
 //! `State::allows` returns true for a new build's kind, that build must apply existing commands exactly as before.
 //!
-//! `DISCO_RECORD=log cargo test --workspace --locked --test commands` writes the log of the newest kind. Do this once, when a release is
+//! `DISCO_RECORD=log cargo test --workspace --locked --test rules commands` writes the log of the newest kind. Do this once, when a release is
 //! made. The file never changes afterwards.
 
 use crate::commands::{

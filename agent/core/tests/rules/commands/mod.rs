@@ -16,7 +16,7 @@ use std::{fmt::Debug, fs};
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rules/commands/commands.txt");
 /// The newest kind of command that has been released, and the fingerprint of `commands.txt`. Both change only when a release is made. At
-/// that time, run `DISCO_RECORD=commands cargo test --workspace --locked --test commands` to add the lines of the new kind.
+/// that time, run `DISCO_RECORD=commands cargo test --workspace --locked --test rules commands` to add the lines of the new kind.
 const RELEASED: (u32, u64) = (7, 0x427e_1fcb_5fd1_db8c);
 
 const HOW_TO_ADD: &str = "\
