@@ -28,7 +28,7 @@ use tonic::{Status, body::Body};
 use crate::{
     callback::{CallbackId, Callbacks},
     dial::dial,
-    explain::explain,
+    explain::{Cause, TransportError, explain},
     io::{HyperIo, SmolTimer, Spawner, with_timeout},
     is_streaming,
     tls::{SERVER_NAME, Session, session_of},
@@ -97,7 +97,7 @@ enum Target {
 #[derive(Default)]
 struct State {
     connection: Option<Connection>,
-    last_failure: String,
+    last_failure: Option<Cause>,
 }
 
 #[derive(Clone)]
@@ -110,7 +110,7 @@ struct Connection {
 }
 
 struct ConnectionEnd {
-    cause: OnceLock<String>,
+    cause: OnceLock<Cause>,
     /// Nothing is ever sent on this channel. It closes when `cause` is set, which wakes the receivers.
     end_receiver: smol::channel::Receiver<()>,
 }
@@ -244,7 +244,7 @@ impl Shared {
                     }
                     let cause = connection.cause(error.error()).await;
                     self.forget_if_ended(&connection).await;
-                    return Err(call_failed(&self.address, &connection.ended, &cause));
+                    return Err(call_failed(&self.address, &connection.ended, cause));
                 }
             }
         }
@@ -258,26 +258,26 @@ impl Shared {
             return Ok(connection.clone());
         }
         // Another call tried to connect and failed while this one was waiting for the lock. Return the same error instead of trying again.
-        if self.failures.load(Ordering::Acquire) != failures_before {
-            return Err(self.unreachable(&state.last_failure));
+        if let Some(cause) = state.last_failure.as_ref().filter(|_| self.failures.load(Ordering::Acquire) != failures_before) {
+            return Err(self.unreachable(cause.clone()));
         }
         let connected = with_timeout(self.limits.connect_timeout, self.connect()).await;
-        match connected.unwrap_or_else(|| Err(format!("no answer within {} s", self.limits.connect_timeout.as_secs_f32()))) {
+        match connected.unwrap_or_else(|| Err(format!("no answer within {} s", self.limits.connect_timeout.as_secs_f32()).into())) {
             Ok(connection) => {
                 state.connection = Some(connection.clone());
                 Ok(connection)
             }
             Err(why) => {
                 state.connection = None;
-                state.last_failure.clone_from(&why);
+                state.last_failure = Some(why.clone());
                 self.failures.fetch_add(1, Ordering::AcqRel);
-                Err(self.unreachable(&why))
+                Err(self.unreachable(why))
             }
         }
     }
 
-    fn unreachable(&self, why: &str) -> Status {
-        Status::unavailable(format!("cannot reach {}: {why}", self.address))
+    fn unreachable(&self, cause: Cause) -> Status {
+        TransportError { is_unsent: true, cause }.into_status(format_args!("cannot reach {}", self.address))
     }
 
     async fn forget(&self, connection: &Connection) {
@@ -293,12 +293,12 @@ impl Shared {
         }
     }
 
-    async fn connect(&self) -> Result<Connection, String> {
+    async fn connect(&self) -> Result<Connection, Cause> {
         let (tls, socket): (_, Async<TcpStream>) = match &self.target {
             Target::Tcp(tls) => (tls, dial(&self.address).await?),
             Target::Callback(tls, callbacks, requests) => {
                 let mut id = CallbackId::default();
-                tls.crypto_provider().secure_random.fill(&mut id).map_err(|_| "cannot get random numbers from the kernel")?;
+                tls.crypto_provider().secure_random.fill(&mut id).map_err(|_| "cannot get random numbers from the kernel".to_owned())?;
                 (tls, callbacks.request(requests, id).await?)
             }
             Target::Unix(path) => {
@@ -313,7 +313,7 @@ impl Shared {
         self.start_http2(stream, Some(session)).await
     }
 
-    async fn start_http2<IO>(&self, io: IO, session: Option<Session>) -> Result<Connection, String>
+    async fn start_http2<IO>(&self, io: IO, session: Option<Session>) -> Result<Connection, Cause>
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -335,7 +335,7 @@ impl Shared {
             .0
             .spawn(async move {
                 let cause = match connection.await {
-                    Ok(()) => "the other side closed the connection".to_owned(),
+                    Ok(()) => "the other side closed the connection".to_owned().into(),
                     Err(error) => explain(&error),
                 };
                 let _ = connection_end.cause.set(cause);
@@ -348,17 +348,18 @@ impl Shared {
 
 impl Connection {
     /// Returns why a call failed. If the connection has ended, this is the error that ended it. Otherwise it is the call's own error.
-    async fn cause(&self, error: &hyper::Error) -> String {
+    async fn cause(&self, error: &hyper::Error) -> Cause {
         let _ = with_timeout(CAUSE_WAIT, self.ended.end_receiver.recv()).await;
         self.ended.cause.get().cloned().unwrap_or_else(|| explain(error))
     }
 }
 
 /// Builds the error for a failed call. The message says whether the connection was lost or only this call failed.
-fn call_failed(address: &str, end: &ConnectionEnd, why: &str) -> Status {
+fn call_failed(address: &str, end: &ConnectionEnd, cause: Cause) -> Status {
+    let error = TransportError { is_unsent: false, cause };
     match end.cause.get() {
-        Some(_) => Status::unavailable(format!("lost the connection to {address}: {why}")),
-        None => Status::unavailable(format!("the call to {address} failed: {why}")),
+        Some(_) => error.into_status(format_args!("lost the connection to {address}")),
+        None => error.into_status(format_args!("the call to {address} failed")),
     }
 }
 
@@ -433,7 +434,7 @@ impl http_body::Body for ResponseBody {
         match Pin::new(&mut this.body).poll_frame(cx) {
             Poll::Ready(Some(Err(error))) => {
                 let cause = this.ended.cause.get().cloned().unwrap_or_else(|| explain(&error));
-                Poll::Ready(Some(Err(call_failed(&this.address, &this.ended, &cause))))
+                Poll::Ready(Some(Err(call_failed(&this.address, &this.ended, cause))))
             }
             Poll::Ready(Some(Ok(frame))) => Poll::Ready(Some(Ok(frame))),
             Poll::Ready(None) => Poll::Ready(None),

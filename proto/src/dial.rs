@@ -16,7 +16,7 @@ pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, String> {
                 let _ = socket.get_ref().set_nodelay(true);
                 return Ok(socket);
             }
-            Err(error) => why = explain(&error),
+            Err(error) => why = explain(&error).to_string(),
         }
     }
     Err(why)

@@ -1,19 +1,78 @@
-//! Turns a connection error into a short, human-readable text.
+//! Turns a connection error into its cause: a few words for people, and what callers decide on.
 //!
 //! An error is a chain of wrapped errors (hyper → h2 → io → rustls), and each layer repeats the error below it in debug form. The innermost
 //! error is the cause, so this module reports only that one.
 
-use std::{error::Error, io};
+use std::{error::Error, fmt, io, sync::Arc};
 
 use rustls::{AlertDescription, CertificateError, Error as TlsError};
+use tonic::Status;
 
-/// The prefix of the error text when this side rejected the peer's certificate for any reason other than expiry.
-pub const WE_REJECTED_PEER_CERTIFICATE: &str = "its certificate is refused";
-/// The prefix of the error text when the peer rejected our certificate.
-pub const PEER_REJECTED_OUR_CERTIFICATE: &str = "it refuses our certificate";
+/// Why a connection could not be made, or has ended.
+#[derive(Clone, Debug)]
+pub struct Cause {
+    words: String,
+    pub rejected: Option<Rejected>,
+}
+
+/// Whose certificate a handshake has failed on.
+#[derive(Clone, Debug)]
+pub enum Rejected {
+    /// The peer has rejected our certificate.
+    Ours,
+    /// We have rejected the peer's certificate for a reason other than expiry. The value is the error of our own verifier.
+    Theirs(Option<Arc<dyn Error + Send + Sync>>),
+}
+
+impl From<String> for Cause {
+    fn from(words: String) -> Cause {
+        Cause { words, rejected: None }
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.words)
+    }
+}
+
+/// A call has failed on this side of the network. A [`crate::Channel`] makes it the source of the call's status.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{cause}")]
+pub struct TransportError {
+    /// There was no connection, so the peer has certainly not received the request.
+    pub is_unsent: bool,
+    pub cause: Cause,
+}
+
+impl TransportError {
+    /// `None` for a status that the peer has sent, whatever its message says.
+    pub fn of(status: &Status) -> Option<&TransportError> {
+        status.source()?.downcast_ref()
+    }
+
+    /// The error with which our verifier has rejected the peer's certificate.
+    pub fn verdict<E: Error + 'static>(status: &Status) -> Option<&E> {
+        match &TransportError::of(status)?.cause.rejected {
+            Some(Rejected::Theirs(Some(error))) => error.downcast_ref(),
+            _ => None,
+        }
+    }
+
+    pub fn rejected(status: &Status) -> Option<&Rejected> {
+        TransportError::of(status)?.cause.rejected.as_ref()
+    }
+
+    /// Builds the status of the call. `what` is the beginning of its message.
+    pub fn into_status(self, what: fmt::Arguments<'_>) -> Status {
+        let mut status = Status::unavailable(format!("{what}: {self}"));
+        status.set_source(Arc::new(self));
+        status
+    }
+}
 
 /// The root cause of `error`, in a few words.
-pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn explain(error: &(dyn Error + 'static)) -> Cause {
     let mut cause = error;
     loop {
         if let Some(tls) = cause.downcast_ref::<TlsError>() {
@@ -21,7 +80,7 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
         }
         // When a peer is killed, it sends no `close_notify` alert, and rustls reports that with a long message. Use only the error's kind.
         if let Some(io) = cause.downcast_ref::<io::Error>().filter(|io| io.kind() == io::ErrorKind::UnexpectedEof) {
-            return explain_io(io);
+            return explain_io(io).into();
         }
         // An io::Error can wrap another error, but its `source()` skips the wrapped error. So get the wrapped error with `get_ref`.
         let inner = cause.downcast_ref::<io::Error>().and_then(|e| e.get_ref()).map(|e| e as &(dyn Error + 'static));
@@ -31,9 +90,9 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
         }
     }
     if let Some(io) = cause.downcast_ref::<io::Error>() {
-        return explain_io(io);
+        return explain_io(io).into();
     }
-    cause.to_string()
+    cause.to_string().into()
 }
 
 fn explain_io(error: &io::Error) -> String {
@@ -48,12 +107,17 @@ fn explain_io(error: &io::Error) -> String {
     }
 }
 
-fn explain_tls(error: &TlsError) -> String {
+fn explain_tls(error: &TlsError) -> Cause {
+    let theirs = |why: &dyn fmt::Display, verdict| Cause {
+        words: format!("its certificate is refused: {why}"),
+        rejected: Some(Rejected::Theirs(verdict)),
+    };
+    let ours = |why: &str| Cause { words: format!("it refuses our certificate{why}"), rejected: Some(Rejected::Ours) };
     match error {
-        TlsError::InvalidCertificate(CertificateError::Other(other)) => format!("{WE_REJECTED_PEER_CERTIFICATE}: {other}"),
-        TlsError::InvalidCertificate(CertificateError::Expired) => "its certificate has expired".into(),
-        TlsError::InvalidCertificate(why) => format!("{WE_REJECTED_PEER_CERTIFICATE}: {why}"),
-        TlsError::AlertReceived(AlertDescription::CertificateExpired) => format!("{PEER_REJECTED_OUR_CERTIFICATE}: expired"),
+        TlsError::InvalidCertificate(CertificateError::Other(other)) => theirs(other, Some(other.0.clone())),
+        TlsError::InvalidCertificate(CertificateError::Expired) => "its certificate has expired".to_owned().into(),
+        TlsError::InvalidCertificate(why) => theirs(why, None),
+        TlsError::AlertReceived(AlertDescription::CertificateExpired) => ours(": expired"),
         TlsError::AlertReceived(
             AlertDescription::BadCertificate
             | AlertDescription::CertificateUnknown
@@ -62,8 +126,8 @@ fn explain_tls(error: &TlsError) -> String {
             | AlertDescription::UnknownCA
             // RFC 8446, 6.2: a peer also sends this when it cannot verify a signature.
             | AlertDescription::DecryptError,
-        ) => PEER_REJECTED_OUR_CERTIFICATE.into(),
-        TlsError::InvalidMessage(_) => "it does not speak TLS".into(),
-        other => other.to_string(),
+        ) => ours(""),
+        TlsError::InvalidMessage(_) => "it does not speak TLS".to_owned().into(),
+        other => other.to_string().into(),
     }
 }

@@ -9,6 +9,7 @@
 mod admission;
 mod callback;
 mod channel;
+pub mod compat;
 mod connection;
 mod dial;
 pub mod download;
@@ -27,7 +28,7 @@ pub mod wire;
 pub use admission::CallerStatusHandle;
 pub use callback::{CallbackId, Callbacks};
 pub use channel::{Channel, ChannelLimits};
-pub use explain::{PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE};
+pub use explain::{Cause, Rejected, TransportError};
 pub use handshake::LINK_GREETING;
 pub use io::{HyperIo, SmolTimer, Spawner, poll_read_scratch, with_timeout};
 pub use limits::{Caller, CheckFreeMemory, FreeMemory, IdentifyCaller, ServerLimits, TakeLink};

@@ -249,6 +249,7 @@ fn the_error_names_the_address_of_a_dead_server_and_the_channel_reconnects() {
         assert!(error.message().contains(&address.to_string()), "{}", error.message());
         let error = channel.admin_client().read(question("hello")).await.expect_err("the server is closed");
         assert_eq!(error.message(), format!("cannot reach {address}: connection refused (nothing listens there)"));
+        assert!(proto::TransportError::of(&error).is_some_and(|error| error.is_unsent), "{error:?}");
         stage.listen_at(address, limits());
         channel.admin_client().read(question("hello")).await.expect("connects again");
     });

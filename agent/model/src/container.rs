@@ -2,6 +2,7 @@
 
 use super::{
     digest::Digest,
+    image_volumes::VolumesFrom,
     surroundings::Surroundings,
     units::{self, option},
 };
@@ -90,9 +91,9 @@ pub struct ContainerSpec {
     /// `None`: the image was not asked, because the service was declared with an earlier release.
     #[n(24)]
     pub image_volumes: Option<ImageVolumes>,
-    /// Services whose mounts this container gets too, as written in cluster.js: `app` or `app:ro`. `mounts` has the result.
+    /// Services whose mounts this container gets too. `mounts` has the result.
     #[n(25)]
-    pub volumes_from: Option<Vec<String>>,
+    pub volumes_from: Option<Vec<VolumesFrom>>,
     /// Folders of the node that other services write to, and that overlap with folders of this container. They tie it to their node.
     #[n(26)]
     pub shares: Option<Vec<String>>,
@@ -232,7 +233,7 @@ impl ContainerSpec {
             option("image", [image.to_string()]),
             option("entrypoint", entrypoint.clone().unwrap_or_default()),
             option("volumes", mounts.iter().map(Mount::to_string)),
-            option("volumes_from", volumes_from.clone().unwrap_or_default()),
+            option("volumes_from", volumes_from.iter().flatten().map(VolumesFrom::to_string)),
             option("image_volumes", (*image_volumes == Some(ImageVolumes::Off)).then(|| "false".into())),
             option("shares", shares.clone().unwrap_or_default()),
             option("tmpfs", tmpfs.iter().map(with_options)),

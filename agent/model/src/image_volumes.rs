@@ -68,11 +68,11 @@ pub fn volume_name(service: &str, path: &str) -> String {
 pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<String>) -> Result<(), String> {
     let mut open: Vec<&str> = services.keys().copied().collect();
     while !open.is_empty() {
-        let is_ready = |name: &&str| sources(services[name]).iter().all(|(source, _)| !open.contains(&source.as_str()));
+        let is_ready = |name: &&str| sources(services[name]).iter().all(|source| !open.contains(&source.service.as_str()));
         let at = open.iter().position(is_ready).ok_or_else(|| format!("service `{}`: `volumes_from` leads in a circle", open[0]))?;
         let name = open.remove(at);
         let (mut borrowed, mut after) = (Vec::new(), Vec::new());
-        for (source, read_only) in sources(services[name]) {
+        for VolumesFrom { service: source, read_only } in sources(services[name]) {
             let missing = || format!("service `{name}`: `volumes_from` names `{source}`, which is no service with an image");
             let other = services.get(source.as_str()).and_then(|spec| spec.container.as_ref()).ok_or_else(missing)?;
             let borrow = |mount: &Mount| Mount {
@@ -120,10 +120,32 @@ pub fn roaming<'a>(services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>
     services.filter(|(name, spec)| spec.container.as_ref().is_some_and(|one| is_roaming(name, one))).map(|(name, _)| name.clone()).collect()
 }
 
-/// The services of `volumes_from`, and whether their mounts become read-only.
-fn sources(spec: &ServiceSpec) -> Vec<(String, bool)> {
-    let written = spec.container.iter().flat_map(|container| container.volumes_from.iter().flatten());
-    written.map(|text| (text.split(':').next().unwrap_or_default().to_owned(), text.ends_with(":ro"))).collect()
+fn sources(spec: &ServiceSpec) -> Vec<VolumesFrom> {
+    spec.container.iter().flat_map(|container| container.volumes_from.iter().flatten()).cloned().collect()
+}
+
+/// One entry of the option `volumes_from`.
+#[derive(Clone, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
+pub struct VolumesFrom {
+    #[n(0)]
+    pub service: String,
+    /// All mounts of the service become read-only.
+    #[n(1)]
+    pub read_only: bool,
+}
+
+impl VolumesFrom {
+    /// Reads `SERVICE`, `SERVICE:ro` or `SERVICE:rw`. Does not check the name.
+    pub fn parse(text: &str) -> VolumesFrom {
+        let read_only = text.strip_suffix(":ro");
+        VolumesFrom { service: read_only.or(text.strip_suffix(":rw")).unwrap_or(text).into(), read_only: read_only.is_some() }
+    }
+}
+
+impl core::fmt::Display for VolumesFrom {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        write!(f, "{}{}", self.service, if self.read_only { ":ro" } else { "" })
+    }
 }
 
 #[cfg(test)]
@@ -142,7 +164,7 @@ mod tests {
     fn spec(volumes: &str, mounted: &str, from: &str, copies: u32) -> ServiceSpec {
         let mut container = ContainerSpec::new(Image { name: "box".into(), digest: None });
         container.image_volumes = Some(ImageVolumes::At(texts(volumes)));
-        container.volumes_from = Some(texts(from));
+        container.volumes_from = Some(from.split_whitespace().map(VolumesFrom::parse).collect());
         container.mounts = texts(mounted).into_iter().map(|path| Mount::new(MountSource::Volume("own".into()), path, false)).collect();
         ServiceSpec { container: Some(container.into()), replicas: Replicas::Count(copies), ..ServiceSpec::default() }
     }

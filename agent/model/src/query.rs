@@ -16,6 +16,7 @@ use super::{
     local_files::WantedFiles,
     node::{NodeRecord, Role, TaskUsers},
     open_port::OpenPort,
+    planned::PlannedChange,
     project::Project,
     secret::{SecretValue, TaskSecrets},
     service::ServiceRecord,
@@ -435,22 +436,11 @@ pub struct ServiceView {
     pub unplaced: Vec<String>,
 }
 
-/// One line of a plan.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlannedChange {
-    /// '+', '~' or '-'.
-    pub sign: char,
-    /// e.g. `service web`.
-    pub subject: String,
-    /// What changes, for the user: `replicas 2 -> 3`.
-    pub detail: String,
-}
-
 /// A service whose tasks will run as another Unix user after a later step: the end of an upgrade, or the replacement of a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserChange {
-    /// e.g. `service web`.
-    pub subject: String,
+    /// Without the project.
+    pub service: String,
     /// What changes, and after which step, as text for the user.
     pub detail: String,
     /// The files mentioned in the service's declaration. The new Unix user may be unable to access them.

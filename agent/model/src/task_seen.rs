@@ -1,6 +1,6 @@
 //! What a node reports about one of its tasks.
 
-use super::ids::TaskNumber;
+use super::{ids::TaskNumber, task_note::TaskNote};
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -38,6 +38,9 @@ pub struct TaskSeen {
     pub unhealthy: Option<String>,
     #[n(11)]
     pub held_files: Option<Vec<HeldFiles>>,
+    /// The code of `error`, or of `unhealthy` if there is no error (kind 8). `None` beside a text: an earlier release has reported it.
+    #[n(12)]
+    pub note: Option<TaskNote>,
 }
 
 /// Changes of a file or folder beside cluster.js that the node has not brought into its volume, because they would replace or delete what
@@ -90,6 +93,7 @@ impl TaskSeen {
             listening: None,
             unhealthy: None,
             held_files: None,
+            note: None,
         }
     }
 }

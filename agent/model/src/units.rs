@@ -31,6 +31,17 @@ pub fn duration(ms: u64) -> String {
     if ms.is_multiple_of(1000) { format!("{} s", ms / 1000) } else { format!("{ms} ms") }
 }
 
+/// Formats a duration in the largest unit that fits, rounded down: `300 d`.
+pub fn rough(ms: u64) -> String {
+    let seconds = ms / 1000;
+    match seconds {
+        0..60 => format!("{seconds} s"),
+        60..3600 => format!("{} min", seconds / 60),
+        3600..86_400 => format!("{} h", seconds / 3600),
+        _ => format!("{} d", seconds / 86_400),
+    }
+}
+
 /// Formats a time in milliseconds since 1970, like `2026-12-22 14:30 UTC`.
 pub fn utc(ms: u64) -> String {
     let minutes = (ms / 60_000).cast_signed();

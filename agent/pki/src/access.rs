@@ -38,9 +38,6 @@ pub struct Admitted {
     pub manager: bool,
 }
 
-/// Part of the refusal message when the administrator is not on the list.
-pub const UNKNOWN_ADMIN: &str = "does not know the administrator of this certificate";
-
 /// Why a caller is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -59,7 +56,7 @@ pub enum Refusal {
     #[error("this administrator's certificate was revoked")]
     Revoked,
     /// This node's list does not contain the administrator. Other nodes may have a newer list that does.
-    #[error("this node {words}: the certificate was revoked long ago, or issued a moment ago", words = UNKNOWN_ADMIN)]
+    #[error("this node does not know the administrator of this certificate: the certificate was revoked long ago, or issued a moment ago")]
     Unlisted,
     /// The certificate cannot be read, or this build does not know its kind.
     #[error(transparent)]

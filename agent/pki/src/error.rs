@@ -2,11 +2,6 @@
 
 use disco_model::ids::{ClusterId, NodeId};
 
-/// Part of the error message for a server that is not a manager although the caller requires one.
-pub const NOT_A_MANAGER: &str = "does not prove that it is a manager";
-/// Part of the error message when the caller does not know the manager.
-pub const UNKNOWN_MANAGER: &str = "is not one of the managers that this folder knows";
-
 /// An error about a certificate, a key or a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PkiError {
@@ -75,10 +70,10 @@ pub enum PkiError {
     #[error("node {0} presents a different key than before")]
     OtherKey(NodeId),
     /// The caller requires a manager, but the server is a worker, a removed node, or a manager of an earlier release.
-    #[error("node {0} {words}", words = NOT_A_MANAGER)]
+    #[error("node {0} does not prove that it is a manager")]
     NotAManager(NodeId),
     /// The user's `.disco` folder does not list this manager.
-    #[error("node {0} {words}", words = UNKNOWN_MANAGER)]
+    #[error("node {0} is not one of the managers that this folder knows")]
     UnknownManager(NodeId),
     /// A node's certificate is needed, but this one is an administrator's.
     #[error("the certificate is not a node's")]

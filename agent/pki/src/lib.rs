@@ -24,10 +24,10 @@ mod token;
 mod trust;
 mod verify;
 
-pub use access::{Admitted, CallerVerifier, Refusal, UNKNOWN_ADMIN};
+pub use access::{Admitted, CallerVerifier, Refusal};
 pub use ca::{Authority, ca_cluster};
 pub use csr::{CSR_BYTES_MAX, check_csr, new_csr, new_key, public_key};
-pub use error::{NOT_A_MANAGER, PkiError, UNKNOWN_MANAGER};
+pub use error::PkiError;
 pub use expected::{Expected, Managers};
 pub use files::{FilesError, ImageFiles, KeyFiles};
 pub use identity::{Identity, Subject};

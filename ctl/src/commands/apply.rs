@@ -97,8 +97,7 @@ fn awaited(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status
     if changes.is_empty() {
         return unfinished(project, status);
     }
-    let resized = changes.iter().filter(|change| change.detail.starts_with("size "));
-    let resized: Vec<String> = resized.filter_map(|change| Some(project.full_name(change.subject.strip_prefix("volume ")?))).collect();
+    let resized: Vec<String> = changes.iter().filter_map(difference::resized_volume).map(|name| project.full_name(&name)).collect();
     let users = status.volumes.iter().filter(|volume| resized.contains(&volume.name)).flat_map(|volume| volume.used_by.clone());
     let mut names: Vec<String> = difference::services(changes).iter().map(|name| project.full_name(name)).collect();
     // Services with `restart.with` restart without a change of their own.

@@ -90,5 +90,5 @@ async fn ask_for_all(client: &mut Client, project: &Project, modules: &Modules) 
 
 /// Whether the plan adds this service.
 pub fn is_added(changes: &[v1::PlannedChange], service: &str) -> bool {
-    changes.iter().any(|change| change.sign == "+" && change.subject.strip_prefix("service ") == Some(service))
+    changes.iter().any(|change| change.sign == "+" && difference::service(change).as_deref() == Some(service))
 }

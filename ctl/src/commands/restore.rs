@@ -103,7 +103,7 @@ async fn send_images(project: &mut Project) -> Result<(), Failure> {
         return Ok(());
     }
     let (own, mut modules) = (modules::project(&project.context)?, Modules::collect(&project.context)?);
-    load::send_local(project, &own, &mut modules).await
+    load::send_local(project, &own, &mut modules).await.map(drop)
 }
 
 /// The volumes that are still assigned to a node of the old cluster.

@@ -5,7 +5,7 @@
 //! cluster has none yet, or if they have changed since this folder last sent them.
 
 use crate::{
-    cluster::{local_files::LocalFiles, local_images::send_changed, rollout, stack_secrets::set_secrets},
+    cluster::{client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, stack_secrets::set_secrets},
     folder::{modules, modules::Modules},
     project::{Project as Folder, disks, ports},
     terminal::message::Failure,
@@ -41,21 +41,24 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     loaded.map_err(|failure| failure.hint("the cluster keeps running; correct cluster.js and run `disco apply`"))
 }
 
-/// Sends the local images and files that the script refers to. Adds the list of these files to `modules`.
+/// Sends the local images and files that the script refers to. Adds the list of these files to `modules`. Returns the disks that the script
+/// declares.
 ///
 /// # Errors
 /// The script fails, or an image or a file is missing or refused.
-pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<(), Failure> {
-    // Finding out which images the script uses requires the leader to run the script. Skip that request if no module contains the word
-    // `image` or `build`, because the script then declares no image.
-    if modules.texts.values().any(|text| text.contains("image") || text.contains("build")) {
-        let (context, out) = (folder.context.clone(), folder.out);
-        let client = folder.cluster_client()?;
-        let planned = client.plan(modules.request(project)).await.map_err(|e| e.failure("the cluster cannot run cluster.js"))?;
-        send_changed(client, &context, out, project, &planned.local_images).await?;
-        LocalFiles::pack(&context, out, planned.local_files, modules).await?.send(client, out, project).await?;
+pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<Option<v1::WantedDisks>, Failure> {
+    let (context, out) = (folder.context.clone(), folder.out);
+    let client = folder.cluster_client()?;
+    let cannot = |error: CallError| error.failure("the cluster cannot run cluster.js");
+    let mut planned = client.plan(modules.request(project)).await.map_err(cannot)?;
+    let (images, files) = (std::mem::take(&mut planned.local_images), std::mem::take(&mut planned.local_files));
+    let is_complete = images.is_empty() && files.is_empty();
+    send_changed(client, &context, out, project, &images).await?;
+    LocalFiles::pack(&context, out, files, modules).await?.send(client, out, project).await?;
+    if !is_complete {
+        planned = client.plan(modules.request(project)).await.map_err(cannot)?;
     }
-    Ok(())
+    Ok(planned.disks.filter(|wanted| planned.error.is_empty() && wanted.largest_gib > 0))
 }
 
 /// Whether any project has sent modules to the cluster.
@@ -63,29 +66,16 @@ fn has_modules(status: &v1::Status) -> bool {
     status.script_version != 0 || status.projects.iter().any(|project| project.version != 0)
 }
 
-/// Lets the nodes create the disks that the modules declare. The modules declare none unless they contain the word `disk`.
-///
-/// The leader names the size, and a bootstrap shows no plan. So this changes the role only for the cluster's first modules (`is_first`):
-/// until then, the leader has run only the scripts of this folder.
-async fn permit_disks(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool) -> Result<(), Failure> {
-    if !modules.texts.values().any(|text| text.contains("disk")) {
-        return Ok(());
-    }
-    let planned = folder.cluster_client()?.plan(modules.request(project)).await;
-    let planned = planned.map_err(|e| e.failure("the cluster cannot run cluster.js"))?;
-    if let Some(wanted) = planned.disks.filter(|_| planned.error.is_empty()) {
-        let permit_or_check = if is_first { disks::permit } else { disks::check };
-        permit_or_check(folder.kind(), &folder.context, wanted, |line| folder.progress.line(line));
-    }
-    Ok(())
-}
-
 async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool) -> Result<u64, Failure> {
     let mut modules = modules.clone();
     let status = folder.cluster_client()?.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
     modules.check_protections(folder.out, |name| status.services.iter().any(|service| service.name == project.full_name(name)))?;
-    send_local(folder, project, &mut modules).await?;
-    permit_disks(folder, project, &modules, is_first).await?;
+    if let Some(wanted) = send_local(folder, project, &mut modules).await? {
+        // The leader names the size of the disks, and a bootstrap shows no plan. So the nodes' role changes only for the cluster's first
+        // modules: until then, the leader has run only the scripts of this folder.
+        let permit_or_check = if is_first { disks::permit } else { disks::check };
+        permit_or_check(folder.kind(), &folder.context, wanted, |line| folder.progress.line(line));
+    }
     set_secrets(folder.cluster_client()?, project, &modules).await?;
     let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
     let reply = folder.cluster_client()?.change(project, put).await.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;

@@ -6,7 +6,7 @@ use crate::terminal::message::Failure;
 use proto::v1;
 
 /// The sign that marks a newly opened port in a plan.
-pub const OPENS: &str = "+";
+const OPENS: &str = "+";
 
 /// Opens and closes ports, and reports each change with `say`. `ports`: the ports that should be open, as the cluster reports them. A
 /// failure is only a warning, because the services run anyway.

@@ -3,13 +3,15 @@
 //!
 //! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets the same objects.
 
+use disco_model::planned::PlannedChange;
 use proto::v1;
 pub use proto::wire::json::{event, image, instance, leader, node, nodes, project, service, services_of, status, volume};
 use serde_json::{Value, json};
 
 /// An item of `plan --json`.
 pub fn planned(change: &v1::PlannedChange) -> Value {
-    json!({ "sign": change.sign, "subject": change.subject, "detail": change.detail })
+    let coded = proto::wire::coded::json(change.coded.as_ref());
+    json!({ "sign": change.sign, "subject": change.subject, "detail": change.detail, "code": coded["code"], "fields": coded["fields"] })
 }
 
 /// An item of `ca ls --json`. `own` is true if the current project folder uses this administrator's certificate.
@@ -26,7 +28,7 @@ pub fn admin(admin: &v1::Admin, own: bool) -> Value {
 
 /// An item of `plan --json` for a provider resource that was changed outside of Disco.
 pub fn drift(line: &str) -> Value {
-    json!({ "sign": "!", "subject": "drift", "detail": line })
+    planned(&proto::wire::to_proto::planned(&PlannedChange::Drift { what: line.into() }))
 }
 
 /// A line of `logs --json`.
@@ -110,10 +112,10 @@ mod tests {
             "services": [
                 { "name": "web", "project": "/", "desired": 2, "running": 1, "healthy": 1, "version": 2, "command": ["serve", "--port", "80"], "image": null, "roll": "going",
                   "roll_problem": null, "unplaced": [], "scaled_by_hand": false, "public": [], "schedule": null, "next_run_ms": null, "runs": [], "tasks": [
-                    { "id": "web.1", "service": "web", "node": "0000000000000001", "state": "running", "exit": null, "last_error": null,
+                    { "id": "web.1", "service": "web", "node": "0000000000000001", "state": "running", "exit": null, "last_error": null, "note": null,
                       "address": "127.80.3.1", "ports": { "80": 41001 }, "version": 2, "restarts": 0, "pid": 4001, "wanted": true, "fetched": null },
                     { "id": "web.2", "service": "web", "node": "0000000000000001", "state": "failed", "exit": { "code": 3, "signal": null },
-                      "last_error": "no luck", "address": "127.80.3.1", "ports": { "80": 41002 }, "version": 2, "restarts": 0, "pid": 4002, "wanted": true, "fetched": null },
+                      "last_error": "no luck", "note": { "code": "other", "fields": {} }, "address": "127.80.3.1", "ports": { "80": 41002 }, "version": 2, "restarts": 0, "pid": 4002, "wanted": true, "fetched": null },
                 ] },
             ],
             "projects": [

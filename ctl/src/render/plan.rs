@@ -1,7 +1,8 @@
 //! Shows what `disco apply` would change, one line for each change: `+` new, `~` changed, `-` removed.
 
 use crate::terminal::text::{Paint, plain};
-use proto::v1;
+use disco_model::planned::PlannedChange;
+use proto::{compat, v1};
 use std::fmt::Write as _;
 
 /// One line for each change, for example `~ service web  replicas 2 -> 3`
@@ -28,7 +29,22 @@ pub fn summary(changes: &[v1::PlannedChange]) -> String {
 
 /// The names of the services that are new or changed.
 pub fn services(changes: &[v1::PlannedChange]) -> Vec<String> {
-    changes.iter().filter(|c| c.sign != "-").filter_map(|c| c.subject.strip_prefix("service ").map(str::to_owned)).collect()
+    changes.iter().filter_map(service).collect()
+}
+
+/// The service that this line adds or changes.
+pub fn service(change: &v1::PlannedChange) -> Option<String> {
+    let Some(coded) = &change.coded else { return compat::planned_service(change).map(str::to_owned) };
+    match PlannedChange::read(&coded.into())? {
+        PlannedChange::ServiceAdded { service, .. } | PlannedChange::ServiceChanged { service, .. } => Some(service),
+        _ => None,
+    }
+}
+
+/// The volume whose size this line changes.
+pub fn resized_volume(change: &v1::PlannedChange) -> Option<String> {
+    let Some(coded) = &change.coded else { return compat::resized_volume(change).map(str::to_owned) };
+    if let PlannedChange::VolumeResized { volume, .. } = PlannedChange::read(&coded.into())? { Some(volume) } else { None }
 }
 
 #[cfg(test)]
@@ -36,7 +52,16 @@ mod tests {
     use super::*;
 
     fn change(sign: &str, subject: &str, detail: &str) -> v1::PlannedChange {
-        v1::PlannedChange { sign: sign.into(), subject: subject.into(), detail: detail.into() }
+        v1::PlannedChange { sign: sign.into(), subject: subject.into(), detail: detail.into(), coded: None }
+    }
+
+    #[test]
+    fn the_words_of_a_line_count_only_if_it_has_no_code() {
+        let resized = PlannedChange::VolumeResized { volume: "data".into(), from: None, to: Some(1 << 30), restarts: true };
+        let line = proto::wire::to_proto::planned(&resized);
+        let reworded = v1::PlannedChange { subject: "service web".into(), detail: "grows".into(), ..line.clone() };
+        assert_eq!((resized_volume(&reworded).as_deref(), service(&reworded)), (Some("data"), None));
+        assert_eq!(resized_volume(&v1::PlannedChange { coded: None, ..line }).as_deref(), Some("data"));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //!
 //! `docs/json.md` lists the fields, and `docs/disco.d.ts` has their types. Every field is always present; it is `null` if unknown.
 
+use super::coded;
 use crate::v1;
 use disco_model::project::Project;
 use serde_json::{Value, json};
@@ -177,6 +178,7 @@ fn task(service: &str, task: &v1::Task) -> Value {
         "state": task.state,
         "exit": exit,
         "last_error": some(&task.last_error),
+        "note": some(&task.last_error).map(|_| coded::json(task.note.as_ref())),
         "address": some(&task.address),
         "ports": ports,
         "version": task.version,

@@ -4,6 +4,7 @@
 //! has to import the other.
 
 pub mod admins;
+pub mod coded;
 pub mod from_proto;
 pub mod json;
 pub mod projects;

@@ -17,8 +17,9 @@ use disco_model::{
     node::{NodeRecord, NodeState, Role, TaskUsers, UNREACHABLE},
     open_port,
     open_port::OpenPort,
+    planned::PlannedChange,
     public::PublicName,
-    query::{Peer, PlannedChange, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
+    query::{Peer, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
     schedule::{Run, Schedule},
     service::{Rollout, single_of},
     task::{Exit, Orders, TaskRecord, TaskState},
@@ -293,6 +294,7 @@ fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v
         state: record.seen.state.as_str().into(),
         exit_code,
         exit_signal,
+        note: record.seen.note.map(|note| note.coded().into()),
         last_error: Some(record.seen.error).filter(|error| !error.is_empty()).or(record.seen.unhealthy).unwrap_or_default(),
         address: host.map(|(host, _)| host.to_owned()).unwrap_or_default(),
         ports: record.seen.ports.into_iter().map(|(declared, assigned)| (declared.into(), assigned.into())).collect(),
@@ -312,19 +314,22 @@ pub fn plan_reply(
     open: BTreeSet<OpenPort>,
     disks: WantedDisks,
 ) -> v1::PlanReply {
-    let out = |change: PlannedChange| v1::PlannedChange { sign: change.sign.into(), subject: change.subject, detail: change.detail };
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
     let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
     v1::PlanReply {
         knows_compose: true,
-        changes: changes.into_iter().map(out).collect(),
+        changes: changes.iter().map(planned).collect(),
         error,
         local_images,
         local_files,
         open_ports,
         disks,
     }
+}
+
+pub fn planned(change: &PlannedChange) -> v1::PlannedChange {
+    v1::PlannedChange { sign: change.sign().into(), subject: change.subject(), detail: change.detail(), coded: Some(change.coded().into()) }
 }
 
 fn open_ports(ports: BTreeSet<OpenPort>) -> v1::OpenPorts {

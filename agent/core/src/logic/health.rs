@@ -3,8 +3,8 @@
 //! The task runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
 //! running while the daemon is down. This is intentional: without the daemon, nothing would restart the task.
 
-use super::state::bounded;
-use disco_model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, units::duration};
+use super::{state::bounded, task::Noted};
+use disco_model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, task_note::TaskNote, units::duration};
 
 /// If a task is still not healthy this long after its start, its status shows the reason. The delay avoids needless log entries: most tasks
 /// start faster, and each change of the status text becomes a log entry of the cluster.
@@ -20,9 +20,9 @@ pub struct TaskHealth {
     failures: u32,
     last: String,
     /// The status text for users while the task starts, and when it was set.
-    starting: Option<(String, u64)>,
+    starting: Option<(Noted, u64)>,
     /// The reason for the task's most recent restart due to failed checks.
-    restarted: Option<String>,
+    restarted: Option<Noted>,
 }
 
 impl TaskHealth {
@@ -50,9 +50,9 @@ impl TaskHealth {
         };
         self.failures = self.failures.saturating_add(1);
         self.last = bounded(why, EVENT_TEXT_BYTES_MAX);
-        let is_due = self.starting.as_ref().is_none_or(|(shown, at)| !shown.ends_with(&self.last) && now >= at + SHOWN_AGAIN_MS);
+        let is_due = self.starting.as_ref().is_none_or(|(shown, at)| shown.why != self.last && now >= at + SHOWN_AGAIN_MS);
         if now >= since + SHOWN_AFTER_MS && is_due {
-            self.starting = Some((format!("not healthy yet: {}", self.last), now));
+            self.starting = Some((Noted::new(TaskNote::NotHealthyYet, &self.last), now));
         }
     }
 
@@ -73,7 +73,7 @@ impl TaskHealth {
 
     /// Records that the task is restarted for this reason.
     pub fn give_up(&mut self, why: &str) {
-        (self.starting, self.restarted) = (None, Some(bounded(&format!("restarted: {why}"), EVENT_TEXT_BYTES_MAX)));
+        (self.starting, self.restarted) = (None, Some(Noted::new(TaskNote::RestartedUnhealthy, why)));
     }
 
     /// Returns the time at which `verdict` may change even if no further check result arrives. Returns `None` if there is no such time.
@@ -81,8 +81,8 @@ impl TaskHealth {
         self.limits.filter(|_| !ready).map(|limits| since + limits.grace_ms)
     }
 
-    /// Returns the status text for users (see `TaskSeen::unhealthy`). `ready` says whether the task is running.
-    pub fn text(&self, ready: bool) -> Option<String> {
-        self.starting.as_ref().filter(|_| !ready).map(|(text, _)| text.clone()).or_else(|| self.restarted.clone())
+    /// Returns the note about the checks (see `TaskSeen::unhealthy`). `ready` says whether the task is running.
+    pub(super) fn note(&self, ready: bool) -> Option<&Noted> {
+        self.starting.as_ref().filter(|_| !ready).map(|(noted, _)| noted).or(self.restarted.as_ref())
     }
 }

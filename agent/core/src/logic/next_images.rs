@@ -2,11 +2,11 @@
 //!
 //! A task with a volume must end before its successor starts. Without the early fetch, the service would be down for the whole download.
 
-use super::state::bounded;
+use super::task::Noted;
 use disco_model::{
-    limits::EVENT_TEXT_BYTES_MAX,
     secret::SecretValue,
     task::{ImageNews, NextImage, TaskCall, TaskNumber, TaskSeen},
+    task_note::TaskNote,
 };
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ struct Fetch {
     next: NextImage,
     phase: Phase,
     failures: u32,
-    error: String,
+    error: Option<Noted>,
 }
 
 enum Phase {
@@ -34,7 +34,7 @@ impl NextImages {
     pub fn set(&mut self, wanted: Vec<NextImage>) {
         let mut known = std::mem::take(&mut self.0);
         for next in wanted {
-            let new = |next| Fetch { next, phase: Phase::Waiting(0), failures: 0, error: String::new() };
+            let new = |next| Fetch { next, phase: Phase::Waiting(0), failures: 0, error: None };
             let fetch = known.remove(&next.task).filter(|fetch| fetch.next == next);
             self.0.insert(next.task, fetch.unwrap_or_else(|| new(next)));
         }
@@ -49,10 +49,10 @@ impl NextImages {
             ImageNews::Percent(percent) => fetch.phase = Phase::Fetching(percent / 10 * 10),
             ImageNews::There => {
                 fetch.phase = Phase::There;
-                fetch.error.clear();
+                fetch.error = None;
             }
             ImageNews::Failed(why) => {
-                fetch.error = bounded(&format!("cannot fetch the image of version {version}: {why}"), EVENT_TEXT_BYTES_MAX);
+                fetch.error = Some(Noted::new(TaskNote::NextImageNotFetched { version }, &why));
                 fetch.phase = Phase::Waiting(now + again_after(fetch.failures));
                 fetch.failures += 1;
             }
@@ -88,8 +88,8 @@ impl NextImages {
             Phase::Fetching(percent) => seen.fetched = Some(percent),
             Phase::There => seen.ready_for = Some(fetch.next.version),
         }
-        if seen.error.is_empty() {
-            seen.error.clone_from(&fetch.error);
+        if let Some(error) = fetch.error.as_ref().filter(|_| seen.error.is_empty()) {
+            (seen.error, seen.note) = (error.sentence(), Some(error.note));
         }
     }
 }

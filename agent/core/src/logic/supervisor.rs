@@ -14,16 +14,16 @@
 use super::{
     lease::HeldLease,
     next_images::NextImages,
-    state::bounded,
-    task::{Entry, Phase, doubled},
+    task::{Entry, Noted, Phase, doubled},
 };
 use disco_model::{
     lease::{LAPSED, Lease},
-    limits::{DRAIN_MS, EVENT_TEXT_BYTES_MAX},
+    limits::DRAIN_MS,
     project::Project,
     secret,
     secret::{NodeSecrets, TaskSecrets},
     task::{Exit, Hold, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
+    task_note::TaskNote,
 };
 use std::collections::BTreeMap;
 
@@ -159,23 +159,19 @@ impl TaskSupervisor {
                     entry.phase = Phase::Up { since: now, ready };
                 }
                 if ready {
-                    entry.error.clear();
+                    entry.error = None;
                 }
             }
-            TaskEvent::Ended(exit) => {
-                let why = match exit {
-                    Exit::Code(code) => format!("exit code {code}"),
-                    Exit::Signal(signal) => format!("ended by signal {signal}"),
-                    Exit::Unknown => "ended, exit code unknown".into(),
-                };
-                entry.handle_end(Some(exit), why, exit != Exit::Code(0), now);
-            }
+            TaskEvent::Ended(exit) => entry.handle_end(Some(exit), Noted::new(TaskNote::of_exit(exit), ""), exit != Exit::Code(0), now),
             TaskEvent::Failed { why, .. } | TaskEvent::NotStarted { why } if why == LAPSED => {
                 self.lease.doubt();
                 entry.handle_lapse(now);
             }
-            TaskEvent::Failed { exit, why } => entry.handle_end(Some(exit), why, true, now),
-            TaskEvent::NotStarted { why } => entry.handle_end(None, why, true, now),
+            TaskEvent::Failed { exit, why } => {
+                let note = if entry.phase == (Phase::Stopping { failed: true }) { TaskNote::Unhealthy } else { TaskNote::Failed };
+                entry.handle_end(Some(exit), Noted::new(note, &why), true, now);
+            }
+            TaskEvent::NotStarted { why } => entry.handle_end(None, Noted::new(TaskNote::NotStarted, &why), true, now),
             TaskEvent::HeldFiles(files) => entry.held_files = Some(files).filter(|files| !files.is_empty()),
             TaskEvent::Building => entry.phase = Phase::Starting,
             TaskEvent::LacksSecrets => entry.lacks_secrets = true,
@@ -196,7 +192,7 @@ impl TaskSupervisor {
             TaskEvent::NotFetched { why } => {
                 // The program did not run, so its restart policy does not apply: an unreachable registry must not end the task for good.
                 if let Phase::Fetching { .. } = entry.phase {
-                    entry.error = bounded(&why, EVENT_TEXT_BYTES_MAX);
+                    entry.error = Some(Noted::new(TaskNote::ImageNotFetched, &why));
                     entry.phase = Phase::Waiting { until: now + doubled(FETCH_AGAIN_MS, entry.failed_fetches), has_image: false };
                     entry.failed_fetches += 1;
                 }
@@ -211,10 +207,7 @@ impl TaskSupervisor {
             }
             TaskEvent::OutputLost { lines, bytes } => {
                 if entry.runs() {
-                    entry.error = format!(
-                        "at least {lines} lines ({} KiB) are missing from its log, because writing to the disk failed",
-                        bytes.div_ceil(1024)
-                    );
+                    entry.error = Some(Noted::new(TaskNote::OutputLost { lines, bytes }, ""));
                 }
             }
         }
@@ -377,7 +370,7 @@ impl TaskSupervisor {
                             entry.phase = Phase::Starting;
                             calls.push(TaskCall::Start { order: Box::new(order.clone()), restarts: entry.restarts, secrets });
                         }
-                        Err(why) => entry.handle_end(None, why, true, now),
+                        Err(why) => entry.handle_end(None, Noted::new(TaskNote::SecretUnusable, &why), true, now),
                     },
                 },
                 _ => {}

@@ -2,16 +2,34 @@
 
 use super::{health::TaskHealth, state::bounded};
 use disco_model::{
-    lease::LAPSED,
     limits::EVENT_TEXT_BYTES_MAX,
     service::{RestartPolicy, ServiceSpec},
     task::{Exit, HeldFiles, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
+    task_note::TaskNote,
 };
 use std::collections::BTreeMap;
 
 pub const BACKOFF_MS_MAX: u64 = 60_000;
 /// After a task stays up for this long, its consecutive restarts are counted from zero again.
 pub const STEADY_AFTER_MS: u64 = 60_000;
+
+/// A note, with the words of the runner, the registry or the health check.
+#[derive(Clone)]
+pub(super) struct Noted {
+    pub note: TaskNote,
+    pub why: String,
+}
+
+impl Noted {
+    pub fn new(note: TaskNote, why: &str) -> Noted {
+        Noted { note, why: bounded(why, EVENT_TEXT_BYTES_MAX) }
+    }
+
+    pub fn sentence(&self) -> String {
+        bounded(&self.note.sentence(&self.why), EVENT_TEXT_BYTES_MAX)
+    }
+}
+
 pub(super) struct Entry {
     pub order: TaskOrder,
     pub phase: Phase,
@@ -28,7 +46,7 @@ pub(super) struct Entry {
     pub ports: BTreeMap<u16, u16>,
     pub listening: Option<Vec<u16>>,
     pub exit: Option<Exit>,
-    pub error: String,
+    pub error: Option<Noted>,
     pub health: TaskHealth,
     /// True if the runtime has asked for the task's secrets, which it needs to run the task's health check.
     pub lacks_secrets: bool,
@@ -71,7 +89,7 @@ impl Entry {
             ports: BTreeMap::new(),
             listening: None,
             exit: None,
-            error: String::new(),
+            error: None,
             health: TaskHealth::default(),
             lacks_secrets: false,
             drained_at: None,
@@ -99,11 +117,13 @@ impl Entry {
             Phase::Ended { failed: true } => TaskState::Failed,
         };
         let fetched = if let Phase::Fetching { percent } = self.phase { Some(percent) } else { None };
-        let (exit, error, ports) = (self.exit, self.error.clone(), self.ports.clone());
-        let unhealthy = self.health.text(state == TaskState::Running);
+        let (exit, ports) = (self.exit, self.ports.clone());
+        let health = self.health.note(state == TaskState::Running);
+        let note = self.error.as_ref().or(health).map(|noted| noted.note);
+        let (error, unhealthy) = (self.error.as_ref().map(Noted::sentence).unwrap_or_default(), health.map(Noted::sentence));
         let (number, restarts, pid, listening) = (self.order.number, self.restarts, self.pid, self.listening.clone());
         let held_files = self.held_files.clone();
-        TaskSeen { number, state, exit, error, ports, restarts, pid, fetched, ready_for: None, listening, unhealthy, held_files }
+        TaskSeen { number, state, exit, error, ports, restarts, pid, fetched, ready_for: None, listening, unhealthy, held_files, note }
     }
 
     /// Stops the task. If its processes are paused, resumes them first, because paused processes would not react to the signal. `failure`:
@@ -141,7 +161,7 @@ impl Entry {
 
     pub fn become_ready(&mut self, since: u64) {
         self.phase = Phase::Up { since, ready: true };
-        self.error.clear();
+        self.error = None;
         self.exit = None;
     }
 
@@ -162,17 +182,17 @@ impl Entry {
     /// held task.
     pub fn handle_lapse(&mut self, now: u64) {
         (self.held, self.phase) = (true, Phase::Stopping { failed: false });
-        self.handle_end(None, String::new(), false, now);
+        self.handle_end(None, Noted::new(TaskNote::LeaseLapsed, ""), false, now);
         if self.order.wanted {
-            self.error = LAPSED.into();
+            self.error = Some(Noted::new(TaskNote::LeaseLapsed, ""));
         }
     }
 
     /// Decides what happens next to a task that ended or could not be started.
-    pub fn handle_end(&mut self, exit: Option<Exit>, why: String, failed: bool, now: u64) {
+    pub fn handle_end(&mut self, exit: Option<Exit>, why: Noted, failed: bool, now: u64) {
         let steady = matches!(self.phase, Phase::Up { since, .. } if now.saturating_sub(since) >= STEADY_AFTER_MS);
         let was_stopped = self.phase == Phase::Stopping { failed: false } || !self.order.wanted;
-        (self.exit, self.error, self.pid) = (exit, bounded(&why, EVENT_TEXT_BYTES_MAX), 0);
+        (self.exit, self.error, self.pid) = (exit, Some(why), 0);
         self.ports.clear();
         self.listening = None;
         if steady {
@@ -188,10 +208,10 @@ impl Entry {
         let held = std::mem::take(&mut self.held) && was_stopped && self.order.wanted;
         self.phase = if held {
             // The hold may have been lifted before the process ended.
-            self.error.clear();
+            self.error = None;
             if self.order.hold.is_some() { Phase::Held } else { Phase::Waiting { until: now, has_image: false } }
         } else if was_stopped {
-            self.error.clear();
+            self.error = None;
             Phase::Ended { failed: false }
         } else if !restarts_again || restart.max.is_some_and(|max| self.recent_restarts >= max) {
             Phase::Ended { failed }

@@ -11,6 +11,7 @@ use super::{
 };
 use disco_model::{
     container::{ContainerSpec, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource},
+    image_volumes::VolumesFrom,
     limits::{MOUNTS_MAX, VOLUMES_PER_SERVICE_MAX},
     service::{Replicas, ServiceSpec, is_new_name},
 };
@@ -210,12 +211,12 @@ fn mount(at: &str, text: &str) -> Result<Mount, String> {
 }
 
 /// `SERVICE`, `SERVICE:ro` or `SERVICE:rw`.
-fn volumes_from(at: &str, value: &Value) -> Result<Vec<String>, String> {
+fn volumes_from(at: &str, value: &Value) -> Result<Vec<VolumesFrom>, String> {
     let sources = texts(at, value)?;
-    let is_good = |text: &&String| is_new_name(text.strip_suffix(":ro").or(text.strip_suffix(":rw")).unwrap_or(text));
+    let is_good = |text: &&String| is_new_name(&VolumesFrom::parse(text).service);
     match sources.iter().find(|text| !is_good(text)) {
         Some(text) => Err(format!("`{at}`: `{}` is not a service of this project, like \"app\" or \"app:ro\"", cut(text))),
-        None => Ok(sources),
+        None => Ok(sources.iter().map(|text| VolumesFrom::parse(text)).collect()),
     }
 }
 

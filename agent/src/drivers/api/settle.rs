@@ -9,7 +9,8 @@ use crate::drivers::file_access;
 use disco_model::{
     ids::NodeId,
     limits::{REQUEST_TIMEOUT_MS, SCRIPT_CONFIGURE_MS_MAX, SCRIPT_HOOK_MS_MAX, SCRIPT_INIT_MS_MAX},
-    query::{Answer, PlannedChange, Principal, Request, UserChange},
+    planned::PlannedChange,
+    query::{Answer, Principal, Request, UserChange},
 };
 use futures_lite::FutureExt;
 use proto::{
@@ -152,12 +153,9 @@ impl Api {
 /// Describes a planned change of a service's Unix user, and lists the files to which the service would lose access. Only
 /// the files on this node are checked, because other nodes usually have the same files.
 async fn with_files(change: UserChange) -> PlannedChange {
-    let UserChange { subject, mut detail, paths } = change;
+    let UserChange { service, detail, paths } = change;
     let lost = file_access::lost(paths).await;
-    if !lost.is_empty() {
-        detail.push_str(&format!(": then it cannot {lost}"));
-    }
-    PlannedChange { sign: '!', subject, detail }
+    PlannedChange::UserChanges { service, when: detail, cannot: Some(lost).filter(|lost| !lost.is_empty()) }
 }
 
 /// Whether the leader has changed or could not be reached. Repeating the request is safe: the state recognises a repeated

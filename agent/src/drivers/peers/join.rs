@@ -4,7 +4,7 @@
 use disco_model::{command::KINDS_KNOWN, ids::NodeId, query::ManagerAddress};
 use disco_pki::{JoinToken, PkiError, Purpose, TokenProof};
 use proto::{
-    Channel, ChannelLimits, Message as _, Session, Spawner, v1,
+    Channel, ChannelLimits, Message as _, Session, Spawner, TransportError, v1,
     wire::refusal::{code_of, unformed_id},
 };
 use rustls::ClientConfig;
@@ -104,7 +104,7 @@ fn refused(status: &Status) -> Answer {
     match code_of(status) {
         "unformed" => Answer::Unformed(unformed_id(status)),
         _ if is_final(status) => Answer::Never(status.message().to_owned()),
-        _ if status.message().contains(&PkiError::OtherCa.to_string()) => Answer::OtherCa,
+        _ if TransportError::verdict(status) == Some(&PkiError::OtherCa) => Answer::OtherCa,
         "" => Answer::Silent(status.message().to_owned()),
         _ => Answer::NotNow(status.message().to_owned()),
     }

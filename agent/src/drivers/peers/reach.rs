@@ -10,7 +10,7 @@ use disco_model::{
     io::{Input, Obstacle},
 };
 use disco_pki::Expected;
-use proto::{Channel, WE_REJECTED_PEER_CERTIFICATE, v1::EchoData, wire::refusal::code_of};
+use proto::{Channel, Rejected, TransportError, v1::EchoData, wire::refusal::code_of};
 use std::time::Duration;
 use tonic::{Code, Status};
 
@@ -48,7 +48,7 @@ fn obstacle_of(status: &Status, if_silent: Obstacle) -> Option<Obstacle> {
     let is_answer = !code_of(status).is_empty() || !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
     match is_answer {
         true => None,
-        false if status.message().contains(WE_REJECTED_PEER_CERTIFICATE) => Some(Obstacle::OtherNode),
+        false if matches!(TransportError::rejected(status), Some(Rejected::Theirs(_))) => Some(Obstacle::OtherNode),
         false => Some(if_silent),
     }
 }

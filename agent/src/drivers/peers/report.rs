@@ -9,9 +9,9 @@ use disco_model::{
     report::DOUBLED,
     task::Orders,
 };
-use disco_pki::NOT_A_MANAGER;
+use disco_pki::PkiError;
 use proto::{
-    PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE, v1,
+    TransportError, v1,
     wire::{from_proto, refusal::code_of, to_proto},
 };
 use std::time::{Duration, Instant};
@@ -104,8 +104,8 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
                         report.unreached.push(way.address.clone());
                     }
                 }
-                let mentions = |words: &str| status.message().contains(words);
-                if [PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE].into_iter().any(mentions) && !mentions(NOT_A_MANAGER) {
+                let is_worker = matches!(TransportError::verdict(&status), Some(PkiError::NotAManager(_)));
+                if TransportError::rejected(&status).is_some() && !is_worker {
                     strangers.push(status.message().to_owned());
                 }
             }

@@ -16,9 +16,9 @@ use crate::{
     terminal::message::Failure,
 };
 use disco_model::{ids::NodeId, instance::parameter, limits};
-use disco_pki::{Expected, Managers, NOT_A_MANAGER, Trust, UNKNOWN_ADMIN, UNKNOWN_MANAGER};
+use disco_pki::{Expected, Managers, PkiError, Trust};
 use proto::{
-    Channel, ChannelLimits, PEER_REJECTED_OUR_CERTIFICATE, Spawner, WE_REJECTED_PEER_CERTIFICATE,
+    Channel, ChannelLimits, Spawner, TransportError,
     v1::{self, disco_client::DiscoClient},
     wire::refusal::code_of,
     with_timeout,
@@ -69,8 +69,8 @@ pub enum CallError {
     Unanswered { tried: Vec<(String, String)>, remedy: Remedy },
 }
 
-/// What the user can do if no node answers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What the user can do if no node answers. If the nodes fail in different ways, the last of their remedies applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Remedy {
     Start,
     /// A node can be reached, but the node rejects our certificate, or we reject the node's certificate.
@@ -82,18 +82,12 @@ pub enum Remedy {
 }
 
 impl Remedy {
-    fn of(socket: bool, tried: &[(String, String)]) -> Remedy {
-        let any = |is: &dyn Fn(&str) -> bool| tried.iter().any(|(_, why)| is(why));
-        let is_refused = |why: &str| {
-            let refused =
-                [PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE, UNKNOWN_ADMIN].iter().any(|words| why.contains(words));
-            refused && !why.contains(NOT_A_MANAGER)
-        };
-        match socket {
-            true => Remedy::OtherSocket,
-            false if any(&|why| why.contains(UNKNOWN_MANAGER)) => Remedy::Managers,
-            false if any(&is_refused) => Remedy::Certificate,
-            false => Remedy::Start,
+    pub fn of(status: &Status) -> Remedy {
+        match TransportError::verdict(status) {
+            Some(PkiError::UnknownManager(_)) => Remedy::Managers,
+            Some(PkiError::NotAManager(_)) => Remedy::Start,
+            _ if TransportError::rejected(status).is_some() || code_of(status) == "unlisted" => Remedy::Certificate,
+            _ => Remedy::Start,
         }
     }
 
@@ -278,8 +272,8 @@ impl Client {
     }
 
     /// The error for a request that no node has answered. `tried`: each address, and why it did not answer.
-    pub fn unanswered(&self, tried: Vec<(String, String)>) -> CallError {
-        let remedy = Remedy::of(matches!(self.key, Key::Socket), &tried);
+    pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: Remedy) -> CallError {
+        let remedy = if matches!(self.key, Key::Socket) { Remedy::OtherSocket } else { remedy };
         CallError::Unanswered { tried, remedy }
     }
 
@@ -360,14 +354,14 @@ impl Client {
         loop {
             let count = self.endpoints.len();
             let mut tried = Vec::with_capacity(count);
-            let mut reached = false;
+            let (mut reached, mut remedy) = (false, Remedy::Start);
             for turn in 0..count {
                 let index = (self.good + turn) % count;
                 let left = self.time_limits.answered.saturating_sub(started.elapsed()).max(PAUSE_FIRST);
                 let limit = if attempt_max > ATTEMPT_MAX { attempt_max } else { attempt_max.min(left) };
                 let mut answer = with_timeout(limit, attempt(self.endpoints[index].grpc.clone())).await;
                 if let Some(Err(status)) = &answer
-                    && status.message().contains(NOT_A_MANAGER)
+                    && is_not_a_manager(status)
                     && let Some(grpc) = self.reach_older(&self.endpoints[index].address, limit).await
                 {
                     answer = with_timeout(limit, attempt(grpc.clone())).await;
@@ -384,13 +378,13 @@ impl Client {
                         return Err(CallError::Refused { code: status.code(), why: status.message().to_owned() });
                     }
                     Some(Err(status)) => {
-                        let why = status.message();
-                        let unreachable = format!("cannot reach {}: ", endpoint.address);
+                        let unsent = TransportError::of(&status).filter(|error| error.is_unsent);
                         // If the only address is a worker's socket, do not wait long: the worker is unlikely to become a manager soon. If
                         // there are several addresses, another one may belong to a manager.
                         let is_worker = matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
-                        reached |= !why.starts_with(&unreachable) && !is_worker;
-                        tried.push((endpoint.address.clone(), why.strip_prefix(&unreachable).unwrap_or(why).to_owned()));
+                        reached |= unsent.is_none() && !is_worker;
+                        remedy = remedy.max(Remedy::of(&status));
+                        tried.push((endpoint.address.clone(), unsent.map_or_else(|| status.message().to_owned(), ToString::to_string)));
                     }
                     None if attempt_max > ATTEMPT_MAX => {
                         let why =
@@ -405,12 +399,16 @@ impl Client {
             }
             let time_limits = if reached { self.time_limits.answered } else { self.time_limits.unreached };
             if count == 0 || started.elapsed() + pause > time_limits {
-                return Err(self.unanswered(tried));
+                return Err(self.unanswered(tried, remedy));
             }
             async_io::Timer::after(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
         }
     }
+}
+
+fn is_not_a_manager(status: &Status) -> bool {
+    matches!(TransportError::verdict(status), Some(PkiError::NotAManager(_)))
 }
 
 fn worth_another_try(status: &Status) -> bool {

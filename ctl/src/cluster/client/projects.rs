@@ -53,7 +53,7 @@ pub fn query(project: &Project, asked: Query) -> read_request::Query {
 /// node's message with the real reason.
 fn explained(error: CallError) -> CallError {
     match error {
-        CallError::Refused { code, why } if why.ends_with("cannot be `missing`") => CallError::Refused { code, why: TOO_OLD.into() },
+        CallError::Refused { code, why } if proto::compat::is_unknown_request(&why) => CallError::Refused { code, why: TOO_OLD.into() },
         other => other,
     }
 }

@@ -6,6 +6,7 @@ use super::{ATTEMPT_MAX, CallError, Client, mismatched, worth_another_try};
 use disco_model::{limits::BACKUP_PIECE_BYTES, project::Project};
 use futures_lite::{StreamExt as _, stream};
 use proto::{
+    TransportError,
     v1::{self, read_reply, read_request, write_request},
     wire::refusal::code_of,
 };
@@ -233,7 +234,7 @@ impl Client {
 /// Whether it is certain that the node did not start to carry out the request.
 fn was_not_taken(status: &Status) -> bool {
     let sent_on = matches!(code_of(status), "busy" | "elsewhere" | "not_a_manager");
-    status.message().starts_with("cannot reach ") || sent_on
+    TransportError::of(status).is_some_and(|error| error.is_unsent) || sent_on
 }
 
 /// A request with its own time limit, for requests that take longer than others.

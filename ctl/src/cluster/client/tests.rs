@@ -309,19 +309,23 @@ fn a_refused_request_is_not_repeated() {
 
 #[test]
 fn the_hint_depends_on_why_no_node_answered() {
-    let tried = |why: &str| {
-        vec![("127.0.0.1:1".to_owned(), "connection refused (nothing listens there)".to_owned()), ("b:1".to_owned(), why.to_owned())]
+    use proto::{Cause, Rejected, wire::refusal::refuse};
+    let failed = |rejected| {
+        let mut cause = Cause::from("in any words".to_owned());
+        cause.rejected = rejected;
+        TransportError { is_unsent: true, cause }.into_status(format_args!("cannot reach b:1"))
     };
-    for (socket, why, remedy) in [
-        (false, "no answer in time", Remedy::Start),
-        (false, "its certificate is refused: expired", Remedy::Certificate),
-        (false, "lost the connection to b:1: it refuses our certificate", Remedy::Certificate),
-        (false, "this node does not know the administrator of this certificate", Remedy::Certificate),
-        (false, "its certificate is refused: node 1 does not prove that it is a manager", Remedy::Start),
-        (false, "its certificate is refused: node 1 is not one of the managers that this folder knows", Remedy::Managers),
-        (true, "this node is a worker; ask the leader, node 1 at a:1", Remedy::OtherSocket),
+    let theirs = |error: PkiError| failed(Some(Rejected::Theirs(Some(Arc::new(error)))));
+    for (status, remedy) in [
+        (failed(None), Remedy::Start),
+        (failed(Some(Rejected::Theirs(None))), Remedy::Certificate),
+        (failed(Some(Rejected::Ours)), Remedy::Certificate),
+        (refuse("unlisted", "in any words"), Remedy::Certificate),
+        (theirs(PkiError::NotAManager(NodeId(1))), Remedy::Start),
+        (theirs(PkiError::UnknownManager(NodeId(1))), Remedy::Managers),
+        (refuse("unavailable", "no leader accepted the request in time: it refuses our certificate"), Remedy::Start),
     ] {
-        assert_eq!(Remedy::of(socket, &tried(why)), remedy, "{why}");
+        assert_eq!(Remedy::of(&status), remedy, "{status:?}");
     }
 }
 

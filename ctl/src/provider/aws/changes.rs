@@ -2,17 +2,13 @@
 //! request, the permissions for disks, and any changes that were made outside of Disco.
 
 use super::{failed, notes::Notes, of_folder};
-use crate::{
-    folder::context::Context,
-    project::{disks::Mode, ports},
-    terminal::message::Failure,
-};
-use disco_model::open_port::OpenPort;
+use crate::{folder::context::Context, project::disks::Mode, terminal::message::Failure};
+use disco_model::{open_port::OpenPort, planned::PlannedChange};
 use disco_provider::{
     AwsProvider, Drift, Provider as _, ProviderError,
     aws::{parameter, site},
 };
-use proto::v1;
+use proto::{v1, wire::to_proto::planned};
 use std::collections::BTreeSet;
 
 pub fn drift(context: &Context) -> Result<Vec<String>, Failure> {
@@ -56,13 +52,8 @@ pub fn ports(
         Failure::error(cannot).because("the cluster runs an earlier release of Disco").hint("run `disco upgrade`, then `disco apply`")
     })?;
     let site::PortChanges { open, close } = ask(&aws, &wanted).map_err(failed(cannot))?;
-    let change = |sign: &str, port: OpenPort, detail: &str| v1::PlannedChange {
-        sign: sign.into(),
-        subject: port.to_string(),
-        detail: detail.into(),
-    };
-    let opens = open.into_iter().map(|port| change(ports::OPENS, port, "open to everybody"));
-    Ok(opens.chain(close.into_iter().map(|port| change("-", port, "no service wants it open"))).collect())
+    let opens = open.into_iter().map(|OpenPort { port, udp }| planned(&PlannedChange::PortOpened { port, udp }));
+    Ok(opens.chain(close.into_iter().map(|OpenPort { port, udp }| planned(&PlannedChange::PortClosed { port, udp }))).collect())
 }
 
 /// Compares the disks that the nodes' role may create with the wanted ones. Returns the change as a line of a plan.
@@ -90,10 +81,5 @@ pub fn disks(context: &Context, wanted: v1::WantedDisks, mode: Mode) -> Result<O
         Notes::change(context, |notes| notes.had_disks = true)?;
         aws.set_disk_limit(gib).map_err(failed(cannot))?;
     }
-    let (sign, detail) = match (before, gib) {
-        (_, 0) => ("-", "may not create or move disks".to_owned()),
-        (0, _) => ("+", format!("may create and move disks of up to {gib} GiB")),
-        _ => ("~", format!("may create and move disks of up to {gib} GiB, instead of {before} GiB")),
-    };
-    Ok(Some(v1::PlannedChange { sign: sign.into(), subject: "nodes' role".into(), detail }))
+    Ok(Some(planned(&PlannedChange::DiskLimitChanged { from_gib: before, to_gib: gib })))
 }

@@ -1,34 +1,37 @@
 //! Lists what `disco apply` would change, so that the user can check the changes first (`disco plan`).
 
 use super::kept_data::KeptData;
-use crate::logic::state::{State, rough};
+use crate::logic::state::State;
 use disco_model::{
     backup::Backups,
     limits::COPY_RATE,
     local_volumes::Merge,
     notice,
+    planned::PlannedChange,
     project::Project,
-    query::PlannedChange,
     script::Declaration,
     service::{Replicas, ServiceRecord, ServiceSpec, single_of},
     settings::{BelowMin, Settings},
-    units::{duration, size},
+    units::duration,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// For a value longer than this, only its length is shown.
 const SHOWN_BYTES_MAX: usize = 60;
 
+/// The names of the options that differ, each with a text for people.
+type Differences = Vec<(String, String)>;
+
 /// Compares a project's declaration with the state. The cluster's options, the services and the keys are matched by name. The names in
 /// `declaration` must be full names, which include the project's name.
 pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> Vec<PlannedChange> {
     let mut changes = Vec::new();
-    let mut add = |sign, subject: String, detail: String| changes.push(PlannedChange { sign, subject, detail });
+    let short = |name: &str| project.short_name(name).into_owned();
     // Invalid settings are skipped here. They are reported when the script is applied.
     if let Ok(new) = state.with_settings(&declaration.settings) {
-        let details = settings(&state.settings, &new);
-        if !details.is_empty() {
-            add('~', "cluster".into(), details.join(", "));
+        let (options, texts): (Vec<_>, _) = settings(&state.settings, &new).into_iter().unzip();
+        if !options.is_empty() {
+            changes.push(PlannedChange::ClusterChanged { options, changes: texts });
         }
     }
     let merges = state.merges_for(project, declaration);
@@ -37,72 +40,66 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
         unused_volumes(state, project, declaration).filter(|name| !merges.iter().any(|merge| merge.from == *name)).collect();
     for (name, spec) in &declaration.services {
         let empty = empty_volumes(state, project, name, spec, &unused, &merges);
-        let subject = format!("service {}", project.short_name(name));
-        let data = || kept.notes(name);
         let waits = state.missing_secret(name, spec).map(|why| format!("it waits, because {why}"));
-        match state.services.get(name) {
-            None => {
-                let detail = format!("{} of `{}`", replicas(spec.replicas, None), program(spec));
-                add('+', subject, [detail].into_iter().chain(waits).chain(empty).chain(data()).collect::<Vec<_>>().join("; "));
-            }
-            Some(known) => {
-                let details = differences(known, spec);
-                if !details.is_empty() {
-                    add(
-                        '~',
-                        subject,
-                        [details.join(", ")].into_iter().chain(waits).chain(empty).chain(data()).collect::<Vec<_>>().join("; "),
-                    );
-                }
-                for held in known.held_files.iter().flatten().filter(|_| details.is_empty()) {
-                    add('~', format!("files {}", held.path), format!("held back, because they would replace {}", held.list()));
-                }
-            }
+        let (service, notes) = (short(name), || waits.into_iter().chain(empty).chain(kept.notes(name)).collect());
+        let Some(known) = state.services.get(name) else {
+            changes.push(PlannedChange::ServiceAdded {
+                service,
+                replicas: replicas(spec.replicas, None),
+                program: program(spec),
+                notes: notes(),
+            });
+            continue;
+        };
+        let (options, texts): (Vec<_>, _) = differences(known, spec).into_iter().unzip();
+        if options.is_empty() {
+            let held = known.held_files.iter().flatten();
+            changes.extend(held.map(|held| PlannedChange::FilesHeld { path: held.path.clone(), files: held.list() }));
+        } else {
+            changes.push(PlannedChange::ServiceChanged { service, options, changes: texts, notes: notes() });
         }
     }
     let own = state.services.keys().filter(|name| project.owns(name) && single_of(name).is_none());
     for name in own.filter(|name| !declaration.services.contains_key(*name)) {
         let tasks = state.tasks_of(name).filter(|t| t.wanted).count();
-        let stop = match tasks {
-            0 => String::new(),
-            1 => "1 task stops".to_owned(),
-            many => format!("{many} tasks stop"),
-        };
-        add('-', format!("service {}", project.short_name(name)), stop + &kept.lost_with(name).unwrap_or_default());
+        changes.push(PlannedChange::ServiceRemoved { service: short(name), tasks, lost: kept.lost_with(name) });
     }
     for Merge { from, into, below, .. } in &merges {
-        let (from, into) = (project.short_name(from), project.short_name(into));
-        let detail = format!("its services stop, and its files are copied to /{below} in the volume `{into}`; then it is given up");
-        add('~', format!("volume {from}"), detail);
+        changes.push(PlannedChange::VolumeMerged { volume: short(from), into: short(into), below: below.clone() });
     }
     for (key, value) in &declaration.keys {
-        let subject = format!("key {key}");
         match state.key(project, key) {
-            None => add('+', subject, shown(value)),
+            None => changes.push(PlannedChange::KeyAdded { key: key.clone(), value: shown(value) }),
             Some(record) if record.value == value.as_bytes() => {}
-            Some(record) => add('~', subject, format!("{} -> {}", shown(&String::from_utf8_lossy(&record.value)), shown(value))),
+            Some(record) => {
+                let from = shown(&String::from_utf8_lossy(&record.value));
+                changes.push(PlannedChange::KeyChanged { key: key.clone(), from, to: shown(value) });
+            }
         }
     }
     let usual = Backups::default();
     let before = state.script_of(project).and_then(|script| script.backups.as_deref()).unwrap_or(&usual);
     let after = declaration.backups.as_deref().unwrap_or(&usual);
     if (&before.bucket, before.rate, before.kept_ms()) != (&after.bucket, after.rate, after.kept_ms()) {
-        let to = after.bucket.as_ref().map_or("another node".into(), |bucket| format!("s3://{} at {}", bucket.path, bucket.endpoint));
-        let rate = size(after.rate.unwrap_or(COPY_RATE));
-        add('~', "copies of volumes".into(), format!("to {to}, at most {rate} a second, kept for {}", rough(after.kept_ms())));
+        let (bucket, endpoint) = after.bucket.as_ref().map(|bucket| (bucket.path.clone(), bucket.endpoint.clone())).unzip();
+        changes.push(PlannedChange::CopiesChanged { bucket, endpoint, rate: after.rate.unwrap_or(COPY_RATE), kept_ms: after.kept_ms() });
     }
     let named: BTreeSet<&String> = before.volumes.keys().chain(after.volumes.keys()).collect();
     for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {
-        add('~', format!("volume {}", project.short_name(name)), after.of(name).to_string());
+        changes.push(PlannedChange::VolumeCopiesChanged { volume: short(name), options: after.of(name).to_string() });
     }
     let sized: BTreeSet<&String> = before.sizes.keys().chain(after.sizes.keys()).collect();
     for name in sized.into_iter().filter(|name| before.sizes.get(*name) != after.sizes.get(*name)) {
-        let [old, new] = [before, after].map(|options| options.sizes.get(name).map_or("none".into(), |bytes| size(*bytes)));
-        let restarts = if state.users_of_volume(name).next().is_some() { "; its services restart" } else { "" };
-        add('~', format!("volume {}", project.short_name(name)), format!("size {old} -> {new}{restarts}"));
+        let [from, to] = [before, after].map(|options| options.sizes.get(name).copied());
+        changes.push(PlannedChange::VolumeResized {
+            volume: short(name),
+            from,
+            to,
+            restarts: state.users_of_volume(name).next().is_some(),
+        });
     }
     for (name, gib) in after.disks.iter().filter(|(name, gib)| before.disks.get(*name) != Some(gib)) {
-        add('~', format!("volume {}", project.short_name(name)), format!("a disk of {gib} GiB, for which AWS charges"));
+        changes.push(PlannedChange::DiskDeclared { volume: short(name), gib: *gib });
     }
     changes
 }
@@ -126,7 +123,7 @@ fn empty_volumes(state: &State, project: &Project, service: &str, spec: &Service
         .then(|| format!("new, empty volume {}; {} {is} no longer used", list(new), list(unused.to_vec())))
 }
 
-fn settings(old: &Settings, new: &Settings) -> Vec<String> {
+fn settings(old: &Settings, new: &Settings) -> Differences {
     let mut found = Vec::new();
     compare(&settings_fields(old), &settings_fields(new), &mut found);
     // The URL may contain a secret, so only its host is shown.
@@ -134,7 +131,7 @@ fn settings(old: &Settings, new: &Settings) -> Vec<String> {
         && old != new
         && notice::shown(old) == notice::shown(new)
     {
-        found.push(format!("notify another URL at {}", notice::shown(new)));
+        found.push(("notify".into(), format!("notify another URL at {}", notice::shown(new))));
     }
     found
 }
@@ -162,34 +159,34 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
     fields.into_iter().chain(certificates).chain(dns).map(|(name, value)| (name.into(), vec![value])).collect()
 }
 
-fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Vec<String> {
+fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {
     let old = known.spec();
     let mut found = Vec::new();
     let (before, after) = (replicas(old.replicas, known.replicas_by_hand), replicas(new.replicas, None));
     if before != after {
-        found.push(format!("replicas {before} -> {after}"));
+        found.push(("replicas".into(), format!("replicas {before} -> {after}")));
     }
     compare(&old.options(), &new.options(), &mut found);
     // Sizes are rounded, so two different specs may have the same text.
     if found.is_empty() && old.without_image_volumes() != new.without_image_volumes() {
-        found.push("spec changes".into());
+        found.push(("spec".into(), "spec changes".into()));
     }
     found
 }
 
 /// Compares options by their names. Some options, such as the map entry `env.PATH`, can be missing from one of the two lists. Such an
 /// option is shown as added or removed.
-fn compare(old: &[(String, Vec<String>)], new: &[(String, Vec<String>)], found: &mut Vec<String>) {
+fn compare(old: &[(String, Vec<String>)], new: &[(String, Vec<String>)], found: &mut Differences) {
     let before: BTreeMap<&str, &Vec<String>> = old.iter().map(|(name, value)| (name.as_str(), value)).collect();
     let after: BTreeSet<&str> = new.iter().map(|(name, _)| name.as_str()).collect();
     for (name, value) in new {
         match before.get(name.as_str()) {
-            None => found.push(format!("+{name} {}", parts(value))),
-            Some(before) if *before != value => found.push(format!("{name} {} -> {}", parts(before), parts(value))),
+            None => found.push((name.clone(), format!("+{name} {}", parts(value)))),
+            Some(before) if *before != value => found.push((name.clone(), format!("{name} {} -> {}", parts(before), parts(value)))),
             Some(_) => {}
         }
     }
-    found.extend(before.keys().filter(|name| !after.contains(*name)).map(|name| format!("-{name}")));
+    found.extend(before.keys().filter(|name| !after.contains(*name)).map(|name| ((*name).to_owned(), format!("-{name}"))));
 }
 
 fn replicas(declared: Replicas, by_hand: Option<u32>) -> String {

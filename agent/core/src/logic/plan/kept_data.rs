@@ -68,14 +68,14 @@ impl<'a> KeptData<'a> {
         notes
     }
 
-    /// What is lost with a removed service, as the end of a sentence.
+    /// The folders whose files are lost with a removed service, for people.
     pub fn lost_with(&self, name: &str) -> Option<String> {
         let container = self.state.services.get(name)?.spec().container.as_ref()?;
         self.state.tasks_of(name).find(|task| task.wanted && task.has_run())?;
         match unkept(container) {
-            _ if container.image_volumes.is_none() && self.state.allows(8) => Some("; its files in a VOLUME of its image are lost".into()),
+            _ if container.image_volumes.is_none() && self.state.allows(8) => Some("a VOLUME of its image".into()),
             paths if paths.is_empty() => None,
-            paths => Some(format!("; its files in {} are lost", paths.join(" and "))),
+            paths => Some(paths.join(" and ")),
         }
     }
 

@@ -47,7 +47,7 @@ pub fn user_changes(input: &PlanInput, project: &Project, declaration: &Declarat
             }
             None => return None,
         };
-        Some(UserChange { subject: format!("service {}", project.short_name(name)), detail, paths: paths(spec) })
+        Some(UserChange { service: project.short_name(name).into_owned(), detail, paths: paths(spec) })
     };
     known.filter_map(change).collect()
 }

@@ -44,6 +44,7 @@ mod volumes;
 
 pub use apply::{BUSY, Outcome};
 pub use clients::Clients;
+pub use disco_model::units::rough;
 pub use disks::DiskVolume;
 pub(super) use events::bounded;
 pub(super) use instances::HOUR_MS;
@@ -52,7 +53,7 @@ pub use restore::{ClusterBackup, Origin};
 pub use script::{ENTRY, NO_EARLIER_MODULES, check_modules, digest};
 pub use secrets::SecretRecord;
 pub use services::has_labels;
-pub use time::{SetBack, rough};
+pub use time::SetBack;
 pub use users::ServiceUsers;
 pub use volumes::Volumes;
 pub(super) use volumes::too_many_volumes;

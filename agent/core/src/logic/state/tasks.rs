@@ -114,6 +114,9 @@ impl State {
         }
         seen.held_files.iter_mut().for_each(|all| all.truncate(MOUNTS_MAX));
         seen.unhealthy = seen.unhealthy.map(|why| super::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
+        // A report with a note is of kind 8. It would not enter the log before the end of an upgrade, or while a member has missed one.
+        seen.note =
+            seen.note.filter(|_| self.allows(8) && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= 8));
         seen
     }
 

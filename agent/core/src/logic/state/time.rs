@@ -1,7 +1,7 @@
 //! Sets the cluster's time back when most voters' clocks agree on an earlier time.
 
 use super::{State, apply::Outcome};
-use disco_model::{admin::Admins, token::TokenRecord, volume::GivenUpVolume};
+use disco_model::{admin::Admins, token::TokenRecord, units::rough, volume::GivenUpVolume};
 
 /// The cluster's time goes back from `from` to `to`.
 #[derive(Clone, Copy, Debug)]
@@ -92,16 +92,5 @@ impl State {
         let text = format!("it was {} ahead of most managers' clocks", rough(by.from - to));
         self.event("cluster.clock", "", &format!("the cluster's time was set back: {text}"));
         Outcome::Done
-    }
-}
-
-/// Formats a duration in the largest unit that fits, rounded down: `300 d`.
-pub fn rough(ms: u64) -> String {
-    let seconds = ms / 1000;
-    match seconds {
-        0..60 => format!("{seconds} s"),
-        60..3600 => format!("{} min", seconds / 60),
-        3600..86_400 => format!("{} h", seconds / 3600),
-        _ => format!("{} d", seconds / 86_400),
     }
 }

@@ -95,7 +95,7 @@ fn two_projects_apply_in_turn_and_neither_changes_the_other() {
     assert_eq!(names, ["blog/web", "web"], "service names of the first project have no prefix");
 
     assert_eq!(plan(&mut world, "blog", declares(&[("web", spec("blog", 1))], &[("a/b", "blog")])), []);
-    let planned: Vec<_> = plan(&mut world, "blog", declares(&[], &[])).into_iter().map(|c| (c.sign, c.subject)).collect();
+    let planned: Vec<_> = plan(&mut world, "blog", declares(&[], &[])).into_iter().map(|c| (c.sign(), c.subject())).collect();
     assert_eq!(planned, [('-', "service web".to_string())], "the plan of `blog` lists only its own service");
 
     apply(&mut world, "/", "empty", declares(&[], &[]));

@@ -385,6 +385,7 @@ fn task_seen(state: TaskState, exit: Exit, fetched: Option<u8>) -> Command {
         ready_for: fetched.map(u64::from),
         unhealthy: fetched.map(|_| "exit code 1".into()),
         held_files: None,
+        note: None,
     };
     Command::TaskSeen { node: NodeId(2), tasks: vec![task] }
 }
@@ -393,6 +394,7 @@ fn holding_files() -> Command {
     let mut command = task_seen(TaskState::Starting, Exit::Code(1), Some(40));
     if let Command::TaskSeen { tasks, .. } = &mut command {
         tasks[0].held_files = Some(vec![HeldFiles { path: "./rows".into(), count: 2, names: vec!["./rows/a".into()] }]);
+        tasks[0].note = Some(disco_model::task_note::TaskNote::Exited { exit_code: 1 });
     }
     command
 }

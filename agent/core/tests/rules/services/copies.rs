@@ -72,7 +72,7 @@ pub fn declared(backups: Backups, subject: &str) -> Cluster {
     let services = [("db".to_owned(), cluster.service("db").spec().clone())].into();
     let declaration = Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
     let changes = plan::changes(&cluster.state, &project, &declaration);
-    assert_eq!(changes.last().map(|change| change.subject.as_str()), Some(subject), "{changes:?}");
+    assert_eq!(changes.last().map(|change| change.subject()).as_deref(), Some(subject), "{changes:?}");
     assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), Outcome::Done);
     cluster.settle();
     cluster

@@ -17,7 +17,7 @@ fn declare(cluster: &mut Cluster, size: Option<u64>) -> Vec<String> {
     let changes = plan::changes(&cluster.state, &Project::FIRST, &declaration);
     assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), Outcome::Done);
     cluster.settle();
-    changes.into_iter().map(|change| format!("{}: {}", change.subject, change.detail)).collect()
+    changes.into_iter().map(|change| format!("{}: {}", change.subject(), change.detail())).collect()
 }
 
 #[test]
