@@ -19,7 +19,7 @@ mod terminal;
 mod web;
 
 use std::{process::ExitCode, sync::Arc};
-use terminal::message::Failure;
+use terminal::message::{ErrorCode, Failure};
 
 fn main() -> ExitCode {
     // A small, short-lived process needs only one malloc arena.
@@ -29,14 +29,17 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word == "__script") {
         disco_script::child_main();
     }
-    let outcome = args::parse(&mut arguments).and_then(|invocation| {
+    // For a command line that cannot be parsed.
+    let mut json = std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json");
+    let outcome = args::parse(&mut arguments).map_err(|failure| failure.coded(ErrorCode::own("usage"))).and_then(|invocation| {
+        json = invocation.global.json;
         // One thread is enough: a command mostly waits for answers.
         let executor = Arc::new(smol::Executor::new());
         let spawner = proto::Spawner(executor.clone());
         smol::block_on(executor.run(commands::run(invocation, &spawner)))
     });
     let exit = outcome.unwrap_or_else(|failure: Failure| {
-        terminal::out::Out::new(false).complain(&failure);
+        terminal::out::Out::new(json).complain(&failure);
         failure.exit()
     });
     ExitCode::from(exit.code())

@@ -130,11 +130,6 @@ pub struct WantedDisks {
     pub grows: bool,
 }
 
-/// The first words of each problem with this volume's disk. `disco volume move` recognizes these problems by them.
-pub fn problem_subject(volume: &str) -> String {
-    alloc::format!("the disk of volume {volume} ")
-}
-
 /// A change of one disk, in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum DiskChange {

@@ -1,20 +1,26 @@
-//! Problems, and the notices about them that the cluster posts to a URL.
+//! The notices about problems that the cluster posts to a URL.
 
 use super::limits::NOTIFY_BYTES_MAX;
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 
-/// A way in which the cluster differs from its desired state.
+/// A problem as a notice shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct Line {
     /// The subject, like `node n2 lost`. It stays the same until the problem ends, whereas numbers and reasons in `text` may change.
     pub about: String,
     /// One sentence for the user.
     pub text: String,
 }
 
-impl Problem {
-    pub fn new(about: impl Into<String>, text: impl Into<String>) -> Problem {
-        Problem { about: about.into(), text: text.into() }
+impl From<&super::problem::Problem> for Line {
+    fn from(problem: &super::problem::Problem) -> Self {
+        Self::new(problem.about(), alloc::format!("{problem}"))
+    }
+}
+
+impl Line {
+    pub fn new(about: impl Into<String>, text: impl Into<String>) -> Line {
+        Line { about: about.into(), text: text.into() }
     }
 }
 
@@ -28,8 +34,8 @@ pub struct Notice {
     pub cluster: String,
     /// True if nothing has been posted to this address before.
     pub is_first: bool,
-    pub begun: Vec<Problem>,
-    pub ended: Vec<Problem>,
+    pub begun: Vec<Line>,
+    pub ended: Vec<Line>,
     /// The number of additional new problems that did not fit into the list of posted problems.
     pub more: usize,
 }

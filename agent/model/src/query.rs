@@ -17,7 +17,9 @@ use super::{
     node::{NodeRecord, Role, TaskUsers},
     open_port::OpenPort,
     planned::PlannedChange,
+    problem::Problem,
     project::Project,
+    refusal::Reason,
     secret::{SecretValue, TaskSecrets},
     service::ServiceRecord,
     task::{Orders, TaskNumber, TaskRecord},
@@ -268,7 +270,14 @@ pub enum Answer {
     Refused {
         code: &'static str,
         why: String,
+        reason: Option<Box<Reason>>,
     },
+}
+
+impl From<Reason> for Answer {
+    fn from(reason: Reason) -> Answer {
+        Answer::Refused { code: reason.refusal_code(), why: alloc::format!("{reason}"), reason: Some(Box::new(reason)) }
+    }
 }
 
 /// Where a node can get an image without a registry.
@@ -369,7 +378,7 @@ pub struct StatusView {
     pub provider: ProviderView,
     pub events: Vec<Event>,
     pub term: u64,
-    pub problems: Vec<String>,
+    pub problems: Vec<Problem>,
     /// Information for users that is not a problem.
     pub notes: Vec<String>,
     pub answered_by: NodeId,
@@ -395,6 +404,12 @@ pub struct StatusView {
     pub disks: BTreeMap<u64, DiskRecord>,
     pub images: Vec<ImageView>,
     pub certificates: Vec<CertificateView>,
+}
+
+impl StatusView {
+    pub fn problem_texts(&self) -> Vec<String> {
+        self.problems.iter().map(|problem| alloc::format!("{problem}")).collect()
+    }
 }
 
 /// A node whose wall clock does not show the cluster's time.

@@ -111,7 +111,7 @@ impl Archive {
                 },
                 Some(Ok(_)) => return Err(mismatched().failure(what)),
                 Some(Err(status)) => {
-                    let failure = Failure::negative(what).because(status.message());
+                    let failure = Failure::negative(what).because_of(&status);
                     return Err(match owner(name) {
                         Some(_) if is_image_name(name) => failure,
                         // The image comes from an archive file beside cluster.js, so Docker does not know it by this name.

@@ -82,7 +82,7 @@ pub async fn attach(
                     }
                 }
                 Ok(_) => return Err(Failure::negative("the program ended with an unknown exit code")),
-                Err(status) => return Err(Failure::negative("lost the connection to the program").because(status.message())),
+                Err(status) => return Err(Failure::negative("lost the connection to the program").because_of(&status)),
             }
         }
     };
@@ -94,7 +94,10 @@ pub async fn attach(
 /// Prints the output in this message. If the message reports the end of the program, returns the exit status instead.
 fn print(output: Output) -> Result<Option<Exit>, Failure> {
     let printed = match output {
-        Output::Out(data) => stdout().write_all(&data).and_then(|()| stdout().flush()),
+        Output::Out(data) => {
+            crate::terminal::out::note_written();
+            stdout().write_all(&data).and_then(|()| stdout().flush())
+        }
         Output::Err(data) => stderr().write_all(&data),
         Output::ExitCode(code) => return Ok(Some(Exit::Program(code as u8))),
         Output::ExitSignal(signal) => return Ok(Some(Exit::Program((SIGNAL_CODE + signal) as u8))),

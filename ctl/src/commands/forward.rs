@@ -122,7 +122,7 @@ impl Forward {
                     }
                     Err(status) => {
                         let _ = socket.get_ref().shutdown(Shutdown::Read);
-                        return Err(Failure::negative("lost the connection to the task").because(status.message()));
+                        return Err(Failure::negative("lost the connection to the task").because_of(&status));
                     }
                 }
             }

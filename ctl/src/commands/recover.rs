@@ -9,7 +9,7 @@
 
 use super::session::ClusterSession;
 use crate::{
-    cluster::client::{CallError, Client, TimeLimits},
+    cluster::client::{Client, TimeLimits},
     folder::{
         context::JOURNAL,
         journal::{Journal, What},
@@ -46,9 +46,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
     for (place, client) in clients.iter_mut().enumerate() {
         match client.recover(Vec::new()).await {
             Ok(reply) => found.push((place, reply)),
-            Err(CallError::Refused { why, .. }) if why.contains("nothing to recover") => {
-                return Err(Failure::negative(WHAT).because(why));
-            }
+            Err(error) if error.has_leader() => return Err(error.failure(WHAT)),
             Err(error) => silent.push(format!("{}: {}", asked[place], error.failure(WHAT).in_one_line())),
         }
     }

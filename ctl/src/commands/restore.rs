@@ -17,7 +17,7 @@ use crate::{
     },
     project::{Project, disks, load, ports, restore::Backup, take_over::Consent},
     provider::site_of,
-    render::volumes::{newest, numbered},
+    render::volumes::{disk_problem, newest, numbered},
     script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
@@ -28,7 +28,7 @@ use crate::{
     },
 };
 use disco_core::logic::state::{ClusterBackup, State};
-use disco_model::{codec, disk::problem_subject, ids::NodeId};
+use disco_model::{codec, ids::NodeId};
 use proto::{
     Spawner,
     v1::{self, write_request::Op},
@@ -147,8 +147,7 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
 
 /// The problem with the disk of an arriving volume. The user may have to act, and the problem's text says how.
 fn stuck_disk(status: &v1::Status) -> Option<&String> {
-    let mut subjects = arriving(status).map(|volume| problem_subject(&numbered(volume)));
-    subjects.find_map(|subject| status.problems.iter().find(|problem| problem.starts_with(&subject)))
+    arriving(status).find_map(|volume| disk_problem(status, &numbered(volume)))
 }
 
 /// Chooses a node for each volume that has none yet. Volumes that shared a node in the old cluster stay together, because a service needs

@@ -17,7 +17,7 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::{disk::problem_subject, project::Project, spelling::nearest};
+use disco_model::{project::Project, spelling::nearest};
 use proto::v1::{self, volume_output::Output, write_request};
 use std::path::Path;
 
@@ -110,7 +110,7 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
                 found.push((copies, String::from_utf8_lossy(&password).into_owned()));
             }
             Ok(_) => return Err(Failure::negative(what)),
-            Err(status) => return Err(Failure::negative(what).because(status.message())),
+            Err(status) => return Err(Failure::negative(what).because_of(&status)),
         }
     }
     if session.out.json {
@@ -138,7 +138,7 @@ async fn look(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::V
     match replies.message().await {
         Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) })) => Ok(data),
         Ok(_) => Err(Failure::negative(failed)),
-        Err(status) => Err(Failure::negative(failed).because(status.message())),
+        Err(status) => Err(Failure::negative(failed).because_of(&status)),
     }
 }
 
@@ -254,7 +254,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
             return Err(Failure::negative(what).because(why).hint(format!("the volume stays on {}", screen::node_of(volume, status))));
         }
         // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says how.
-        if let Some(problem) = status.problems.iter().find(|problem| problem.starts_with(&problem_subject(name))) {
+        if let Some(problem) = screen::disk_problem(status, name) {
             return Err(Failure::negative(format!("volume `{name}` has not moved yet"))
                 .because(problem)
                 .hint("the cluster continues the move"));

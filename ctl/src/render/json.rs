@@ -130,11 +130,34 @@ mod tests {
             "script": { "version": 7, "applied": 6, "error": "cluster.js:3: no luck" },
             "events": [{ "id": 9, "at_ms": 50000, "name": "node.lost", "subject": "n2", "text": "silent for 5 s" }],
             "problems": ["node n2 is lost: silent for 5 s"],
+            "problem_details": [{ "code": "other", "fields": {}, "text": "node n2 is lost: silent for 5 s" }],
             "notes": [],
             "term": 4,
             "answered_by": "0000000000000001",
         });
         assert_eq!(status(&sample()), expected);
+    }
+
+    #[test]
+    fn docs_list_exactly_the_codes_and_their_fields() {
+        use disco_model::{problem::Problem, refusal, task_note::TaskNote};
+        let docs = include_str!("../../../docs/json.md");
+        let rows = |heading: &str, columns: usize| -> Vec<String> {
+            let section = docs.split_once(&format!("# {heading}\n")).expect(heading).1.lines().take_while(|line| !line.starts_with('#'));
+            let cells = |row: &str| row.split('|').skip(1).take(columns).collect::<String>().replace(['`', ','], "");
+            section.filter(|line| line.starts_with("| `")).map(|row| cells(row).split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+        };
+        for (heading, codes) in [
+            ("Reasons of errors", refusal::Reason::CODES),
+            ("Codes of problems", Problem::CODES),
+            ("Codes of task notes", TaskNote::CODES),
+            ("Codes of plan lines", PlannedChange::CODES),
+        ] {
+            let expected: Vec<String> =
+                codes.iter().map(|(code, fields)| format!("{code} {}", fields.join(" ")).trim().to_owned()).collect();
+            assert_eq!(rows(heading, 2), expected);
+        }
+        assert_eq!(rows("Codes of errors", 1), [&crate::terminal::message::OWN_CODES[..], &refusal::CODES[..]].concat());
     }
 
     #[test]

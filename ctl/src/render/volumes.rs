@@ -7,6 +7,7 @@ use crate::terminal::{
     text::{Paint, age, short, size},
 };
 use disco_model::disk::DiskStep;
+use disco_model::problem::Problem;
 use proto::v1;
 
 /// A table with one line for each volume.
@@ -184,6 +185,15 @@ pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a
 /// Returns this node's volumes that restored copies have replaced. Their data stays until an administrator deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0 && volume.disk.is_none())
+}
+
+/// The sentence of the problem with this volume's disk, if there is one.
+pub fn disk_problem<'a>(status: &'a v1::Status, volume: &str) -> Option<&'a String> {
+    let is_about = |(at, text): &(usize, &String)| match status.problem_codes.get(*at) {
+        Some(coded) => Problem::read(&coded.into()).is_some_and(|problem| problem.volume_of_disk() == Some(volume)),
+        None => proto::compat::is_about_disk(text, volume),
+    };
+    status.problems.iter().enumerate().find(is_about).map(|(_, text)| text)
 }
 
 #[cfg(test)]

@@ -68,6 +68,7 @@ impl Script {
     pub async fn call(&mut self, hook: &str, ops: &Ops) -> Result<(), Failure> {
         let called = or(self.host.call(hook, vec![Arg::Handle], ops), give_memory_back()).await;
         called.map(drop).map_err(|e| {
+            // A script may catch the failure of a call and throw something else. What it throws leaves the engine only as text.
             ops.take_failure()
                 .filter(|f| matches!(&e, ScriptError::Failed { message, .. } if message.contains(f.what())))
                 .map_or_else(|| broke(&e), |f| in_script(f, &e))

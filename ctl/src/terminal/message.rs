@@ -3,6 +3,7 @@
 //! A message has three kinds of lines: `error:` says what failed, `caused by:` says why (each cause explains the line above
 //! it), and `hint:` says what to do next. All of them are sentences written for people, never the debug output of a value.
 
+use disco_model::coded::Coded;
 use std::error::Error;
 use std::fmt::Write as _;
 
@@ -39,12 +40,41 @@ pub struct Failure {
     causes: Vec<String>,
     hint: Option<String>,
     exit: Exit,
+    /// `None`: the code is `failed`.
+    code: Option<Box<ErrorCode>>,
+}
+
+/// What a program can decide on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ErrorCode {
+    /// One of [`OWN_CODES`], or the code of a refusal.
+    pub code: String,
+    pub reason: Option<Coded>,
+}
+
+/// The codes of failures that are no refusals of the cluster.
+pub const OWN_CODES: [&str; 4] = ["failed", "usage", "no_cluster", "unanswered"];
+
+impl ErrorCode {
+    pub fn own(code: &'static str) -> ErrorCode {
+        debug_assert!(OWN_CODES.contains(&code) || disco_model::refusal::CODES.contains(&code));
+        ErrorCode { code: code.into(), reason: None }
+    }
+
+    pub fn of(status: &tonic::Status) -> ErrorCode {
+        match proto::wire::refusal::code_of(status) {
+            "" if status.code() == tonic::Code::Unimplemented => ErrorCode::own("too_old"),
+            "" if proto::TransportError::of(status).is_some() => ErrorCode::own("unanswered"),
+            "" => ErrorCode::own("failed"),
+            code => ErrorCode { code: code.into(), reason: proto::wire::refusal::reason_of(status) },
+        }
+    }
 }
 
 impl Failure {
     /// A negative result; see [`Exit::No`].
     pub fn negative(what: impl Into<String>) -> Failure {
-        Failure { what: what.into(), causes: Vec::new(), hint: None, exit: Exit::No }
+        Failure { what: what.into(), causes: Vec::new(), hint: None, exit: Exit::No, code: None }
     }
 
     /// An error or a wrong command line; see [`Exit::Broke`].
@@ -68,6 +98,27 @@ impl Failure {
             next = error.source();
         }
         self
+    }
+
+    pub fn coded(self, code: ErrorCode) -> Failure {
+        Failure { code: Some(Box::new(code)), ..self }
+    }
+
+    /// Adds the cause and the code of a failed call.
+    pub fn because_of(self, status: &tonic::Status) -> Failure {
+        self.because(status.message()).coded(ErrorCode::of(status))
+    }
+
+    /// What `--json` prints.
+    pub fn json(&self) -> serde_json::Value {
+        let reason = self.code.as_ref().and_then(|code| code.reason.as_ref());
+        serde_json::json!({ "error": {
+            "code": self.code.as_ref().map_or("failed", |code| code.code.as_str()),
+            "reason": reason.map(|reason| &reason.code),
+            "fields": proto::wire::coded::fields_json(reason.map_or(&[][..], |reason| &reason.fields[..])),
+            "message": self.in_one_line(),
+            "hint": self.hint,
+        } })
     }
 
     pub fn hint(mut self, hint: impl Into<String>) -> Failure {

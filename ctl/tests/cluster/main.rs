@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod ca;
+mod codes;
 mod declared;
 mod faults;
 mod grows;

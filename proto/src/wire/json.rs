@@ -29,10 +29,20 @@ pub fn status(status: &v1::Status) -> Value {
         "script": { "version": status.script_version, "applied": status.script_applied, "error": some(&status.script_error) },
         "events": status.events.iter().map(event).collect::<Vec<_>>(),
         "problems": status.problems,
+        "problem_details": problem_details(status),
         "notes": status.notes,
         "term": status.term,
         "answered_by": status.answered_by,
     })
+}
+
+fn problem_details(status: &v1::Status) -> Vec<Value> {
+    let detail = |(at, text): (usize, &String)| {
+        let mut detail = coded::json(status.problem_codes.get(at));
+        detail["text"] = text.as_str().into();
+        detail
+    };
+    status.problems.iter().enumerate().map(detail).collect()
 }
 
 /// Returns the value that a script gets from `cluster.nodes()`.

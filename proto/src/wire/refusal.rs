@@ -1,6 +1,14 @@
 //! How a node reports a refusal: a gRPC status, a message for the user, and a stable, machine-readable code in the `disco-code` metadata.
+//! Names and limits (`Reason`) are in the details of the status.
 
-use disco_model::{ids::NodeId, query::Answer};
+use crate::{compat, v1};
+use disco_model::{
+    coded::Coded,
+    ids::NodeId,
+    query::Answer,
+    refusal::{CODES, Reason},
+};
+use prost::Message as _;
 use tonic::{
     Code, Status,
     metadata::{MetadataMap, MetadataValue},
@@ -11,15 +19,30 @@ pub const CODE: &str = "disco-code";
 
 /// Builds a refusal. `code` must stay the same in later versions, because programs rely on it.
 pub fn refuse(code: &'static str, why: impl Into<String>) -> Status {
+    with_details(code, why.into(), Vec::new())
+}
+
+/// Builds a refusal with names or limits.
+pub fn because(reason: &Reason) -> Status {
+    with_details(reason.refusal_code(), reason.to_string(), v1::Coded::from(reason.coded()).encode_to_vec())
+}
+
+fn with_details(code: &'static str, why: String, details: Vec<u8>) -> Status {
+    debug_assert!(CODES.contains(&code), "`{code}` is missing in CODES");
     let mut metadata = MetadataMap::new();
     metadata.insert(CODE, MetadataValue::from_static(code));
-    Status::with_metadata(grpc_code(code), why, metadata)
+    Status::with_details_and_metadata(grpc_code(code), why, details.into(), metadata)
+}
+
+/// The names and limits of a refusal, if it has any.
+pub fn reason_of(status: &Status) -> Option<Coded> {
+    v1::Coded::decode(status.details()).ok().filter(|coded| !coded.code.is_empty()).map(|coded| Coded::from(&coded))
 }
 
 /// Builds the refusal for a request field that has an invalid value. The message names the field and the value.
 pub fn invalid(field: &str, value: &str) -> Status {
     let shown: String = value.chars().take(64).collect();
-    refuse("invalid", format!("`{field}` cannot be `{shown}`"))
+    because(&Reason::BadField { field: field.into(), value: shown })
 }
 
 /// Builds the refusal to send when the replica's answer does not match the request. Only a bug can cause such an answer.
@@ -27,14 +50,15 @@ pub fn wrong_reply() -> Status {
     refuse("internal", "internal error: the answer belongs to another request")
 }
 
-/// Builds the refusal that a node returns until it has joined or created a cluster. The message contains the node's id.
+/// Builds the refusal that a node returns until it has joined or created a cluster.
 pub fn unformed(node: NodeId) -> Status {
-    refuse("unformed", format!("node {node} belongs to no cluster yet"))
+    because(&Reason::Unformed { node: node.to_string() })
 }
 
 /// Reads the node's id from a refusal that `unformed` built.
 pub fn unformed_id(status: &Status) -> Option<NodeId> {
-    status.message().split(' ').nth(1)?.parse().ok()
+    let Some(coded) = reason_of(status) else { return compat::unformed_id(status.message()) };
+    if let Reason::Unformed { node } = Reason::read(&coded)? { node.parse().ok() } else { None }
 }
 
 /// Returns the `disco-code` of a status. The result is empty if the status has no such code. In that case, the status comes from the
@@ -61,7 +85,8 @@ pub fn is_of_forwarding_node(status: &Status) -> bool {
 /// the wrong type.
 pub fn into_status(answer: Answer) -> Status {
     match answer {
-        Answer::Refused { code, why } => refuse(code, why),
+        Answer::Refused { reason: Some(reason), .. } => because(&reason),
+        Answer::Refused { code, why, .. } => refuse(code, why),
         Answer::Busy => refuse("busy", "this node is too busy now; nothing was changed"),
         Answer::Unavailable { why } => refuse("unavailable", why),
         Answer::AskLeader { leader, address } => refuse("elsewhere", format!("node {leader} at {address} is the leader")),
@@ -110,7 +135,7 @@ mod tests {
             ("elsewhere", Code::Unavailable),
             ("removed", Code::FailedPrecondition),
         ] {
-            let status = into_status(Answer::Refused { code, why: "because".into() });
+            let status = into_status(Answer::Refused { code, why: "because".into(), reason: None });
             assert_eq!((code_of(&status), status.code(), status.message()), (code, grpc, "because"));
         }
     }

@@ -130,6 +130,7 @@ pub fn peers(peers: Vec<Peer>) -> Vec<v1::PeerAddress> {
 }
 
 pub fn status(view: StatusView) -> v1::Status {
+    let problems = view.problem_texts();
     let StatusView { leader, voters, volume_sizes, disks, .. } = view;
     let with_size = |volume: v1::Volume| match disks.get(&volume.number) {
         Some(disk) => with_disk(volume, disk),
@@ -155,7 +156,8 @@ pub fn status(view: StatusView) -> v1::Status {
         public_node_addresses: view.provider.node_addresses.into_iter().map(|(node, address)| (node.to_string(), address)).collect(),
         events: view.events.into_iter().map(event).collect(),
         term: view.term,
-        problems: view.problems,
+        problems,
+        problem_codes: view.problems.iter().map(|problem| problem.coded().into()).collect(),
         notes: view.notes,
         answered_by: view.answered_by.to_string(),
         voters: voters.into_iter().map(|member| member.0).collect(),

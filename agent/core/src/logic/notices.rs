@@ -9,7 +9,7 @@
 use super::state::bounded;
 use disco_model::{
     limits::{NOTICE_TEXT_BYTES_MAX, NOTICED_MAX},
-    notice::{Notice, Posted, Problem},
+    notice::{Line, Notice, Posted},
 };
 use std::collections::BTreeMap;
 
@@ -66,14 +66,14 @@ impl Notices {
     }
 
     /// Records the current list of problems.
-    pub fn look(&mut self, problems: Vec<Problem>, posted: Option<&Posted>, now: u64) {
+    pub fn look(&mut self, problems: Vec<Line>, posted: Option<&Posted>, now: u64) {
         if self.looked_at.replace(now).is_none() {
             // This is the leader's first check. It can take the leader a while to notice the problems that an earlier leader posted, so
             // assume that those problems still exist.
             let known = posted.into_iter().flatten();
             self.problems.extend(known.map(|(about, text)| (about.clone(), Seen { text: text.clone(), since: now, last: now })));
         }
-        for Problem { about, text } in problems {
+        for Line { about, text } in problems {
             let seen = self.problems.entry(about).or_insert(Seen { text: String::new(), since: now, last: now });
             (seen.text, seen.last) = (bounded(&text, NOTICE_TEXT_BYTES_MAX), now);
         }
@@ -96,9 +96,9 @@ impl Notices {
         }
         let mut then = posted.cloned().unwrap_or_default();
         let over: Vec<String> = then.keys().filter(|about| !self.problems.contains_key(*about)).cloned().collect();
-        let ended: Vec<Problem> = over.into_iter().filter_map(|about| then.remove_entry(&about)).map(|(a, t)| Problem::new(a, t)).collect();
+        let ended: Vec<Line> = over.into_iter().filter_map(|about| then.remove_entry(&about)).map(|(a, t)| Line::new(a, t)).collect();
         let is_new = |(about, seen): &(&String, &Seen)| seen.last >= seen.since + self.after_ms && !then.contains_key(*about);
-        let mut begun: Vec<Problem> = self.problems.iter().filter(is_new).map(|(about, seen)| Problem::new(about, &seen.text)).collect();
+        let mut begun: Vec<Line> = self.problems.iter().filter(is_new).map(|(about, seen)| Line::new(about, &seen.text)).collect();
         let room = NOTICED_MAX.saturating_sub(then.len()).min(begun.len());
         let more = begun.split_off(room).len();
         let is_first = posted.is_none();
@@ -152,7 +152,7 @@ mod tests {
         let mut lines = Vec::new();
         for second in seconds.step_by(5) {
             let now = second * 1_000;
-            let problems = if is_there(second) { vec![Problem::new("node n2 lost", format!("silent for {second} s"))] } else { vec![] };
+            let problems = if is_there(second) { vec![Line::new("node n2 lost", format!("silent for {second} s"))] } else { vec![] };
             notices.look(problems, posted.as_ref(), now);
             if let Some((number, notice)) = notices.next("https://x", "lab", posted.as_ref(), now) {
                 lines.extend(notice.is_first.then(|| format!("{second} first")));
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn too_many_problems_are_counted() {
         let mut notices = Notices::new(AFTER_MS);
-        let problems = || (0..NOTICED_MAX + 3).map(|n| Problem::new(format!("{n}"), "text")).collect::<Vec<_>>();
+        let problems = || (0..NOTICED_MAX + 3).map(|n| Line::new(format!("{n}"), "text")).collect::<Vec<_>>();
         notices.look(problems(), Some(&Posted::new()), 0);
         notices.look(problems(), Some(&Posted::new()), AFTER_MS);
         let (number, notice) = notices.next("https://x", "lab", Some(&Posted::new()), AFTER_MS).expect("there is news");

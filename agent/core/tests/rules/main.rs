@@ -2,6 +2,7 @@
 
 mod admin_rules;
 mod alone;
+mod codes;
 mod commands;
 mod forming_rules;
 mod plan_rules;

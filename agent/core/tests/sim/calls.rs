@@ -186,7 +186,7 @@ impl World {
         };
         let Some(running) = self.machines[host].running() else { return };
         if matches!(&*body, Body::Ask(Request::Report(report)) if running.removed.contains(&report.node)) {
-            let answer = Answer::Refused { code: "removed", why: "the node was removed".into() };
+            let answer = Answer::Refused { code: "removed", why: "the node was removed".into(), reason: None };
             return self.send_back(host, &Asked { call, from, principal, body, forwarded }, answer);
         }
         // Check permissions as the API's authorizer does: refuse unknown nodes, and let only managers assign seats.
@@ -460,7 +460,7 @@ impl World {
                 self.find_tasks(host);
                 self.drain(host);
             }
-            Some(Answer::Refused { code, why }) => {
+            Some(Answer::Refused { code, why, .. }) => {
                 self.note(6, host as u64, || format!("n{host} may not join: {code}: {why}"));
                 self.stop_process(host);
             }

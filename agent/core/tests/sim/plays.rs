@@ -206,7 +206,7 @@ impl Stage {
         while self.world.now < end {
             match self.ask(None, op.clone(), 4_000) {
                 Some(Answer::Written { .. }) => return Ok(()),
-                Some(Answer::Refused { code, why }) => return Err(format!("refused: {code}: {why}")),
+                Some(Answer::Refused { code, why, .. }) => return Err(format!("refused: {code}: {why}")),
                 _ => self.world.run_until(self.world.now + 100),
             }
         }

@@ -142,5 +142,5 @@ fn is_green(world: &mut World, host: usize) -> bool {
         return true;
     };
     let why = status.unreachable.get(&node);
-    why.is_none_or(|why| !status.problems.contains(why))
+    why.is_none_or(|why| !status.problem_texts().contains(why))
 }

@@ -164,7 +164,7 @@ fn write(world: &mut World, number: u8) -> bool {
 /// Whether the status of this machine has a problem whose text contains `words`.
 pub fn names(world: &mut World, host: usize, words: &str) -> bool {
     match world.ask(Some(host), Request::Read { stale: true, query: Query::Status }, ANSWER_MS) {
-        Some(Answer::Read { view: View::Status(status), .. }) => status.problems.iter().any(|problem| problem.contains(words)),
+        Some(Answer::Read { view: View::Status(status), .. }) => status.problem_texts().iter().any(|problem| problem.contains(words)),
         _ => false,
     }
 }

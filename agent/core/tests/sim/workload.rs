@@ -301,7 +301,7 @@ impl World {
                 }
                 self.workload.admin.current = None;
             }
-            Some(Answer::Refused { code, why }) => {
+            Some(Answer::Refused { code, why, .. }) => {
                 // New commands of a newer build are refused until the upgrade is finished.
                 let not_yet = code == "too_old" && self.options.older_build;
                 let has_volumes = code == "has_volumes";

@@ -167,6 +167,7 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
     // Add `--preserve=xattr`, because with `--archive` alone, cp silently skips extended attributes that it cannot set.
     let mut copy = tool::command(&format!("cp --archive --preserve=xattr {INPUT}/. ."));
     copy.current_dir(&to);
+    // `cp` exits with 1 for every error, so only its words tell. It runs without a locale, so they are always these.
     let is_full = |error: &io::Error| size.is_some() && error.to_string().contains("No space left on device");
     tool::run(copy, &from, 0).map_err(|error| if is_full(&error) { too_small() } else { error })?;
     syncfs(target)?;

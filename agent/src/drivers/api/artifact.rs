@@ -99,7 +99,7 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
                 }
                 return Ok(());
             }
-            Answer::Refused { code: "token_unknown", why } => why,
+            Answer::Refused { code: "token_unknown", why, .. } => why,
             other => {
                 let status = into_status(other);
                 return Err((StatusCode::SERVICE_UNAVAILABLE, format!("{} ({})", status.message(), code_of(&status))));

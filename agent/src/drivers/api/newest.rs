@@ -22,7 +22,8 @@ pub(super) async fn newest_image(api: &Api, principal: Principal, service: &str)
     }
     let status = api.leaders_status(principal).await?;
     let known = status.services.iter().find(|known| known.name == service);
-    let known = known.ok_or_else(|| refuse("not_found", format!("no service `{service}`")))?;
+    let known =
+        known.ok_or_else(|| proto::wire::refusal::because(&disco_model::refusal::Reason::NoService { service: service.to_owned() }))?;
     let name = &known.image_name;
     if name.is_empty() {
         return Err(invalid("service", service));

@@ -13,9 +13,9 @@ mod requests;
 
 use crate::{
     folder::context::{Context, Identity},
-    terminal::message::Failure,
+    terminal::message::{ErrorCode, Failure},
 };
-use disco_model::{ids::NodeId, instance::parameter, limits};
+use disco_model::{ids::NodeId, instance::parameter, limits, refusal::Reason};
 use disco_pki::{Expected, Managers, PkiError, Trust};
 use proto::{
     Channel, ChannelLimits, Spawner, TransportError,
@@ -63,7 +63,7 @@ impl TimeLimits {
 pub enum CallError {
     /// Either the request was refused and nothing was changed, or it failed and is not safe to repeat (`eval`, `exec`).
     #[error("{why}")]
-    Refused { code: Code, why: String },
+    Refused { code: Code, why: String, coded: ErrorCode },
     /// No node answered in time. If the request was a write, the cluster may have applied it.
     #[error("no node of the cluster answers")]
     Unanswered { tried: Vec<(String, String)>, remedy: Remedy },
@@ -112,12 +112,12 @@ impl CallError {
     /// Turns the error into a failure with the first line `what`, for example "cannot set key `a`".
     pub fn failure(self, what: impl Into<String>) -> Failure {
         match self {
-            CallError::Refused { code: Code::Unauthenticated, why } => {
-                Failure::negative(what).because(why).hint(Remedy::Certificate.hint())
+            CallError::Refused { code: Code::Unauthenticated, why, coded } => {
+                Failure::negative(what).coded(coded).because(why).hint(Remedy::Certificate.hint())
             }
-            CallError::Refused { why, .. } => Failure::negative(what).because(why),
+            CallError::Refused { why, coded, .. } => Failure::negative(what).coded(coded).because(why),
             CallError::Unanswered { tried, remedy } => {
-                let failure = Failure::negative(what);
+                let failure = Failure::negative(what).coded(ErrorCode::own("unanswered"));
                 let failure = if tried.is_empty() { failure.because("this folder does not know any node's address") } else { failure };
                 let failure = tried.into_iter().fold(failure, |f, (address, why)| f.because(format!("{address}: {why}")));
                 failure.hint(remedy.hint())
@@ -127,6 +127,15 @@ impl CallError {
 
     pub fn is_unanswered(&self) -> bool {
         matches!(self, CallError::Unanswered { .. })
+    }
+
+    /// Whether a recovery was refused because there is a leader.
+    pub fn has_leader(&self) -> bool {
+        let CallError::Refused { why, coded, .. } = self else { return false };
+        coded
+            .reason
+            .as_ref()
+            .map_or_else(|| proto::compat::has_leader(why), |reason| matches!(Reason::read(reason), Some(Reason::HasLeader { .. })))
     }
 
     pub fn is_not_found(&self) -> bool {
@@ -211,7 +220,7 @@ impl Client {
         }
         let shown = context.folder.display();
         let Some(cluster) = context.cluster()? else {
-            return Err(Failure::negative(format!("there is no cluster in {shown}")).hint(
+            return Err(Failure::negative(format!("there is no cluster in {shown}")).coded(ErrorCode::own("no_cluster")).hint(
                 "`disco init` writes the files of a new project, and `disco bootstrap` creates its cluster; use `--dir` for another folder",
             ));
         };
@@ -375,7 +384,11 @@ impl Client {
                     }
                     Some(Err(status)) if !again(&status) => {
                         self.good = index;
-                        return Err(CallError::Refused { code: status.code(), why: status.message().to_owned() });
+                        return Err(CallError::Refused {
+                            code: status.code(),
+                            why: status.message().to_owned(),
+                            coded: ErrorCode::of(&status),
+                        });
                     }
                     Some(Err(status)) => {
                         let unsent = TransportError::of(&status).filter(|error| error.is_unsent);
@@ -420,7 +433,11 @@ fn worth_another_try(status: &Status) -> bool {
 
 /// The error for an answer whose type does not match the request.
 pub fn mismatched() -> CallError {
-    CallError::Refused { code: Code::Internal, why: "internal error: the answer belongs to another request".into() }
+    CallError::Refused {
+        code: Code::Internal,
+        why: "internal error: the answer belongs to another request".into(),
+        coded: ErrorCode::own("internal"),
+    }
 }
 
 /// A random 64-bit number. Two calls practically never return the same number.

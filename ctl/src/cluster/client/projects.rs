@@ -3,8 +3,8 @@
 //! Requests for the first project's keys and modules use separate message types that have no project field. Nodes of an older release know
 //! only one project, and understand only these message types.
 
-use super::{CallError, Client};
-use disco_model::project::Project;
+use super::{CallError, Client, ErrorCode};
+use disco_model::{project::Project, refusal::Reason};
 use proto::v1::{self, project_read::Query, project_write::Change, read_reply, read_request, write_request::Op};
 
 const ONLY_ONE: &str = "the cluster's nodes run an older release, which knows one project only; upgrade them first";
@@ -35,7 +35,11 @@ impl Client {
     /// The cluster knows only one project, or no node answers.
     pub async fn must_know(&mut self, project: &Project) -> Result<(), CallError> {
         if !project.is_first() && self.status(false).await?.projects.is_empty() {
-            return Err(CallError::Refused { code: tonic::Code::FailedPrecondition, why: ONLY_ONE.into() });
+            return Err(CallError::Refused {
+                code: tonic::Code::FailedPrecondition,
+                why: ONLY_ONE.into(),
+                coded: ErrorCode::own("too_old"),
+            });
         }
         Ok(())
     }
@@ -52,8 +56,13 @@ pub fn query(project: &Project, asked: Query) -> read_request::Query {
 /// An older node does not know the protobuf field that holds the request, so it reports the request as missing. This function replaces the
 /// node's message with the real reason.
 fn explained(error: CallError) -> CallError {
-    match error {
-        CallError::Refused { code, why } if proto::compat::is_unknown_request(&why) => CallError::Refused { code, why: TOO_OLD.into() },
-        other => other,
+    let is_missing = |reason| matches!(Reason::read(reason), Some(Reason::BadField { value, .. }) if value == "missing");
+    match &error {
+        CallError::Refused { code, why, coded }
+            if coded.reason.as_ref().map_or_else(|| proto::compat::is_unknown_request(why), is_missing) =>
+        {
+            CallError::Refused { code: *code, why: TOO_OLD.into(), coded: ErrorCode::own("too_old") }
+        }
+        _ => error,
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Each method returns an error if the request is refused, or if no node answers in time.
 
-use super::{ATTEMPT_MAX, CallError, Client, mismatched, worth_another_try};
+use super::{ATTEMPT_MAX, CallError, Client, ErrorCode, mismatched, worth_another_try};
 use disco_model::{limits::BACKUP_PIECE_BYTES, project::Project};
 use futures_lite::{StreamExt as _, stream};
 use proto::{
@@ -41,7 +41,11 @@ impl Client {
                 async move { grpc.read(request).await }
             })
             .await?;
-        reply.result.ok_or_else(|| CallError::Refused { code: Code::Internal, why: "the node sent an empty answer".into() })
+        reply.result.ok_or_else(|| CallError::Refused {
+            code: Code::Internal,
+            why: "the node sent an empty answer".into(),
+            coded: ErrorCode::own("internal"),
+        })
     }
 
     pub async fn status(&mut self, stale: bool) -> Result<v1::Status, CallError> {

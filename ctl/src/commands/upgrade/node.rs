@@ -212,7 +212,7 @@ async fn compare_states(client: &mut Client, node: &v1::Node, until: Instant) ->
     let index = match client.write(Op::StateCheck(v1::StateCheck {})).await {
         Ok(reply) => reply.index,
         // Old releases do not know this request. Newer ones refuse it until the upgrade is finished.
-        Err(CallError::Refused { code: Code::FailedPrecondition | Code::InvalidArgument, why }) => {
+        Err(CallError::Refused { code: Code::FailedPrecondition | Code::InvalidArgument, why, .. }) => {
             return Ok(Some(why));
         }
         Err(error) => return Err(Verdict::Fails(format!("the cluster does not compare states: {error}"))),

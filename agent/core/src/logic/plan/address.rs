@@ -8,7 +8,7 @@ use super::{Call, CallKey, Decision, PlanInput};
 use disco_model::{
     instance::{InstanceDesired, InstanceState, ProviderView, parameter},
     node::{NodeRecord, NodeState},
-    notice::Problem,
+    problem::Problem,
 };
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -45,7 +45,7 @@ fn suitable_machines(input: &PlanInput) -> Vec<String> {
 
 pub(super) fn problem(input: &PlanInput) -> Option<Problem> {
     let why = input.observed.attachment.failure()?;
-    Some(Problem::new("public address", format!("the cluster's public address might not lead to a node: {why}")))
+    Some(Problem::PublicAddressFails { why: why.into() })
 }
 
 /// The launch parameters, and the addresses at which clients outside of the provider's network reach the cluster.

@@ -1,14 +1,14 @@
 //! Asks for a copy of each volume every night, or as often as cluster.js says, and reports the volumes that lack a recent copy.
 
 use super::{Decision, PlanInput, losses};
-use crate::logic::state::{HOUR_MS, bounded, rough};
+use crate::logic::state::{HOUR_MS, bounded};
 use disco_model::{
     codec::fingerprint,
     command::Command,
     copies::{Keeper, Repository},
     limits::EVENT_TEXT_BYTES_MAX,
     node::NodeRecord,
-    notice::Problem,
+    problem::Problem,
     schedule::Zone,
     secret::SecretName,
     volume::{VolumeChange, VolumeRecord},
@@ -88,16 +88,13 @@ pub fn period_begin(at_ms: u64, every_ms: u64, zone: &Zone) -> u64 {
     begin.min(begin + ahead(at) - ahead(begin)).try_into().unwrap_or(0)
 }
 
-/// Describes the problem if the volume's next copy is overdue. A delay of half a period is tolerated, but the tolerance is at least 1 hour
-/// and at most 12 hours.
-fn overdue(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
+/// If the volume's next copy is overdue, returns the age of its newest copy, if it has one. A delay of half a period is tolerated, but the
+/// tolerance is at least 1 hour and at most 12 hours.
+fn overdue(input: &PlanInput, volume: &VolumeRecord, every_ms: u64) -> Option<Option<u64>> {
     let newest = input.state.copies_elsewhere(volume).filter_map(Repository::at_ms).max();
     // Do not use `waited_ms` here. It begins again at zero when the leader restarts, which would hide the problem.
     let age = input.stamp_ms().saturating_sub(newest.unwrap_or(volume.made_ms));
-    (age >= every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS))).then(|| match newest {
-        Some(_) => format!("the newest copy of volume {name} is {} old", rough(age)),
-        None => format!("volume {name} has no copy"),
-    })
+    (age >= every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS))).then(|| newest.map(|_| age))
 }
 
 fn last_failure<'a>(input: &'a PlanInput, volume: &VolumeRecord) -> Option<&'a str> {
@@ -124,16 +121,15 @@ fn has_second_disk(input: &PlanInput, name: &str) -> bool {
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let state = input.state;
     for (name, volume, every_ms) in wanted(input).filter(|(name, ..)| has_second_disk(input, name)) {
-        let Some(text) = overdue(input, name, volume, every_ms) else { continue };
+        let Some(age_ms) = overdue(input, volume, every_ms) else { continue };
         let why = if state.keeper_for(name, volume).is_some() { last_failure(input, volume) } else { Some("no other node is ready") };
-        problems.push(Problem::new(format!("copies of {name}"), why.map(|why| format!("{text}: {why}")).unwrap_or(text)));
+        problems.push(Problem::CopyOverdue { volume: name.into(), age_ms, why: why.map(str::to_owned) });
     }
     for project in state.projects() {
         let Some(bucket) = state.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref()) else { continue };
         let key = SecretName::new(project.clone(), &bucket.key);
         if !state.secrets.as_ref().is_some_and(|secrets| secrets.contains_key(&key)) {
-            let about = format!("copies to s3://{}", bucket.path);
-            problems.push(Problem::new(&about, format!("{about} need a key: {}", key.missing())));
+            problems.push(Problem::BucketKeyMissing { bucket: bucket.path.clone(), why: key.missing() });
         }
     }
 }
@@ -142,7 +138,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
 /// yet. The first copy of a large volume does not start until an administrator requests it. Until then, that copy is listed as failed.
 pub fn notes(input: &PlanInput) -> Vec<String> {
     let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
-    let recent = copied.into_iter().filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none());
+    let recent = copied.into_iter().filter(|(_, volume, every_ms)| overdue(input, volume, *every_ms).is_none());
     let failed = recent.filter_map(|(name, volume, _)| Some(format!("volume {name} was not copied: {}", last_failure(input, volume)?)));
     let damaged = input.state.volumes().filter_map(|(name, volume)| damage(input, name, volume));
     let mut notes: Vec<String> = failed.chain(damaged).take(NOTES_MAX).chain(losses::notes(input)).collect();

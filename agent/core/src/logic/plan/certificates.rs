@@ -10,7 +10,7 @@ use disco_model::{
     codec,
     command::Command,
     limits::{CERTIFICATES_MAX, ORDER_MS_MAX},
-    notice::Problem,
+    problem::Problem,
     public::is_wildcard,
 };
 
@@ -119,7 +119,7 @@ pub fn renewal_ms(name: &str, issued: &IssuedCertificate) -> u64 {
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let problem = |name: &str| {
         let why = input.state.certificate_problem(name, input.stamp_ms())?;
-        Some(Problem::new(format!("certificate for {name}"), format!("no new certificate for {name}: {why}")))
+        Some(Problem::CertificateFails { name: name.into(), why })
     };
     let has_one = |name: &&str| input.authority.is_some() || input.state.own_certificate(name).is_some();
     problems.extend(input.state.public_hosts().into_iter().filter(has_one).filter_map(problem));

@@ -4,14 +4,14 @@
 //! never leaves because a node is silent: the node must confirm, or the provider must report that the machine is stopped or terminated.
 
 use super::{Call, CallKey, Decision, PlanInput, placement::FreeCapacity, volumes::is_in_use};
-use crate::logic::state::{DiskVolume, State, rough};
+use crate::logic::state::{DiskVolume, State};
 use disco_model::{
     command::Command,
-    disk::{DEVICES_MAX, DiskCall, DiskChange, DiskOrder, DiskStep, problem_subject},
+    disk::{DEVICES_MAX, DiskCall, DiskChange, DiskOrder, DiskStep},
     ids::NodeId,
     instance::{InstanceRecord, InstanceState, parameter},
     node::NodeState,
-    notice::Problem,
+    problem::Problem,
     service::{ServiceRecord, single_of},
     volume::VolumeChange,
 };
@@ -257,51 +257,44 @@ pub(super) fn is_last_in_zone(state: &State, machine: &InstanceRecord, ending: &
 }
 
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
-    for one in input.state.disk_volumes() {
-        let name = if one.is_named { one.name.to_owned() } else { format!("{}.{}", one.name, one.volume.number) };
-        problems.extend(problem(input, one).map(|text| Problem::new(format!("disk of {name}"), problem_subject(&name) + &text)));
-    }
+    problems.extend(input.state.disk_volumes().filter_map(|one| problem(input, one)));
     for id in input.observed.disks.strays() {
-        let text = format!(
-            "disk {id} costs money, but belongs to no volume: if you need none of its data, `aws ec2 delete-volume --volume-id {id}`"
-        );
-        problems.push(Problem::new(format!("disk {id}"), text + " deletes it"));
+        problems.push(Problem::DiskStray { disk: id.to_owned() });
     }
 }
 
-/// Why the services cannot use the disk, and what the user can do. The text follows the words "the disk of volume NAME".
-fn problem(input: &PlanInput, one: DiskVolume) -> Option<String> {
+/// Why the services cannot use the disk.
+fn problem(input: &PlanInput, one: DiskVolume) -> Option<Problem> {
+    let volume = if one.is_named { one.name.to_owned() } else { format!("{}.{}", one.name, one.volume.number) };
     let (state, node, disk) = (input.state, one.volume.node, one.disk);
     let on = state.nodes.get(&node).map_or(disk.at.machine.as_str(), |node| node.name.as_str());
-    let terminate = format!("`disco node rm {on}` terminates the machine, which frees the disk");
     if state.is_lost(node) && !is_off(state, node) && !matches!(disk.step, DiskStep::Create | DiskStep::Detach | DiskStep::Free) {
-        return Some(format!("stays on {on}, which is lost, until AWS reports its machine as stopped or terminated; {terminate}"));
+        return Some(Problem::DiskOnLostNode { volume, node: on.into() });
     }
     let needs_node =
         disk.step == DiskStep::Free || (disk.step.is_held() && !state.nodes.get(&node).is_some_and(|node| state.takes_tasks(node)));
     if one.is_named && needs_node {
         let group = Group::of(input, one.name);
         let why = group.home().err()?;
-        let copy = format!("`disco volume restore {} --to NODE` restores the newest copy in another zone", one.name);
         if let Some(pair) = group.in_two_zones() {
-            let [near, far] = pair.map(|one| format!("{} in zone {}", one.name, one.disk.zone));
-            return Some(format!("has no node to go to: its services use {near} together with {far}; {copy}"));
+            let (volumes, zones) = pair.iter().map(|one| (one.name.to_owned(), one.disk.zone.clone())).unzip();
+            return Some(Problem::DisksInTwoZones { volume, volumes, zones });
         }
-        return Some(format!("has no node to go to: {why}; `disco scale {}` adds a machine, and {copy}", state.desired_nodes + 1));
+        return Some(Problem::DiskHasNoNode { volume, why, nodes: state.desired_nodes });
     }
-    let obstacle = input.observed.disks.obstacle(one.volume.number, disk.turn);
+    let why = input.observed.disks.obstacle(one.volume.number, disk.turn).map(str::to_owned);
     // Do not use `waited_ms` here: a change of the leader must not hide the problem.
     let took_ms = input.stamp_ms().saturating_sub(disk.since_ms);
-    let (what, way_out) = match disk.step {
-        _ if took_ms < DISK_SLOW_MS => return None,
-        DiskStep::Ready => return None,
-        DiskStep::Free => return obstacle.map(|why| format!("cannot be deleted: {why}")),
-        DiskStep::Create => ("created".to_owned(), "the cluster keeps trying".to_owned()),
+    match disk.step {
+        _ if took_ms < DISK_SLOW_MS => None,
+        DiskStep::Ready => None,
+        DiskStep::Free => why.map(|why| Problem::DiskNotDeleted { volume, why }),
+        DiskStep::Create => Some(Problem::DiskNotCreated { volume, took_ms, why }),
         DiskStep::Attach | DiskStep::Open => {
-            (format!("attached to {on}"), format!("`disco volume move {} NODE` tries another node", one.name))
+            Some(Problem::DiskNotAttached { volume, name: one.name.into(), node: on.into(), took_ms, why })
         }
-        DiskStep::Close | DiskStep::Detach if is_off(state, node) => (format!("detached from {on}"), "the cluster keeps trying".to_owned()),
-        DiskStep::Close | DiskStep::Detach => (format!("detached from {on}"), terminate),
-    };
-    Some(format!("is not {what} after {}: {}; {way_out}", rough(took_ms), obstacle.unwrap_or("no answer yet")))
+        DiskStep::Close | DiskStep::Detach => {
+            Some(Problem::DiskNotDetached { volume, node: on.into(), took_ms, why, is_off: is_off(state, node) })
+        }
+    }
 }

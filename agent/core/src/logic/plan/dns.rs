@@ -8,7 +8,7 @@ use core::net::IpAddr;
 use disco_model::{
     command::Command,
     node::{NodeRecord, NodeState},
-    notice::Problem,
+    problem::Problem,
 };
 use std::collections::BTreeSet;
 
@@ -88,13 +88,10 @@ fn host_of<'a>(input: &PlanInput<'a>, node: &'a NodeRecord) -> Option<(&'a str, 
 
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     if input.state.sets_dns() {
-        let text = |name: &str, why: &str| Problem::new(format!("dns of {name}"), format!("cannot set the DNS records of {name}: {why}"));
-        problems.extend(input.observed.dns.failures().map(|(name, why)| text(name, why)));
+        let problem = |name: &str, why: &str| Problem::DnsFails { name: name.into(), why: why.into() };
+        problems.extend(input.observed.dns.failures().map(|(name, why)| problem(name, why)));
         let is_name = |node: &&NodeRecord| host_of(input, node).is_some_and(|(host, _)| host.parse::<IpAddr>().is_err());
-        let named = |node: &NodeRecord| {
-            let why = "other nodes know it by a name, and a DNS record needs an IP address";
-            Problem::new(format!("dns of node {}", node.name), format!("the cluster sets no DNS records for node {}: {why}", node.name))
-        };
+        let named = |node: &NodeRecord| Problem::DnsNeedsAddress { node: node.name.clone() };
         problems.extend(takes_visitors(input).filter(is_name).map(named));
     }
 }

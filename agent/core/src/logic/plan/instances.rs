@@ -11,7 +11,7 @@ use disco_model::{
     instance::{InstanceDesired, InstanceRecord, InstanceState},
     limits::LAUNCH_RETRY_MAX_MS,
     node::NodeState,
-    notice::Problem,
+    problem::Problem,
 };
 use std::collections::BTreeMap;
 
@@ -40,9 +40,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     for instance in input.state.instances.values().filter(|i| !i.ended() && !i.problem.is_empty()) {
         names_by_problem.entry(&instance.problem).or_default().push(instance.id.clone().unwrap_or_else(|| instance.pending_name()));
     }
-    let line = |(problem, names): (&str, Vec<String>)| {
-        Problem::new(format!("instances: {problem}"), format!("instance {}: {problem}", names.join(", ")))
-    };
+    let line = |(why, instances): (&str, Vec<String>)| Problem::InstancesFail { instances, why: why.into() };
     problems.extend(names_by_problem.into_iter().map(line));
 }
 

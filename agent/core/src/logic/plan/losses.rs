@@ -29,15 +29,13 @@ pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     declared(input).filter_map(note).take(NOTES_MAX)
 }
 
-/// Returns a hint that tells the user how to restore a volume of a lost node. Names only the first volume that has a copy;
-/// `disco volume ls` shows all.
-pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<String> {
+/// A volume of this lost node that can be restored from a copy, and the age of that copy in milliseconds.
+pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<(String, u64)> {
     let mut lost = input.state.volumes().filter(|(_, volume)| volume.node == node && input.state.disk(volume.number).is_none());
     lost.find_map(|(name, volume)| {
         let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
         let at_ms = reachable.filter_map(|copies| copies.at_ms()).max()?;
-        let age = rough(input.stamp_ms().saturating_sub(at_ms));
-        Some(format!("the newest copy of volume {name} is {age} old, and `disco volume restore {name}` restores it"))
+        Some((name.to_owned(), input.stamp_ms().saturating_sub(at_ms)))
     })
 }
 

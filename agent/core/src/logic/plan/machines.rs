@@ -18,6 +18,7 @@ use disco_model::{
     instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState, parameter},
     limits::{LAUNCH_PARAMETER_BYTES_MAX, SPOT_REFUSED_FOR_MS},
     node::{NodeRecord, NodeState, Role},
+    problem::Problem,
 };
 use std::collections::BTreeMap;
 
@@ -39,26 +40,20 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 }
 
 /// Explains why the plan cannot bring the number of machines to the wanted number.
-pub(super) fn problem(input: &PlanInput) -> Option<String> {
+pub(super) fn problem(input: &PlanInput) -> Option<Problem> {
     let (desired, keeping) = (input.state.desired_nodes, input.state.machines_with_data().collect::<Vec<_>>());
     if keeping.len() > desired as usize {
-        return Some(format!(
-            "{} machines stay, although {desired} are wanted: {}; `disco volume rm` gives up a volume and its data",
-            keeping.len(),
-            keeping.join("; ")
-        ));
+        return Some(Problem::MachinesKeepData { wanted: desired, reasons: keeping });
     }
     let mut may_end = input.state.machines().filter(|i| !has_data(input, i)).peekable();
     if too_many(input) > 0 && may_end.peek().is_some() && may_end.all(|i| disks::is_last_in_zone(input.state, i, &[])) {
-        let remedy = "`disco volume restore NAME --to NODE` makes a disk in another zone";
-        return Some(format!("more than {desired} machines stay, because each zone with a disk needs one; {remedy}"));
+        return Some(Problem::MachinesKeepZones { wanted: desired });
     }
-    let missing = missing(input);
-    let why = match input.state.launch_obstacle(input.launches_counted_at()) {
-        Some(launch_obstacle) => format!("no machine is launched for them: {launch_obstacle}"),
-        None => format!("the provider refuses to launch machines: {}", input.observed.refusal()?),
-    };
-    (missing > 0).then(|| format!("{missing} of {} nodes are missing, and {why}", input.state.desired_nodes))
+    let (missing, wanted) = (Some(missing(input)).filter(|missing| *missing > 0)?, desired);
+    Some(match input.state.launch_obstacle(input.launches_counted_at()) {
+        Some(why) => Problem::LaunchHeldBack { missing, wanted, why },
+        None => Problem::LaunchRefused { missing, wanted, why: input.observed.refusal()?.into() },
+    })
 }
 
 /// How many machines must end. A lost machine with volumes must not be ended and runs no tasks, so it does not count as one of the wanted

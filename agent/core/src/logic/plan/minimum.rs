@@ -4,7 +4,7 @@
 //! keeps working. The leader counts the nodes; every node gets the result with its orders.
 
 use super::{Decision, PlanInput};
-use disco_model::{command::Command, settings::BelowMin};
+use disco_model::{command::Command, problem::Problem};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let live = live_nodes(input);
@@ -14,21 +14,11 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-pub(super) fn problem(input: &PlanInput) -> Option<String> {
-    if !input.state.has_too_few_nodes {
-        return None;
-    }
-    let min = input.state.settings.min_nodes;
-    let services = match input.state.settings.below_min {
-        BelowMin::Stop => format!("services are stopped until {min} nodes are alive"),
-        BelowMin::Pause => format!("services are paused until {min} nodes are alive"),
-        BelowMin::Keep => "services keep running".into(),
-    };
-    let alive = match live_nodes(input) {
-        1 => "only 1 node is alive".into(),
-        live => format!("only {live} nodes are alive"),
-    };
-    Some(format!("{alive}, but `min_nodes` is {min}: {services}"))
+pub(super) fn problem(input: &PlanInput) -> Option<Problem> {
+    let settings = &input.state.settings;
+    let problem =
+        || Problem::TooFewNodes { alive: live_nodes(input), min_nodes: settings.min_nodes, below_min: settings.below_min.as_str().into() };
+    input.state.has_too_few_nodes.then(problem)
 }
 
 fn live_nodes(input: &PlanInput) -> u32 {

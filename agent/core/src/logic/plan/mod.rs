@@ -64,7 +64,7 @@ use disco_model::{
     disk::{DiskCall, DiskOrder},
     ids::{MemberId, NodeId, Now, OperationId},
     node::{NodeRecord, NodeState},
-    notice::Problem,
+    problem::Problem,
 };
 
 /// The leader's input for planning.
@@ -221,22 +221,17 @@ pub use liveness::silent_machines;
 pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {
-        let data = input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
-        let remedy = "`disco volume rm` gives up a volume and its data";
-        let stays = data.map(|why| format!("; its machine is not replaced, because {why}: {remedy}")).unwrap_or_default();
-        let copy = losses::way_out(input, node.id).map(|text| format!("; {text}")).unwrap_or_default();
-        problems
-            .push(Problem::new(format!("node {} lost", node.name), format!("node {} is lost: {}{copy}{stays}", node.name, node.reason)));
+        let kept_because = input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
+        let (copied_volume, copy_age_ms) = losses::way_out(input, node.id).unzip();
+        problems.push(Problem::NodeLost { node: node.name.clone(), why: node.reason.clone(), copied_volume, copy_age_ms, kept_because });
     }
     reach::problems(input, &mut problems);
     upgrade::problems(input, &mut problems);
     instances::problems(input, &mut problems);
     problems.extend(address::problem(input));
-    problems.extend(minimum::problem(input).map(|text| Problem::new("min_nodes", text)));
+    problems.extend(minimum::problem(input));
     if let Some(rotation) = &input.state.rotation {
-        let waits = input.state.ca_waits_for();
-        let who = if waits.is_empty() { "run `disco ca rotate` to continue".into() } else { format!("waiting for {}", waits.join(", ")) };
-        problems.push(Problem::new("ca", format!("the CA is being replaced ({}): {who}", rotation.stage.as_str())));
+        problems.push(Problem::CaRotating { stage: rotation.stage.as_str().into(), waits_for: input.state.ca_waits_for() });
     }
     service_problems::problems(input, unplaced, &mut problems);
     disks::problems(input, &mut problems);
@@ -246,12 +241,11 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
     for project in input.state.projects() {
         let error = input.state.script_of(project).map_or("", |script| script.error.as_str());
         if let Some(first) = error.lines().next() {
-            let of_project = if project.is_first() { String::new() } else { format!(" of project {project}") };
-            problems.push(Problem::new(format!("script{of_project}"), format!("the script{of_project} failed: {first}")));
+            problems.push(Problem::ScriptFailed { project: project.to_string(), why: first.into() });
         }
     }
     if input.has_provider {
-        problems.extend(machines::problem(input).map(|text| Problem::new("machines", text)));
+        problems.extend(machines::problem(input));
     }
     problems
 }

@@ -9,7 +9,7 @@
 //! it reaches that address.
 
 use super::{Call, CallKey, Decision, PlanInput, reached::ALIVE_WITHIN_MS};
-use disco_model::{ids::NodeId, io::Obstacle, node::NodeRecord, notice::Problem};
+use disco_model::{ids::NodeId, io::Obstacle, node::NodeRecord, problem::Problem};
 use std::collections::BTreeMap;
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -24,16 +24,15 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 
 /// Adds a problem for each node that the leader cannot call, and for each node that cannot connect to the leader's advertised address.
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
-    let problem = |node: &NodeRecord, text| Problem::new(format!("node {} unreachable", node.name), text);
-    problems.extend(unreachable(input).into_iter().map(|(id, text)| problem(&input.state.nodes[&id], text)));
-    let alive = input.state.nodes.values().filter(|node| input.is_alive(node));
-    problems.extend(alive.filter_map(|node| Some(problem(node, input.why_no_way_back(node)?))));
+    let alive = || input.state.nodes.values().filter(|node| input.is_alive(node));
+    problems.extend(alive().filter_map(|node| input.why_unreachable(node)));
+    problems.extend(alive().filter_map(|node| input.why_no_way_back(node)));
 }
 
 /// Returns the nodes to which the leader cannot connect. For each node, one sentence gives the reason and the remedy.
 pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
     let alive = input.state.nodes.values().filter(|node| input.is_alive(node));
-    alive.filter_map(|node| Some((node.id, input.why_unreachable(node)?))).collect()
+    alive.filter_map(|node| Some((node.id, input.why_unreachable(node)?.to_string()))).collect()
 }
 
 impl PlanInput<'_> {
@@ -45,11 +44,10 @@ impl PlanInput<'_> {
         Some(self.now.mono.saturating_sub(since.filter(|_| node.id != self.me)?))
     }
 
-    fn why_no_way_back(&self, node: &NodeRecord) -> Option<String> {
+    fn why_no_way_back(&self, node: &NodeRecord) -> Option<Problem> {
         self.observed.reach().no_way_back(node.id, self.now.mono).filter(|_| node.id != self.me)?;
         let me = self.state.nodes.get(&self.me)?;
-        let (name, other, address) = (&node.name, &me.name, &me.address);
-        Some(format!("{name} cannot reach {other} at {address}: is the port open, and is that the address of {other}?"))
+        Some(Problem::LeaderUnreachable { node: node.name.clone(), leader: me.name.clone(), address: me.address.clone() })
     }
 
     /// Whether a node is alive, with no known connection failure in either direction between it and this leader.
@@ -59,24 +57,17 @@ impl PlanInput<'_> {
 
     /// Why this leader cannot call the node, or the node cannot call this leader.
     pub(super) fn why_apart(&self, node: &NodeRecord) -> String {
-        self.why_unreachable(node).or_else(|| self.why_no_way_back(node)).unwrap_or_default()
+        self.why_unreachable(node).or_else(|| self.why_no_way_back(node)).map(|problem| problem.to_string()).unwrap_or_default()
     }
 
-    fn why_unreachable(&self, node: &NodeRecord) -> Option<String> {
+    fn why_unreachable(&self, node: &NodeRecord) -> Option<Problem> {
         let (obstacle, _) = self.observed.reach().obstacle(node).filter(|_| node.id != self.me)?;
         let me = self.state.nodes.get(&self.me).map_or("the leader", |me| me.name.as_str());
-        let (name, address) = (&node.name, &node.address);
+        let (node, leader, address) = (node.name.clone(), me.to_owned(), node.address.clone());
         Some(match obstacle {
-            Obstacle::NoConnection => {
-                format!("{me} cannot reach {name} at {address}: is the port open, and is that the address of {name}?")
-            }
-            Obstacle::OtherNode => {
-                format!("{me} cannot reach {name} at {address}: something else answers there; set `advertise` in the disco.toml of {name}")
-            }
-            Obstacle::LargePackets => format!(
-                "large packets do not get through from {me} to {name} at {address}, but small ones do: lower the MTU of the network \
-                 interfaces, or let the firewall pass ICMP"
-            ),
+            Obstacle::NoConnection => Problem::NodeUnreachable { node, leader, address },
+            Obstacle::OtherNode => Problem::NodeAddressWrong { node, leader, address },
+            Obstacle::LargePackets => Problem::NodeLosesLargePackets { node, leader, address },
         })
     }
 }

@@ -7,11 +7,10 @@ use super::{PlanInput, placement::FreeCapacity};
 use disco_model::{
     command::Command,
     node::NodeState,
-    notice::Problem,
+    problem::Problem,
     schedule::{RUNS_AT_ONCE_MAX, Runs},
     service::{Rollout, ServiceRecord},
     task::TaskRecord,
-    units::utc,
 };
 
 /// Plans the runs of one service. If a run is due but cannot begin, returns the reason. Returns `None` if the reason is that too few nodes
@@ -65,10 +64,9 @@ fn goes_on(input: &PlanInput, task: &TaskRecord) -> bool {
 pub(super) fn problems(service: &ServiceRecord, waits: Option<&str>, problems: &mut Vec<Problem>) {
     let Some(runs) = &service.runs else { return };
     if let (Some(why), Some(due_ms)) = (waits, runs.next_ms) {
-        let text = format!("service {}: the run of {} waits: {why}", service.name, utc(due_ms));
-        problems.push(Problem::new(format!("service {} waits", service.name), text));
+        problems.push(Problem::RunWaits { service: service.name.clone(), due_ms, why: why.into() });
     }
-    if let Some(failure) = runs.failure() {
-        problems.push(Problem::new(format!("service {} run", service.name), format!("service {}: {failure}", service.name)));
+    if let Some(why) = runs.failure() {
+        problems.push(Problem::RunFailed { service: service.name.clone(), why });
     }
 }

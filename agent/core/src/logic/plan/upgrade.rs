@@ -12,7 +12,7 @@ use crate::logic::{
 use disco_model::{
     command::Command,
     node::{NodeRecord, NodeState},
-    notice::Problem,
+    problem::Problem,
 };
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -56,9 +56,7 @@ pub(super) fn is_outdated(state: &State, node: &NodeRecord) -> bool {
 /// Adds a problem for each node that has missed an upgrade, for example because the node was lost at the time the upgrade was finished.
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     for node in input.state.nodes.values().filter(|node| input.is_alive(node) && is_outdated(input.state, node)) {
-        let name = &node.name;
-        let text = format!("node {name} runs an older program than the cluster, so it cannot be a manager: run `disco upgrade`");
-        problems.push(Problem::new(format!("program of {name}"), text));
+        problems.push(Problem::NodeOutdated { node: node.name.clone() });
     }
 }
 

@@ -16,7 +16,7 @@ use disco_model::{
     ids::Ticket,
     io::{Effect, Level},
     limits::EVENT_TEXT_BYTES_MAX,
-    notice::Problem,
+    problem::Problem,
     project::Project,
     query::{Answer, Written},
     schedule::Zone,
@@ -51,13 +51,13 @@ impl Uploads {
         let stored = failure.is_none().then_some(mark);
         *self = Uploads { stored, under_way: None, not_before: now + UPLOAD_AGAIN_MS, failure };
         if let Some(problem) = self.problem(state).filter(|_| is_news) {
-            outbox.log(Level::Warn, problem.text);
+            outbox.log(Level::Warn, problem.to_string());
         }
     }
 
     pub(super) fn problem(&self, state: &State) -> Option<Problem> {
         let (why, bucket) = (self.failure.as_ref()?, backup_bucket(state).filter(|_| has_backup_key(state))?);
-        Some(Problem::new("backup", format!("cannot store the cluster's backup in s3://{}: {why}", bucket.path)))
+        Some(Problem::BackupFails { bucket: bucket.path.clone(), why: why.clone() })
     }
 }
 

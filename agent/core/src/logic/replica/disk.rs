@@ -4,7 +4,7 @@
 
 use super::{Config, seat::OwnSeat};
 use crate::logic::state::State;
-use disco_model::{ids::NodeId, io::DiskFacts, notice::Problem, units::size};
+use disco_model::{ids::NodeId, io::DiskFacts, problem::Problem};
 use std::collections::BTreeMap;
 
 /// The duration of the slowest write is remembered for at least this long, and for at most twice as long.
@@ -55,24 +55,17 @@ impl Disks {
 
     /// The disks that are almost full.
     pub(super) fn full_disks(&self, state: &State, config: &Config, seat: &OwnSeat, leads: bool, now: u64) -> Vec<Problem> {
-        let sentence = |(name, facts): (&str, DiskFacts)| {
-            let free = size(facts.free?);
-            let text = format!("the disk of node {name} is almost full ({free} free): a manager stops when it cannot write");
-            Some(Problem::new(format!("disk of {name}"), text))
-        };
-        self.known(state, config, seat, leads, now).filter_map(sentence).collect()
+        let problem = |(name, facts): (&str, DiskFacts)| Some(Problem::NodeDiskFull { node: name.into(), free: facts.free? });
+        self.known(state, config, seat, leads, now).filter_map(problem).collect()
     }
 
     /// One sentence for each slow disk.
-    pub(super) fn slow_disks(&self, state: &State, config: &Config, seat: &OwnSeat, leads: bool, now: u64) -> Vec<String> {
+    pub(super) fn slow_disks(&self, state: &State, config: &Config, seat: &OwnSeat, leads: bool, now: u64) -> Vec<Problem> {
         // A vote and its answer must arrive within the shortest election timeout.
         let slow_ms = config.timings.election_min_ms / 2;
-        let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1000.0);
-        let sentence = |(name, facts): (&str, DiskFacts)| {
-            let (took, less) = (seconds(facts.slowest_ms), seconds(slow_ms));
-            format!("the disk of node {name} takes {took} for a write; elections need less than {less}")
-        };
-        self.known(state, config, seat, leads, now).filter(|(_, facts)| facts.slowest_ms >= slow_ms).map(sentence).collect()
+        let problem =
+            |(name, facts): (&str, DiskFacts)| Problem::NodeDiskSlow { node: name.into(), took_ms: facts.slowest_ms, max_ms: slow_ms };
+        self.known(state, config, seat, leads, now).filter(|(_, facts)| facts.slowest_ms >= slow_ms).map(problem).collect()
     }
 
     /// The names of managers, and their disks as far as this node knows. The leader knows about all managers; any other node knows only

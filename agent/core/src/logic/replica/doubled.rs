@@ -7,7 +7,7 @@
 
 use super::{Config, Replica, leading::Leading, outbox::Outbox};
 use crate::logic::state::State;
-use disco_model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
+use disco_model::{ids::NodeId, io::Level, node::is_address, problem::Problem, query::Report};
 use std::collections::BTreeMap;
 
 /// Two processes count as running concurrently if the periods in which they send messages overlap by more than this. Delayed messages can
@@ -55,12 +55,8 @@ impl Processes {
             let record = state.nodes.get(node)?;
             let running = || processes.iter().filter(|process| process.last + NAMED_MS > now);
             let pair = running().find_map(|one| Some([one, running().find(|other| one.overlaps(other))?]))?;
-            let (name, [one, other]) = (&record.name, pair.map(|process| process.address.as_ref().unwrap_or(&record.address)));
-            let text = format!(
-                "node {name} runs twice, at {one} and at {other}, because its data folder was copied: stop the copy, delete its data \
-                 folder, and let it join with a token"
-            );
-            Some(Problem::new(format!("node {name} twice"), text))
+            let addresses = pair.iter().map(|process| process.address.as_ref().unwrap_or(&record.address).clone()).collect();
+            Some(Problem::NodeRunsTwice { node: record.name.clone(), addresses })
         };
         self.heard.iter().filter_map(problem).collect()
     }

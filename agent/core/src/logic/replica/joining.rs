@@ -82,7 +82,7 @@ impl Replica {
 /// The answer for a node that has been admitted. `stamp_ms` is the time stamp of the log entry that admitted it.
 pub(super) fn admission(node: NodeId, stamp_ms: u64, state: &State, seat: &OwnSeat) -> Answer {
     let Some(record) = state.nodes.get(&node) else {
-        return Answer::Refused { code: "removed", why: format!("node {node} was removed meanwhile") };
+        return Answer::Refused { code: "removed", why: format!("node {node} was removed meanwhile"), reason: None };
     };
     let group = seat.group();
     Answer::Joined(Admission {

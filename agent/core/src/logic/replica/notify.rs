@@ -9,7 +9,8 @@ use disco_model::{
     command::Command,
     io::{Effect, Level},
     notice,
-    notice::{Posted, Problem},
+    notice::{Line, Posted},
+    problem::Problem,
 };
 
 /// What this process has posted about its missing leader. It is not stored, because no log entry can be written without a leader.
@@ -32,7 +33,7 @@ impl Replica {
         let Some(url) = self.state.settings.notify.as_ref().filter(|_| is_wanted && self.monitors.outage.notices.is_due(now)) else {
             return;
         };
-        let problem = self.leaderless().map(|why| Problem::new(format!("node {name} leaderless"), format!("{name} has no leader: {why}")));
+        let problem = self.leaderless().map(|why| Line::new(format!("node {name} leaderless"), format!("{name} has no leader: {why}")));
         let Outage { notices, posted } = &mut self.monitors.outage;
         if let Some(new) = notices.unrecorded() {
             *posted = new.clone();
@@ -57,7 +58,7 @@ impl Replica {
             return;
         }
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
-        let problems = self.problems(&unplaced);
+        let problems = self.problems(&unplaced).iter().map(Line::from).collect();
         let (Some(leading), Some(url)) = (&mut self.leading, &self.state.settings.notify) else { return };
         let posted = self.state.noticed.as_ref();
         leading.notices.look(problems, posted, now);
@@ -86,14 +87,14 @@ impl Replica {
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
         leading.notices.answered(id as u32, outcome, now);
         if let Some(why) = self.notices_fail() {
-            self.outbox.log(Level::Warn, why);
+            self.outbox.log(Level::Warn, why.to_string());
         }
         self.record_notice();
     }
 
     /// Why the last notice could not be posted. The status shows this as a problem, but no notice is posted about it.
-    pub(super) fn notices_fail(&self) -> Option<String> {
+    pub(super) fn notices_fail(&self) -> Option<Problem> {
         let (why, url) = (self.leading.as_ref()?.notices.failure()?, self.state.settings.notify.as_ref()?);
-        Some(format!("cannot post problems to {}: {why}; the URL is set by `notify` in cluster.js", notice::shown(url)))
+        Some(Problem::NoticesFail { url: notice::shown(url), why: why.into() })
     }
 }

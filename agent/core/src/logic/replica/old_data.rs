@@ -9,7 +9,7 @@ use crate::logic::{
 use disco_model::{
     ids::{MemberId, NodeId},
     io::Level,
-    notice::Problem,
+    problem::Problem,
     query::Report,
 };
 use std::collections::BTreeMap;
@@ -56,25 +56,16 @@ impl OldData {
         let mut problems = Vec::new();
         let name = |node: NodeId| state.nodes.get(&node).map(|node| &node.name);
         if let Some((name, false)) = self.forgetful(state, seat, now) {
-            let text = format!("node {name} came back with an old copy of its data folder: wait until the leader has sent it the log");
-            problems.push(Problem::new(format!("old data of {name}"), text));
+            problems.push(Problem::NodeHasOldData { node: name.to_owned() });
         }
         if let Some((node, index, _)) = self.ahead.filter(|(.., at)| at + NAMED_MS > now)
             && let Some(name) = name(node)
         {
-            let text = format!(
-                "writes are lost: node {name} has seen log entry {index}, but the managers came back with older data. Remove other \
-                 managers that have newer data with `disco node rm`, restart discod on the workers, and apply your changes again"
-            );
-            problems.push(Problem::new("lost writes", text));
+            problems.push(Problem::WritesLost { node: name.clone(), index });
         }
         let lasting = self.leaders.iter().filter(|(_, (first, last))| first + STEPS_DOWN_WITHIN_MS < *last && last + OTHER_LEADER_MS > now);
         for name in lasting.filter_map(|(node, _)| name(*node)) {
-            let text = format!(
-                "node {name} leads a second cluster with the same name, because managers came back with old data: stop the managers of \
-                 one of the two, and remove them from the other with `disco node rm`"
-            );
-            problems.push(Problem::new(format!("second leader {name}"), text));
+            problems.push(Problem::SecondLeader { node: name.clone() });
         }
         problems
     }

@@ -35,7 +35,7 @@ impl Outbox {
     }
 
     pub(super) fn refuse(&mut self, ticket: Ticket, code: &'static str, why: String) {
-        self.reply(ticket, Answer::Refused { code, why });
+        self.reply(ticket, Answer::Refused { code, why, reason: None });
     }
 
     /// Ends the daemon. Only the first reason counts.

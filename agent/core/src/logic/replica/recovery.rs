@@ -16,6 +16,7 @@ use disco_model::{
     io::{Effect, Level},
     node::NodeRecord,
     query::{Answer, RecoverView},
+    refusal::Reason,
 };
 use std::sync::Arc;
 
@@ -38,7 +39,7 @@ impl Replica {
     /// not answer.
     pub(super) fn handle_recover(&mut self, ticket: Ticket, lost: &[NodeId]) {
         match self.missing_managers() {
-            Err((code, why)) => self.outbox.refuse(ticket, code, why),
+            Err(refusal) => self.outbox.reply(ticket, *refusal),
             Ok(view) if lost.is_empty() => self.outbox.reply(ticket, Answer::Recover(Box::new(view))),
             Ok(view) => match check_lost(&view, lost, &self.state, &self.seat, &self.contact, self.now.mono) {
                 Err((code, why)) => self.outbox.refuse(ticket, code, why),
@@ -47,11 +48,12 @@ impl Replica {
         }
     }
 
-    fn missing_managers(&self) -> Result<RecoverView, (&'static str, String)> {
-        let none = || ("not_a_manager", "this node has no copy of the cluster's state, because it is a worker; ask a manager".to_owned());
+    fn missing_managers(&self) -> Result<RecoverView, Box<Answer>> {
+        let why = "this node has no copy of the cluster's state, because it is a worker; ask a manager";
+        let none = || Box::new(Answer::Refused { code: "not_a_manager", why: why.into(), reason: None });
         let consensus = self.seat.consensus().filter(|_| self.applied.index() > 0 && !self.seat.is_changing()).ok_or_else(none)?;
         if let Some((leader, address)) = self.leader_address() {
-            return Err(("invalid", format!("the cluster has a leader, node {leader} at {address}: there is nothing to recover from")));
+            return Err(Box::new(Reason::HasLeader { leader: leader.to_string(), address }.into()));
         }
         // A former manager that runs as a worker is not lost, even if calls to one of its addresses fail.
         let is_missing = |n: &&NodeRecord| {

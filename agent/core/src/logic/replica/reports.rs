@@ -15,7 +15,7 @@ use disco_model::{
     ids::{MemberId, NodeId, Ticket},
     io::Clocks,
     node::{NodeRecord, is_address},
-    notice::Problem,
+    problem::Problem,
     query::{Answer, Report},
     report::DOUBLED,
     task::Orders,
@@ -204,7 +204,7 @@ impl Replica {
         let refused = leading.refused_labels.iter().map(|(node, why)| (*node, why.clone())).chain(own);
         let problem = |(node, why): (NodeId, String)| {
             let name = &self.state.nodes.get(&node)?.name;
-            Some(Problem::new(format!("labels of {name}"), format!("node {name} keeps its former labels: {why}")))
+            Some(Problem::NodeLabelsRefused { node: name.clone(), why })
         };
         refused.filter_map(problem).collect()
     }

@@ -21,6 +21,7 @@ use disco_model::{
     node::Role,
     project::Project,
     query::{Answer, Op, Principal, Query, Request, Written},
+    refusal::Reason,
     secret::SecretName,
     topic::Topic,
 };
@@ -155,7 +156,7 @@ impl Replica {
             }
             Op::NodeRemove(text) => {
                 let Some(node) = self.state.find_node(&text).map(|n| n.id) else {
-                    return self.outbox.refuse(ticket, "not_found", format!("no node `{text}`"));
+                    return self.outbox.reply(ticket, Reason::NoNode { node: text }.into());
                 };
                 if node == self.config.node {
                     return self.leave_first(ticket);
@@ -164,7 +165,7 @@ impl Replica {
             }
             Op::NodeDrain { node, drain } => {
                 let Some(node) = self.state.find_node(&node).map(|n| n.id) else {
-                    return self.outbox.refuse(ticket, "not_found", format!("no node `{node}`"));
+                    return self.outbox.reply(ticket, Reason::NoNode { node }.into());
                 };
                 Command::NodeDrain { node, drain }
             }
@@ -183,7 +184,7 @@ impl Replica {
             },
             Op::NodePrefer { node: text, role } => {
                 let Some(node) = self.state.find_node(&text).map(|n| n.id) else {
-                    return self.outbox.refuse(ticket, "not_found", format!("no node `{text}`"));
+                    return self.outbox.reply(ticket, Reason::NoNode { node: text }.into());
                 };
                 if let Some(Err(why)) = self.with_plan_input(|input| plan::can_change_role(input, node, role)) {
                     return self.outbox.refuse(ticket, "no_partner", why);
@@ -227,9 +228,7 @@ impl Replica {
                 let deadline = self.now.mono + REQUEST_TIMEOUT_MS;
                 self.pending.writes.add(index, Waiting { term, deadline, ticket, token });
             }
-            Err(Refusal::TooLarge(bytes)) => {
-                self.outbox.refuse(ticket, "limit", format!("the request has {bytes} bytes, but at most {COMMAND_BYTES_MAX} are allowed"))
-            }
+            Err(Refusal::TooLarge(bytes)) => self.outbox.reply(ticket, Reason::RequestTooLarge { bytes, max: COMMAND_BYTES_MAX }.into()),
             Err(Refusal::NoRoom(taken)) => self.outbox.refuse(ticket, "limit", no_room(taken)),
             Err(Refusal::TooOld(name)) => self.outbox.refuse(
                 ticket,
@@ -260,7 +259,7 @@ impl Replica {
             self.time.clock_mut().set_back(SetBack { from, to }, self.now.mono);
         }
         self.time.clock_mut().applied(index, to, self.now.mono);
-        if let Outcome::Refused { code, why } = &outcome
+        if let Outcome::Refused { code, why, .. } = &outcome
             && let Topic::Declaration(project) = &topic
             && *code != "stale"
         {
@@ -283,7 +282,7 @@ impl Replica {
             Outcome::Joined { node, stamp_ms } => admission(node, stamp_ms, &self.state, &self.seat),
             Outcome::AdminIssued { name, stamp_ms } => written(Written::AdminIssued { name, stamp_ms }),
             Outcome::Refused { code: BUSY, .. } => Answer::Busy,
-            Outcome::Refused { code, why } => Answer::Refused { code, why },
+            Outcome::Refused { code, why, reason } => Answer::Refused { code, why, reason },
         };
         self.outbox.reply(waiting.ticket, answer);
     }

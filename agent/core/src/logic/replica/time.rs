@@ -15,7 +15,7 @@ use disco_model::{
     ids::{MemberId, NodeId, Now},
     io::{Clocks, Level},
     limits::{CLOCK_TOLERANCE_MS, CLOCKS_SET_SINCE_MS},
-    notice::Problem,
+    problem::Problem,
     query::WrongClock,
 };
 use std::collections::BTreeMap;
@@ -71,12 +71,7 @@ impl Time {
     pub(super) fn clock_problems(&self, state: &State, config: &Config, seat: &OwnSeat, leads: bool, now: Now) -> Vec<Problem> {
         let sentence = |clock: WrongClock| {
             let name = state.nodes.get(&clock.node).map_or_else(String::new, |node| node.name.clone());
-            let direction = if clock.ahead_ms > 0 { "ahead" } else { "behind" };
-            let wrong = rough(clock.ahead_ms.unsigned_abs());
-            Problem::new(
-                format!("clock of {name}"),
-                format!("the clock of node {name} is {wrong} {direction}: correct it, or let the machine use a time server"),
-            )
+            Problem::NodeClockWrong { node: name, ahead_ms: clock.ahead_ms }
         };
         self.wrong_clocks(state, config, seat, leads, now).into_iter().map(sentence).collect()
     }

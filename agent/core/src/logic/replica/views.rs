@@ -6,7 +6,7 @@ use disco_model::{
     ids::MemberId,
     image::{ImageView, PushedImage, owner},
     instance::parameter,
-    notice::Problem,
+    problem::Problem,
     project::Project,
     query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View},
     service::ServiceRecord,
@@ -43,12 +43,12 @@ impl Replica {
     fn status(&self) -> StatusView {
         let mut status = self.facts();
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
-        status.problems = self.problems(&unplaced).into_iter().map(|problem| problem.text).collect();
+        status.problems = self.problems(&unplaced);
         status.problems.extend(self.notices_fail());
         // A slow disk is only a note while there is a leader. Without a leader it is a problem, because it may be preventing the election.
         let slow = self.monitors.disks.slow_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono);
         if status.leader.is_some() {
-            status.notes.extend(slow)
+            status.notes.extend(slow.iter().map(Problem::to_string))
         } else {
             status.problems.extend(slow)
         }
@@ -63,7 +63,7 @@ impl Replica {
 
     /// All problems known to this node. `unplaced`: the result of `plan::unplaced`.
     pub(super) fn problems(&self, unplaced: &Unplaced) -> Vec<Problem> {
-        let leaderless = || self.leaderless().map(|text| Problem::new("leader", text)).into_iter().collect();
+        let leaderless = || self.leaderless().map(|why| Problem::NoLeader { why }).into_iter().collect();
         let mut problems = self.with_plan_input(|input| plan::problems(input, unplaced)).unwrap_or_else(leaderless);
         problems.extend(self.time.clock_problems(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now));
         problems.extend(self.label_problems());

@@ -7,6 +7,7 @@ use disco_model::{
     authority::Stage,
     ids::NodeId,
     limits::{ADMIN_CERTIFICATE_TTL_MS, ADMINS_MAX, ADMINS_REVOKED_KEPT, NAME_BYTES_MAX},
+    refusal::Reason,
 };
 
 /// Room for the number that makes a name unique.
@@ -54,7 +55,7 @@ impl State {
             return Outcome::AdminIssued { name, stamp_ms };
         }
         if admins.listed.len() >= ADMINS_MAX {
-            return Outcome::refused("limit", format!("there are {ADMINS_MAX} administrators already; `disco ca revoke` takes one out"));
+            return Outcome::because(Reason::TooManyAdmins { max: ADMINS_MAX });
         }
         let name = free_name(admins, if name.is_empty() { format!("admin-{:.8}", id.to_string()) } else { name.into() });
         let (issued_ms, renewed_ms) = (stamp_ms, stamp_ms);
@@ -73,7 +74,7 @@ impl State {
             Some(place) => token::admin_id(&admins.listed[place].key),
             None => match name.parse() {
                 Ok(id) if unlisted => id,
-                _ => return Outcome::refused("not_found", format!("there is no administrator `{name}`; `disco ca ls` lists them")),
+                _ => return Outcome::because(Reason::NoAdmin { admin: name.to_owned() }),
             },
         };
         if place.is_some() && admins.listed.len() == 1 && !last {

@@ -11,6 +11,7 @@ use disco_model::{
     node::{KIND_OF_DESCRIPTIONS, NodeState, Role, is_address},
     notice::{Posted, is_web_address},
     project::Project,
+    refusal::Reason,
     settings::{Settings, SettingsChange},
     token::TokenRecord,
 };
@@ -38,13 +39,21 @@ pub enum Outcome {
     Refused {
         code: &'static str,
         why: String,
+        reason: Option<Box<Reason>>,
     },
 }
 
 impl Outcome {
     /// Creates a refusal. Truncates the text, because the state remembers answers, and the text may quote the refused input.
     pub(super) fn refused(code: &'static str, why: String) -> Outcome {
-        Outcome::Refused { code, why: bounded(&why, REFUSAL_TEXT_BYTES_MAX) }
+        Outcome::Refused { code, why: bounded(&why, REFUSAL_TEXT_BYTES_MAX), reason: None }
+    }
+
+    /// Creates a refusal with names or limits. Leaves them out if they quote more of the input than the state may remember.
+    pub(super) fn because(reason: Reason) -> Outcome {
+        let (code, why) = (reason.refusal_code(), bounded(&reason.to_string(), REFUSAL_TEXT_BYTES_MAX));
+        let fits = disco_model::codec::encoded_len(&reason.coded()) <= REFUSAL_TEXT_BYTES_MAX;
+        Outcome::Refused { code, why, reason: fits.then(|| Box::new(reason)) }
     }
 }
 
@@ -74,7 +83,8 @@ impl State {
         };
         if let Some(id) = proposal.request {
             let by_number = !self.allows(6);
-            self.clients.remember(id, index, &outcome, by_number);
+            let keeps_reasons = self.allows(8);
+            self.clients.remember(id, index, &outcome, by_number, keeps_reasons);
         }
         (index, outcome)
     }
@@ -94,7 +104,7 @@ impl State {
             }
             Command::TokenRevoke(id) => match self.tokens.remove(&id) {
                 Some(_) => Outcome::Done,
-                None => Outcome::refused("not_found", format!("no token `{id}`")),
+                None => Outcome::because(Reason::NoToken { token: id }),
             },
             Command::NodeRemove(id) => self.node_remove(id),
             Command::InstanceSet { id, desired } => self.instance_set(&id, desired),
@@ -175,7 +185,7 @@ impl State {
             return Outcome::refused("invalid", format!("a cluster keeps 1 to {NODES_MAX} nodes, not {nodes}; `disco destroy` ends it"));
         }
         if nodes > self.settings.max_nodes {
-            return Outcome::refused("limit", format!("{nodes} nodes are more than max_nodes ({})", self.settings.max_nodes));
+            return Outcome::because(Reason::AboveMaxNodes { nodes, max: self.settings.max_nodes });
         }
         let keeping: Vec<String> = self.machines_with_data().collect();
         if nodes < self.desired_nodes && keeping.len() > nodes as usize {

@@ -6,8 +6,10 @@
 
 use super::apply::Outcome;
 use disco_model::{
+    coded::Coded,
     ids::{NodeId, RequestId},
     limits::{ANSWERS_PER_CLIENT_MAX, CLIENTS_MAX, CLIENTS_MAX_BEFORE},
+    refusal::{CODES, Reason},
 };
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
@@ -55,26 +57,10 @@ enum Stored {
     Joined(#[n(0)] NodeId, #[n(1)] u64),
     #[n(5)]
     AdminIssued(#[n(0)] String, #[n(1)] u64),
+    /// A refusal without its sentence (kind 8).
+    #[n(6)]
+    Because(#[n(0)] Coded),
 }
-
-/// The codes that a refusal may have. They are part of the wire format, so they must not change.
-pub const CODES: [&str; 15] = [
-    "not_found",
-    "invalid",
-    "limit",
-    "denied",
-    "token_unknown",
-    "token_expired",
-    "token_used",
-    "taken",
-    "removed",
-    "too_old",
-    "stale",
-    "waiting",
-    "in_use",
-    "has_volumes",
-    "no_place",
-];
 
 impl Clients {
     /// The log index and outcome of a request that was already applied.
@@ -89,8 +75,9 @@ impl Clients {
             Stored::AdminIssued(name, stamp_ms) => Outcome::AdminIssued { name: name.clone(), stamp_ms: *stamp_ms },
             Stored::Refused(code, why) => {
                 let code = CODES.iter().find(|c| *c == code).copied().unwrap_or("invalid");
-                Outcome::Refused { code, why: why.clone() }
+                Outcome::Refused { code, why: why.clone(), reason: None }
             }
+            Stored::Because(coded) => Reason::read(coded).map_or_else(|| Outcome::refused("invalid", coded.code.clone()), Outcome::because),
         };
         Some((remembered.index, outcome))
     }
@@ -99,6 +86,17 @@ impl Clients {
     /// been applied before.
     pub(super) fn may_be_forgotten(&self, id: RequestId) -> bool {
         self.clients.get(&id.client).is_some_and(|client| id.sequence <= client.forgotten)
+    }
+
+    /// A copy without the sentences of refusals.
+    pub(super) fn without_words(&self) -> Clients {
+        let mut copy = self.clone();
+        for answer in copy.clients.values_mut().flat_map(|client| &mut client.answers) {
+            if let Stored::Refused(_, why) = &mut answer.outcome {
+                why.clear();
+            }
+        }
+        copy
     }
 
     pub fn len(&self) -> usize {
@@ -129,14 +127,15 @@ impl Clients {
 
     /// Stores the answer to a request. `by_number` selects the behaviour from before command kind 6: if the list is full, a new client
     /// replaces the client that has been silent the longest.
-    pub(super) fn remember(&mut self, id: RequestId, index: u64, outcome: &Outcome, by_number: bool) {
+    pub(super) fn remember(&mut self, id: RequestId, index: u64, outcome: &Outcome, by_number: bool, keeps_reasons: bool) {
         let outcome = match outcome {
             Outcome::Done => Stored::Done,
             Outcome::Existed(existed) => Stored::Existed(*existed),
             Outcome::TokenCreated { id } => Stored::Token(id.clone()),
             Outcome::Joined { node, stamp_ms } => Stored::Joined(*node, *stamp_ms),
             Outcome::AdminIssued { name, stamp_ms } => Stored::AdminIssued(name.clone(), *stamp_ms),
-            Outcome::Refused { code, why } => {
+            Outcome::Refused { reason: Some(reason), .. } if keeps_reasons => Stored::Because(reason.coded()),
+            Outcome::Refused { code, why, .. } => {
                 debug_assert!(CODES.contains(code), "`{code}` is missing in CODES, so a repeated request would get another answer");
                 Stored::Refused((*code).into(), why.clone())
             }

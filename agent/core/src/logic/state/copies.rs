@@ -13,6 +13,7 @@ use disco_model::{
         COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX,
         REPOSITORIES_PER_VOLUME_MAX, VOLUME_KEPT_MS,
     },
+    refusal::Reason,
     volume::{GivenUpVolume, VolumeRecord},
 };
 
@@ -47,7 +48,7 @@ impl State {
             return Outcome::refused("invalid", format!("{short} is a folder of a node: the cluster copies only volumes"));
         }
         let Some(volume) = self.volume(name).cloned() else {
-            return Outcome::refused("not_found", format!("no volume `{short}`"));
+            return Outcome::because(Reason::NoVolume { volume: short.to_owned() });
         };
         let keeper = match node {
             Some(node) if node == volume.node => {

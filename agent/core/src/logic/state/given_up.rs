@@ -9,6 +9,7 @@ use disco_model::{
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
     project::Project,
+    refusal::Reason,
     service::is_name,
     volume::{GivenUpVolume, VolumeChange, VolumeRecord},
 };
@@ -49,7 +50,7 @@ impl State {
 
     pub(super) fn given_up_volume(&self, number: u64) -> Result<&GivenUpVolume, Outcome> {
         let volume = self.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).filter(|volume| !volume.is_over);
-        volume.ok_or_else(|| Outcome::refused("not_found", format!("no given-up volume has the number {number}")))
+        volume.ok_or_else(|| Outcome::because(Reason::NoGivenUpVolume { number }))
     }
 
     /// Turns the volume `name` into a given-up volume. Stops all tasks that use the volume, because its data may be deleted.
@@ -133,7 +134,7 @@ impl State {
     fn volume_import(&mut self, name: String, node: NodeId, import: u64, replace: bool) -> Outcome {
         if self.volume(&name).is_some() && !replace {
             let name = bounded(&name, NAME_BYTES_MAX);
-            return Outcome::refused("taken", format!("there is a volume {name} already; `disco volume rm` gives it up"));
+            return Outcome::because(Reason::VolumeExists { volume: name.to_owned() });
         }
         self.new_volume(name, node, import).map_or_else(|refused| refused, |_| Outcome::Done)
     }

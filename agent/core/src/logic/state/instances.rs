@@ -6,6 +6,7 @@ use disco_model::{
     instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState},
     limits::{EVENT_TEXT_BYTES_MAX, INSTANCES_ENDED_KEPT, INSTANCES_MAX},
     node::NodeState,
+    refusal::Reason,
 };
 
 use std::collections::BTreeMap;
@@ -88,7 +89,7 @@ impl State {
     pub(super) fn instance_set(&mut self, id: &str, desired: InstanceDesired) -> Outcome {
         let known = |i: &&InstanceRecord| i.id.as_deref() == Some(id) || i.pending_name() == id;
         let Some(instance) = self.instances.values().find(known) else {
-            return Outcome::refused("not_found", format!("no instance `{id}`"));
+            return Outcome::because(Reason::NoInstance { instance: id.to_owned() });
         };
         if instance.desired == InstanceDesired::Terminated && desired != InstanceDesired::Terminated {
             return Outcome::refused("invalid", format!("instance `{id}` is being terminated"));

@@ -9,6 +9,7 @@ use disco_model::{
     instance::InstanceDesired,
     limits::{LABELS_MAX, NAME_BYTES_MAX, NODES_MAX, REMOVED_NODES_KEPT, TOKENS_MAX},
     node::{KIND_OF_DESCRIPTIONS, NodeRecord, NodeState, Role, is_address},
+    refusal::Reason,
     token::{Credential, TokenKey, TokenLabels, TokenRecord},
 };
 use std::collections::BTreeMap;
@@ -61,7 +62,7 @@ impl State {
             let oldest = self.tokens.values().filter(is_spent).min_by_key(|t| t.created_ms).map(|t| t.id.clone());
             match oldest {
                 Some(oldest) => self.tokens.remove(&oldest),
-                None => return Outcome::refused("limit", format!("there are {TOKENS_MAX} live tokens already; revoke one")),
+                None => return Outcome::because(Reason::TooManyTokens { max: TOKENS_MAX }),
             };
         }
         record.expires_ms = self.stamp_ms + ttl_ms;
@@ -118,7 +119,7 @@ impl State {
             return Outcome::refused("taken", "another node has this key".into());
         }
         if self.nodes.len() >= NODES_MAX {
-            return Outcome::refused("limit", format!("the cluster has {NODES_MAX} nodes already, the most it takes"));
+            return Outcome::because(Reason::TooManyNodes { max: NODES_MAX });
         }
         if joiner.commands_known < self.kinds_in_use {
             let why = format!("this build understands commands up to {}, the cluster uses {}", joiner.commands_known, self.kinds_in_use);

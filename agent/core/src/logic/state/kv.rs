@@ -4,6 +4,7 @@ use super::{KvRecord, State, apply::Outcome};
 use disco_model::{
     limits::{KEY_BYTES_MAX, KEYS_MAX, KV_BYTES_MAX, VALUE_BYTES_MAX},
     project::Project,
+    refusal::Reason,
 };
 
 /// A page of a listing ends once its keys and values exceed this many bytes.
@@ -16,11 +17,11 @@ impl State {
         }
         let before = self.kv_size(project, &key) as usize;
         if before == 0 && self.keys_count() >= KEYS_MAX {
-            return Outcome::refused("limit", format!("there are {KEYS_MAX} keys already, the most a cluster keeps"));
+            return Outcome::because(Reason::TooManyKeys { max: KEYS_MAX });
         }
         let bytes = self.kv_bytes as usize - before + key.len() + value.len();
         if bytes > KV_BYTES_MAX {
-            return Outcome::refused("limit", format!("keys and values would take {bytes} bytes, the most is {KV_BYTES_MAX}"));
+            return Outcome::because(Reason::KeysTooLarge { bytes, max: KV_BYTES_MAX });
         }
         if let Err(refused) = self.open_project(project) {
             return refused;
@@ -79,7 +80,7 @@ fn check(key: &str, value: &[u8]) -> Result<(), Outcome> {
         return Err(Outcome::refused("invalid", "a key has no control characters".into()));
     }
     if value.len() > VALUE_BYTES_MAX {
-        return Err(Outcome::refused("limit", format!("a value has at most {VALUE_BYTES_MAX} bytes, this one {}", value.len())));
+        return Err(Outcome::because(Reason::ValueTooLarge { bytes: value.len(), max: VALUE_BYTES_MAX }));
     }
     Ok(())
 }

@@ -267,7 +267,7 @@ impl State {
 
     /// Equal states have equal digests.
     pub fn digest(&self) -> u64 {
-        codec::fingerprint(&self.encode())
+        if self.allows(8) { self.digest_without_words() } else { codec::fingerprint(&self.encode()) }
     }
 
     /// The newest kind whose commands, fields and behaviour may be used: see `Command::kind`.

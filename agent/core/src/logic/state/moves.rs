@@ -9,6 +9,7 @@ use disco_model::{
     copies::{Keeper, Move, MovePart, MoveStep, Repository},
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX, VOLUMES_MAX},
+    refusal::Reason,
     service::ServiceSpec,
     volume::{GivenUpVolume, VolumeRecord},
 };
@@ -37,7 +38,7 @@ impl State {
 
     pub(super) fn volume_move(&mut self, name: &str, to: NodeId) -> Outcome {
         let Some(from) = self.volume(name).map(|volume| volume.node) else {
-            return Outcome::refused("not_found", format!("no volume `{}`", bounded(name, NAME_BYTES_MAX)));
+            return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
         };
         if self.used_together(name).iter().any(|other| self.disk_of(other).is_some()) {
             return self.disk_move(name, to);

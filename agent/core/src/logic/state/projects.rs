@@ -4,7 +4,7 @@
 //! them there. As long as there is only one project, the state therefore has the same encoding as in those releases.
 
 use super::{KvRecord, State, apply::Outcome};
-use disco_model::{command::ProjectChange, limits::PROJECTS_MAX, project::Project, script::ScriptRecord};
+use disco_model::{command::ProjectChange, limits::PROJECTS_MAX, project::Project, refusal::Reason, script::ScriptRecord};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
@@ -66,7 +66,7 @@ impl State {
             return Ok(());
         }
         if self.projects().count() >= PROJECTS_MAX {
-            return Err(Outcome::refused("limit", format!("there are {PROJECTS_MAX} projects already, the most a cluster keeps")));
+            return Err(Outcome::because(Reason::TooManyProjects { max: PROJECTS_MAX }));
         }
         self.projects.get_or_insert_default().insert(project.clone(), ProjectRecord::default());
         Ok(())
@@ -110,5 +110,5 @@ impl State {
 }
 
 pub(super) fn no_project(project: &Project) -> Outcome {
-    Outcome::refused("not_found", format!("there is no project `{project}`"))
+    Outcome::because(Reason::NoProject { project: project.to_string() })
 }

@@ -15,6 +15,7 @@ use disco_model::{
     link::{is_link_name, link_variable},
     node::{NodeRecord, NodeState},
     project::Project,
+    refusal::Reason,
     service,
     service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_name, single_of},
     task::{TaskRecord, TaskState},
@@ -71,7 +72,7 @@ impl State {
             }
         }
         if !self.services.contains_key(&name) && self.services.len() >= SERVICES_MAX {
-            return Outcome::refused("limit", format!("there are {SERVICES_MAX} services already, the most a cluster keeps"));
+            return Outcome::because(Reason::TooManyServices { max: SERVICES_MAX });
         }
         self.set_spec(name, spec);
         Outcome::Done
@@ -178,7 +179,7 @@ impl State {
 
     pub(super) fn service_scale(&mut self, name: &str, replicas: u32) -> Outcome {
         if replicas as usize > TASKS_MAX {
-            return Outcome::refused("limit", format!("a cluster runs at most {TASKS_MAX} tasks, not {replicas}"));
+            return Outcome::because(Reason::TooManyTasks { tasks: replicas, max: TASKS_MAX });
         }
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let Replicas::Count(declared) = service.spec().replicas else {
@@ -238,7 +239,7 @@ impl State {
     pub(super) fn service_rollback(&mut self, name: &str) -> Outcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let Some(target) = service.rollback_target() else {
-            return Outcome::refused("not_found", format!("service `{name}` has no earlier version to go back to"));
+            return Outcome::because(Reason::NoEarlierVersion { service: name.into() });
         };
         let spec = service.specs.get(&target).expect("a rollback target is a kept spec").clone();
         // Earlier releases (before kind 7) do not keep the reason.
@@ -270,7 +271,7 @@ impl State {
                     links.insert(name, target.service);
                 }
                 None if links.remove(&name).is_some() => drop(spec.env.remove(&link_variable(&name, "PORT"))),
-                None => return Outcome::refused("not_found", format!("service `{service}` has no link `{name}`")),
+                None => return Outcome::because(Reason::NoLink { service: service.to_owned(), link: name.to_owned() }),
             }
         }
         spec.links.take_if(|links| links.is_empty());
@@ -293,7 +294,7 @@ impl State {
     pub(super) fn service_run(&mut self, index: u64, name: &str) -> Outcome {
         let Some(service) = self.services.get(name).filter(|_| single_of(name).is_none()) else { return no_service(name) };
         if self.services.len() >= SERVICES_MAX {
-            return Outcome::refused("limit", format!("there are {SERVICES_MAX} services already, the most a cluster keeps"));
+            return Outcome::because(Reason::TooManyServices { max: SERVICES_MAX });
         }
         if service.spec().external.is_some() {
             return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no tasks"));
@@ -372,7 +373,7 @@ pub fn has_labels(node: &NodeRecord, spec: &ServiceSpec) -> bool {
 }
 
 pub(super) fn no_service(name: &str) -> Outcome {
-    Outcome::refused("not_found", format!("no service `{}`", bounded(name, NAME_BYTES_MAX)))
+    Outcome::because(Reason::NoService { service: bounded(name, NAME_BYTES_MAX) })
 }
 
 /// Checks a service before it enters the state. Usually the leader has already refused an invalid spec. This check protects the state in

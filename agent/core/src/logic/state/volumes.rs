@@ -12,6 +12,7 @@ use disco_model::{
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
     local_volumes::Merge,
+    refusal::Reason,
     service::{ServiceRecord, ServiceSpec},
     volume::{GivenUpVolume, VolumeRecord},
 };
@@ -161,12 +162,12 @@ impl State {
     /// an empty volume. See `given_up` for what happens to the data.
     pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> Outcome {
         if self.volume(name).is_none() {
-            return Outcome::refused("not_found", format!("no volume `{}`", bounded(name, NAME_BYTES_MAX)));
+            return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
         }
         let users: Vec<&str> = self.users_of_volume(name).collect();
         if !users.is_empty() && !used {
             let text = bounded(&users.join(", "), EVENT_TEXT_BYTES_MAX);
-            return Outcome::refused("in_use", format!("volume {name} is used by {text}"));
+            return Outcome::because(Reason::VolumeInUse { volume: name.to_owned(), services: text });
         }
         if let Err(refused) = self.give_up_volume(name) {
             return refused;

@@ -130,9 +130,9 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     };
     set(&mut world, BACKUP_KEY);
     assert!(upload(&mut world, 0, Err("no luck")));
-    assert_eq!(world.status(Query::Status).problems, ["cannot store the cluster's backup in s3://b/f: no luck"]);
+    assert_eq!(world.status(Query::Status).problem_texts(), ["cannot store the cluster's backup in s3://b/f: no luck"]);
     assert_eq!([0, 60_000, 600_000, DAY_MS, 600_000].map(|ms| upload(&mut world, ms, Ok(()))), [false, true, false, true, false]);
-    assert!(world.status(Query::Status).problems.is_empty());
+    assert!(world.status(Query::Status).problem_texts().is_empty());
     set(&mut world, "db");
     assert!(upload(&mut world, 0, Ok(())), "a new secret must not wait for the night");
 }

@@ -158,7 +158,7 @@ fn a_full_disk_is_a_problem_until_it_has_room_again() {
     let mut world = World::new();
     for free in [Some(1 << 20), None] {
         world.input(Input::DiskFree(free));
-        let problems = world.status(Query::Status).problems;
+        let problems = world.status(Query::Status).problem_texts();
         assert_eq!(problems.iter().any(|text| text.contains("is almost full")), free.is_some(), "{problems:?}");
     }
 }

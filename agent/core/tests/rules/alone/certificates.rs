@@ -124,12 +124,12 @@ fn a_name_that_does_not_lead_here_is_reported_and_costs_no_order() {
     }
     let status = world.status(Query::Status);
     assert_eq!(status.certificates[0].problem.as_deref(), Some("set an A record"));
-    assert_eq!(status.problems, ["no new certificate for example.org: set an A record"]);
+    assert_eq!(status.problem_texts(), ["no new certificate for example.org: set an A record"]);
     let failing = status.events.iter().filter(|event| event.name == "certificate.failing").count();
     assert_eq!(failing, 1, "the same problem must be reported only once");
     world.advance(120_000);
     world.issue("first", 90 * 24 * HOUR_MS);
-    assert!(world.status(Query::Status).problems.is_empty());
+    assert!(world.status(Query::Status).problem_texts().is_empty());
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
 
     let source = set(&mut world, "third");
     world.certified(brought(source));
-    assert!(world.status(Query::Status).problems.is_empty());
+    assert!(world.status(Query::Status).problem_texts().is_empty());
     world.skip(75 * 24 * HOUR_MS);
-    assert!(world.status(Query::Status).problems[0].contains("set a new one"), "the certificate expires in two weeks");
+    assert!(world.status(Query::Status).problem_texts()[0].contains("set a new one"), "the certificate expires in two weeks");
 }

@@ -36,7 +36,7 @@ impl World {
     }
 
     fn dns_problems(&mut self) -> Vec<String> {
-        self.status(Query::Status).problems.into_iter().filter(|problem| problem.contains("DNS")).collect()
+        self.status(Query::Status).problem_texts().into_iter().filter(|problem| problem.contains("DNS")).collect()
     }
 }
 

@@ -9,8 +9,9 @@ use disco_model::{
     ids::{RequestId, Ticket},
     io::Input,
     limits::{PROJECTS_MAX, SCRIPT_TURN_MS},
+    planned::PlannedChange,
     project::Project,
-    query::{Answer, Op, PlannedChange, Principal, Query, Request, View, Written},
+    query::{Answer, Op, Principal, Query, Request, View, Written},
     script::{Declaration, Hook, Registration, RegistrationKind, ScriptReport},
     service::ServiceSpec,
     settings::SettingsChange,
@@ -278,7 +279,7 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
         let words = format!("{request:?}");
         let answer = ask(request);
         assert!(
-            matches!(&answer, Answer::Refused { code: "denied", why } if why.contains("project `blog` and nothing else")),
+            matches!(&answer, Answer::Refused { code: "denied", why, .. } if why.contains("project `blog` and nothing else")),
             "{words}: {answer:?}"
         );
     }
@@ -292,7 +293,7 @@ fn the_number_of_projects_is_limited_and_a_key_creates_a_project() {
         assert!(matches!(answer, Answer::Written { result: Written::Done, .. }), "{answer:?}");
     }
     let answer = change(&mut world, "more", ProjectChange::KvSet { key: "k".into(), value: vec![1] });
-    assert!(matches!(&answer, Answer::Refused { code: "limit", why } if why.contains("16 projects")), "{answer:?}");
+    assert!(matches!(&answer, Answer::Refused { code: "limit", why, .. } if why.contains("16 projects")), "{answer:?}");
 }
 
 /// Makes the cluster look as if it came from an earlier release and had not finished its upgrade yet.

@@ -3,8 +3,9 @@
 use crate::alone::world::{World, spec};
 use disco_model::{
     command::Command,
+    planned::PlannedChange,
     project::Project,
-    query::{Answer, Op, PlannedChange, Principal, Query, Request, UserChange},
+    query::{Answer, Op, Principal, Query, Request, UserChange},
     script::{Declaration, Hook, Registration, RegistrationKind, ScriptReport},
     service::{RestartPolicy, ServiceSpec},
     settings::SettingsChange,
@@ -241,7 +242,7 @@ fn options_of_the_script_replace_earlier_ones() {
     let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("one")) });
     world.answer(Ok(report(5)));
     let Some(Answer::Planned { changes, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
-    let first = PlannedChange { sign: '~', subject: "cluster".into(), detail: "managers 3 -> 5".into() };
+    let first = PlannedChange::ClusterChanged { options: vec!["managers".into()], changes: vec!["managers 3 -> 5".into()] };
     assert_eq!(changes.first(), Some(&first));
 
     push(&mut world, "one");
@@ -274,7 +275,7 @@ fn a_plan_names_the_services_whose_user_changes_and_the_files_that_they_name() {
     world.answer(Ok(report));
     let Some(Answer::Planned { changes, users, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
     let expected = UserChange {
-        subject: "service web".into(),
+        service: "web".into(),
         detail: "runs as the node's own user on n1, and as user 70002 after `disco bootstrap`".into(),
         paths: ["/srv/data", "/srv/web", "/srv/web/run"].map(str::to_owned).into(),
     };
@@ -296,7 +297,8 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     world.answer(Ok(report));
     let Some(Answer::Planned { changes, error, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
     assert_eq!(error, "");
-    let line = |sign, subject: &str, detail: &str| PlannedChange { sign, subject: subject.into(), detail: detail.into() };
+    let line = |sign, subject: &str, detail: &str| (sign, subject.to_owned(), detail.to_owned());
+    let changes: Vec<_> = changes.iter().map(|change| (change.sign(), change.subject(), change.detail())).collect();
     let expected = [
         line('+', "service cron", "1 of `c`"),
         line(

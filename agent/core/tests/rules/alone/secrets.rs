@@ -45,7 +45,7 @@ fn passwords(world: &World) -> Vec<&str> {
 
 fn refusal(answer: Answer) -> String {
     match answer {
-        Answer::Refused { code, why } => format!("{code}: {why}"),
+        Answer::Refused { code, why, .. } => format!("{code}: {why}"),
         other => panic!("{other:?}"),
     }
 }
@@ -56,7 +56,7 @@ fn a_service_waits_for_its_secret_and_a_new_value_replaces_its_tasks() {
     world.set("web", with_secret("a"));
     world.advance(2_000);
     let problem = "service web: 0 of 2 tasks run: the secret `db` is not set: `disco secret set db`";
-    assert_eq!((world.programs().len(), world.status(Query::Status).problems), (0, vec![problem.to_owned()]));
+    assert_eq!((world.programs().len(), world.status(Query::Status).problem_texts()), (0, vec![problem.to_owned()]));
 
     let (first, second) = (format!("{PLAIN}1"), format!("{PLAIN}2"));
     set(&mut world, "db", &first);

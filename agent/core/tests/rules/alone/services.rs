@@ -147,7 +147,11 @@ fn the_facts_are_the_status_without_the_explanations_of_the_plan() {
     let mut world = World::new();
     world.set("big", ServiceSpec { memory: Some(1 << 50), ..spec("a", 2) });
     let mut status = world.status(Query::Status);
-    assert!(status.problems.iter().any(|problem| problem.starts_with("service big: 0 of 2 tasks run: ")), "{:?}", status.problems);
+    assert!(
+        status.problem_texts().iter().any(|problem| problem.starts_with("service big: 0 of 2 tasks run: ")),
+        "{:?}",
+        status.problem_texts()
+    );
     assert_eq!(status.services[0].unplaced.len(), 1);
     status.services[0].unplaced.clear();
     let (problems, notes) = (vec![], vec![]);

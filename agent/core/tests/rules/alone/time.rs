@@ -139,7 +139,11 @@ fn a_wrong_clock_is_reported_with_its_difference() {
     report(&mut world, 2, 1 << 30, wall - 2 * HOUR);
     let status = status(&mut world);
     assert_eq!(status.wrong_clocks.iter().map(|clock| (clock.node, clock.ahead_ms)).collect::<Vec<_>>(), [(NodeId(2), -7_200_000)]);
-    assert!(status.problems.iter().any(|problem| problem.starts_with("the clock of node n2 is 2 h behind")), "{:?}", status.problems);
+    assert!(
+        status.problem_texts().iter().any(|problem| problem.starts_with("the clock of node n2 is 2 h behind")),
+        "{:?}",
+        status.problem_texts()
+    );
 }
 
 #[test]

@@ -127,7 +127,7 @@ impl Play {
 
     fn problems(&self) -> Vec<String> {
         let problems = self.with_plan_input(|input| plan::problems(input, &plan::unplaced(input)));
-        problems.into_iter().map(|problem| problem.text).collect()
+        problems.into_iter().map(|problem| problem.to_string()).collect()
     }
 
     fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> T {

@@ -71,6 +71,6 @@ fn a_cluster_cannot_have_fewer_nodes_than_machines_with_volumes() {
     };
     let why = "2 machines have volumes, and end only after `disco volume rm` has given up their data: \
                n2 has the volume v2 (not used); n3 has the volume v3 (not used)";
-    assert_eq!(scale(1), Outcome::Refused { code: "has_volumes", why: why.into() });
+    assert_eq!(scale(1), Outcome::Refused { code: "has_volumes", why: why.into(), reason: None });
     assert_eq!(scale(2), Outcome::Done);
 }

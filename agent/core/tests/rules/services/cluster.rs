@@ -111,7 +111,7 @@ impl Cluster {
 
     pub fn problems(&self) -> Vec<String> {
         let problems = self.with_plan_input(|input| plan::problems(input, &plan::unplaced(input)));
-        problems.into_iter().map(|problem| problem.text).collect()
+        problems.into_iter().map(|problem| problem.to_string()).collect()
     }
 
     /// Runs the plan once. Applies its commands about services and tasks, and returns them.

@@ -69,7 +69,7 @@ fn an_image_stays_on_the_managers_as_long_as_a_service_may_need_it() {
 
     let refused = cluster.apply(Command::ImageRemove("app:latest".into()));
     let expected = "web still uses the image `app:latest`: remove it from cluster.js first";
-    assert_eq!(refused, Outcome::Refused { code: "in_use", why: expected.into() });
+    assert_eq!(crate::codes::refusal(refused), ("in_use", expected.into()));
     cluster.apply(Command::ServiceRemove("web".into()));
     assert_eq!(kept(&cluster), [NEW]);
     assert_eq!(cluster.apply(Command::ImageRemove("app:latest".into())), Outcome::Existed(true));

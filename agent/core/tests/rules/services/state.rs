@@ -76,7 +76,7 @@ fn a_declaration_of_other_modules_or_with_one_bad_service_changes_nothing() {
     long.env.insert("X".into(), "x".repeat(20_000));
     for (name, bad) in [("web", ServiceSpec::default()), ("no spaces", spec("a", 1)), ("web", spec("a", 5_000)), ("web", long)] {
         let outcome = declare(&mut cluster, &[("good", spec("a", 1)), (name, bad)]);
-        let Outcome::Refused { code: "invalid", why } = outcome else { panic!("{outcome:?}") };
+        let Outcome::Refused { code: "invalid", why, .. } = outcome else { panic!("{outcome:?}") };
         assert!(why.contains(name), "{why}");
     }
     let keys = BTreeMap::from([("k".to_string(), "x".repeat(70_000))]);

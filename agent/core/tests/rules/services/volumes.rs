@@ -143,7 +143,7 @@ fn commands_that_would_lose_data_are_refused_with_a_hint() {
         (set(with("a", &["blog/data"])), "invalid", "service `web`: `blog/data` is no volume of its project"),
     ];
     for (command, code, why) in cases {
-        assert_eq!(cluster.apply(command.clone()), Outcome::Refused { code, why: why.into() }, "{command:?}");
+        assert_eq!(crate::codes::refusal(cluster.apply(command.clone())), (code, why.into()), "{command:?}");
     }
     cluster.apply(Command::Destroy);
     assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "volumes must not block the destruction of a cluster");
@@ -281,7 +281,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
 
     // The service now has a new, empty volume. Ask for the old volume back.
     let why = "there is another volume data, which would be given up".to_owned();
-    assert_eq!(change(&mut cluster, restore(1, false)), Outcome::Refused { code: "taken", why });
+    assert_eq!(crate::codes::refusal(change(&mut cluster, restore(1, false))), ("taken", why));
     assert_eq!(change(&mut cluster, restore(1, true)), Outcome::Done);
     assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task may keep using the replaced volume");
     cluster.settle();

@@ -283,7 +283,7 @@ fn a_joining_node_gets_the_labels_of_its_token_and_can_only_add_others() {
     assert_eq!(join(3, "bounded", &[("zone", "a"), ("disk", "ssd")]), Ok(labels(&[("disk", "ssd"), ("zone", "a")])));
     assert_eq!(join(4, "any", &[("vault", "yes")]), Ok(labels(&[("vault", "yes")])));
     for wrong in [("vault", "yes"), ("disk", "hdd")] {
-        let Err(Outcome::Refused { code: "invalid", why }) = join(5, "bounded", &[wrong]) else { panic!("{wrong:?}") };
+        let Err(Outcome::Refused { code: "invalid", why, .. }) = join(5, "bounded", &[wrong]) else { panic!("{wrong:?}") };
         assert!(why.contains(&format!("--labels {}={}", wrong.0, wrong.1)), "{why}");
     }
     assert_eq!(log.state.tokens["bounded"].uses_left, 7, "a refused join does not use up the token");
@@ -404,10 +404,11 @@ fn a_stored_answer_has_a_limited_length_and_lifetime() {
     let id = RequestId { client: 7, sequence: 1 };
     let asked = Command::InstanceSet { id: "i".repeat(300_000), desired: InstanceDesired::Stopped };
     let before = log.state.encode().len();
-    let Outcome::Refused { code: "not_found", why } = log.apply_as(Some(id), asked.clone()) else { panic!("expected `not_found`") };
+    let first = log.apply_as(Some(id), asked.clone());
+    let Outcome::Refused { code: "not_found", why, .. } = &first else { panic!("expected `not_found`") };
     assert_eq!(why.len(), REFUSAL_TEXT_BYTES_MAX);
     assert!(log.state.encode().len() < before + 2 * REFUSAL_TEXT_BYTES_MAX);
-    assert_eq!(log.apply_as(Some(id), asked), Outcome::Refused { code: "not_found", why }, "a retry gets the same answer");
+    assert_eq!(crate::codes::refusal(log.apply_as(Some(id), asked)), ("not_found", why.clone()), "a retry gets the same answer");
 }
 
 #[test]

@@ -1,0 +1,57 @@
+//! Tests that the state keeps codes where programs need them, and that its digest does not depend on wordings.
+
+use disco_core::logic::state::{Outcome, State};
+use disco_model::{
+    command::{Command, Proposal},
+    event::Event,
+    ids::{NodeId, RequestId},
+    refusal::Reason,
+    task::{TaskNumber, TaskSeen},
+    task_note::TaskNote,
+};
+
+/// The code and the sentence of a refusal.
+pub fn refusal(outcome: Outcome) -> (&'static str, String) {
+    let Outcome::Refused { code, why, .. } = outcome else { panic!("not refused: {outcome:?}") };
+    (code, why)
+}
+
+fn state(kind: u32) -> State {
+    let mut state = State::default();
+    state.apply(1, 1, Proposal { term: 1, request: None, fence: None, stamp_ms: 0, command: Command::KindsAllow(kind) });
+    assert_eq!(state.kinds_allowed(), kind);
+    state
+}
+
+#[test]
+fn a_repeated_request_gets_the_same_reason_once_the_upgrade_is_finished() {
+    for kind in [7, 8] {
+        let (mut state, request) = (state(kind), Some(RequestId { client: 1, sequence: 1 }));
+        let revoke = || Proposal { term: 1, request, fence: None, stamp_ms: 0, command: Command::TokenRevoke("t".into()) };
+        let refused = |reason| Outcome::Refused { code: "not_found", why: "no token `t`".into(), reason };
+        let reason = Some(Box::new(Reason::NoToken { token: "t".into() }));
+        assert_eq!(state.apply(2, 1, revoke()).1, refused(reason.clone()));
+        assert_eq!(state.apply(3, 1, revoke()).1, refused(reason.filter(|_| kind == 8)));
+    }
+}
+
+#[test]
+fn from_kind_8_on_members_may_word_events_differently() {
+    let digest = |kind, name: &str, text: &str| {
+        let mut state = state(kind);
+        state.events.push_back(Event { id: 9, at_ms: 0, name: name.into(), subject: String::new(), text: text.into() });
+        state.digest()
+    };
+    assert_eq!(digest(8, "a", "old words"), digest(8, "a", "new words"));
+    assert_ne!(digest(8, "a", "words"), digest(8, "b", "words"));
+    assert_ne!(digest(7, "a", "old words"), digest(7, "a", "new words"));
+    let mut renamed = state(8);
+    renamed.name = "other".into();
+    assert_ne!(renamed.digest(), state(8).digest());
+}
+
+#[test]
+fn a_report_with_a_note_is_of_kind_8() {
+    let seen = TaskSeen { note: Some(TaskNote::Failed), ..TaskSeen::pending(TaskNumber(1)) };
+    assert_eq!(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] }.kind(), 8);
+}

@@ -1,0 +1,292 @@
+//! The ways in which a cluster differs from its desired state, as `disco status` lists them. Nodes are given by their names.
+
+use super::{
+    coded::coded,
+    units::{rough, size, utc},
+};
+use alloc::{format, string::String, vec::Vec};
+use core::fmt;
+
+coded! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Problem {
+        NoLeader = "no_leader" { why: String },
+        /// `copied_volume` is on the node, and has a copy elsewhere. `kept_because`: why its machine is not replaced.
+        NodeLost = "node_lost" { node: String, why: String, copied_volume: Option<String>, copy_age_ms: Option<u64>, kept_because: Option<String> },
+        NodeUnreachable = "node_unreachable" { node: String, leader: String, address: String },
+        NodeAddressWrong = "node_address_wrong" { node: String, leader: String, address: String },
+        NodeLosesLargePackets = "node_loses_large_packets" { node: String, leader: String, address: String },
+        LeaderUnreachable = "leader_unreachable" { node: String, leader: String, address: String },
+        NodeOutdated = "node_outdated" { node: String },
+        NodeRunsTwice = "node_runs_twice" { node: String, addresses: Vec<String> },
+        NodeHasOldData = "node_has_old_data" { node: String },
+        NodeLabelsRefused = "node_labels_refused" { node: String, why: String },
+        NodeClockWrong = "node_clock_wrong" { node: String, ahead_ms: i64 },
+        NodeDiskFull = "node_disk_full" { node: String, free: u64 },
+        NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 },
+        WritesLost = "writes_lost" { node: String, index: u64 },
+        SecondLeader = "second_leader" { node: String },
+        TooFewNodes = "too_few_nodes" { alive: u32, min_nodes: u32, below_min: String },
+        InstancesFail = "instances_fail" { instances: Vec<String>, why: String },
+        MachinesKeepData = "machines_keep_data" { wanted: u32, reasons: Vec<String> },
+        MachinesKeepZones = "machines_keep_zones" { wanted: u32 },
+        LaunchHeldBack = "launch_held_back" { missing: usize, wanted: u32, why: String },
+        LaunchRefused = "launch_refused" { missing: usize, wanted: u32, why: String },
+        PublicAddressFails = "public_address_fails" { why: String },
+        CaRotating = "ca_rotating" { stage: String, waits_for: Vec<String> },
+        UpdateStopped = "update_stopped" { service: String, version: u64, why: String },
+        UpdateWaits = "update_waits" { service: String, version: u64, why: String },
+        /// `is_final`: a task has failed, and is not started again.
+        TasksMissing = "tasks_missing" { service: String, up: usize, desired: u32, why: Option<String>, is_final: bool },
+        ServiceWaitsForVolume = "service_waits_for_volume" { service: String, why: String },
+        FilesHeldBack = "files_held_back" { service: String, path: String, files: String },
+        TaskTroubled = "task_troubled" { service: String, task: String, why: String },
+        RunWaits = "run_waits" { service: String, due_ms: u64, why: String },
+        RunFailed = "run_failed" { service: String, why: String },
+        DiskOnLostNode = "disk_on_lost_node" { volume: String, node: String },
+        DisksInTwoZones = "disks_in_two_zones" { volume: String, volumes: Vec<String>, zones: Vec<String> },
+        DiskHasNoNode = "disk_has_no_node" { volume: String, why: String, nodes: u32 },
+        DiskNotDeleted = "disk_not_deleted" { volume: String, why: String },
+        DiskNotCreated = "disk_not_created" { volume: String, took_ms: u64, why: Option<String> },
+        DiskNotAttached = "disk_not_attached" { volume: String, name: String, node: String, took_ms: u64, why: Option<String> },
+        DiskNotDetached = "disk_not_detached" { volume: String, node: String, took_ms: u64, why: Option<String>, is_off: bool },
+        DiskStray = "disk_stray" { disk: String },
+        /// Without `age_ms`, the volume has no copy.
+        CopyOverdue = "copy_overdue" { volume: String, age_ms: Option<u64>, why: Option<String> },
+        BucketKeyMissing = "bucket_key_missing" { bucket: String, why: String },
+        BackupFails = "backup_fails" { bucket: String, why: String },
+        CertificateFails = "certificate_fails" { name: String, why: String },
+        DnsFails = "dns_fails" { name: String, why: String },
+        DnsNeedsAddress = "dns_needs_address" { node: String },
+        /// `project` is `/` for the first one.
+        ScriptFailed = "script_failed" { project: String, why: String },
+        NoticesFail = "notices_fail" { url: String, why: String },
+    }
+}
+
+use Problem::*;
+
+const GIVE_UP: &str = "`disco volume rm` gives up a volume and its data";
+
+impl Problem {
+    /// The volume whose disk cannot be used. A given-up or arriving volume is `NAME.NUMBER`.
+    pub fn volume_of_disk(&self) -> Option<&str> {
+        match self {
+            DiskOnLostNode { volume, .. }
+            | DisksInTwoZones { volume, .. }
+            | DiskHasNoNode { volume, .. }
+            | DiskNotDeleted { volume, .. }
+            | DiskNotCreated { volume, .. }
+            | DiskNotAttached { volume, .. }
+            | DiskNotDetached { volume, .. } => Some(volume),
+            _ => None,
+        }
+    }
+
+    /// The subject, like `node n2 lost`. It stays the same until the problem ends. The replicated state remembers posted problems by it,
+    /// so it must not change.
+    pub fn about(&self) -> String {
+        match self {
+            NoLeader { .. } => "leader".into(),
+            NodeLost { node, .. } => format!("node {node} lost"),
+            NodeUnreachable { node, .. }
+            | NodeAddressWrong { node, .. }
+            | NodeLosesLargePackets { node, .. }
+            | LeaderUnreachable { node, .. } => {
+                format!("node {node} unreachable")
+            }
+            NodeOutdated { node } => format!("program of {node}"),
+            NodeRunsTwice { node, .. } => format!("node {node} twice"),
+            NodeHasOldData { node } => format!("old data of {node}"),
+            NodeLabelsRefused { node, .. } => format!("labels of {node}"),
+            NodeClockWrong { node, .. } => format!("clock of {node}"),
+            NodeDiskFull { node, .. } => format!("disk of {node}"),
+            NodeDiskSlow { node, .. } => format!("slow disk of {node}"),
+            WritesLost { .. } => "lost writes".into(),
+            SecondLeader { node } => format!("second leader {node}"),
+            TooFewNodes { .. } => "min_nodes".into(),
+            InstancesFail { why, .. } => format!("instances: {why}"),
+            MachinesKeepData { .. } | MachinesKeepZones { .. } | LaunchHeldBack { .. } | LaunchRefused { .. } => "machines".into(),
+            PublicAddressFails { .. } => "public address".into(),
+            CaRotating { .. } => "ca".into(),
+            UpdateStopped { service, .. } => format!("service {service} update"),
+            UpdateWaits { service, .. } | RunWaits { service, .. } => format!("service {service} waits"),
+            TasksMissing { service, .. } => format!("service {service} tasks"),
+            ServiceWaitsForVolume { service, .. } => format!("service {service} data"),
+            FilesHeldBack { service, .. } => format!("service {service} files"),
+            TaskTroubled { service, .. } => format!("service {service} output"),
+            RunFailed { service, .. } => format!("service {service} run"),
+            DiskOnLostNode { volume, .. }
+            | DisksInTwoZones { volume, .. }
+            | DiskHasNoNode { volume, .. }
+            | DiskNotDeleted { volume, .. }
+            | DiskNotCreated { volume, .. }
+            | DiskNotAttached { volume, .. }
+            | DiskNotDetached { volume, .. } => format!("disk of {volume}"),
+            DiskStray { disk } => format!("disk {disk}"),
+            CopyOverdue { volume, .. } => format!("copies of {volume}"),
+            BucketKeyMissing { bucket, .. } => format!("copies to s3://{bucket}"),
+            BackupFails { .. } => "backup".into(),
+            CertificateFails { name, .. } => format!("certificate for {name}"),
+            DnsFails { name, .. } => format!("dns of {name}"),
+            DnsNeedsAddress { node } => format!("dns of node {node}"),
+            ScriptFailed { project, .. } => format!("script{}", of_project(project)),
+            NoticesFail { .. } => "notices".into(),
+        }
+    }
+}
+
+/// One sentence for people.
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(volume) = self.volume_of_disk() {
+            write!(f, "the disk of volume {volume} ")?;
+        }
+        let because = |why: &Option<String>| why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        let after = |ms: &u64, why: &Option<String>| format!("after {}: {}", rough(*ms), why.as_deref().unwrap_or("no answer yet"));
+        let terminate = |node: &str| format!("`disco node rm {node}` terminates the machine, which frees the disk");
+        let restore = |volume: &str| format!("`disco volume restore {volume} --to NODE` restores the newest copy in another zone");
+        match self {
+            NoLeader { why } => f.write_str(why),
+            NodeLost { node, why, copied_volume, copy_age_ms, kept_because } => {
+                write!(f, "node {node} is lost: {why}")?;
+                if let Some((name, age)) = copied_volume.as_ref().zip(copy_age_ms.map(rough)) {
+                    write!(f, "; the newest copy of volume {name} is {age} old, and `disco volume restore {name}` restores it")?;
+                }
+                kept_because.iter().try_for_each(|why| write!(f, "; its machine is not replaced, because {why}: {GIVE_UP}"))
+            }
+            NodeUnreachable { node: to, leader: from, address } | LeaderUnreachable { node: from, leader: to, address } => {
+                write!(f, "{from} cannot reach {to} at {address}: is the port open, and is that the address of {to}?")
+            }
+            NodeAddressWrong { node, leader, address } => {
+                write!(
+                    f,
+                    "{leader} cannot reach {node} at {address}: something else answers there; set `advertise` in the disco.toml of {node}"
+                )
+            }
+            NodeLosesLargePackets { node, leader, address } => write!(
+                f,
+                "large packets do not get through from {leader} to {node} at {address}, but small ones do: lower the MTU of the network \
+                 interfaces, or let the firewall pass ICMP"
+            ),
+            NodeOutdated { node } => {
+                write!(f, "node {node} runs an older program than the cluster, so it cannot be a manager: run `disco upgrade`")
+            }
+            NodeRunsTwice { node, addresses } => write!(
+                f,
+                "node {node} runs twice, at {}, because its data folder was copied: stop the copy, delete its data folder, and let it \
+                 join with a token",
+                addresses.join(" and at ")
+            ),
+            NodeHasOldData { node } => {
+                write!(f, "node {node} came back with an old copy of its data folder: wait until the leader has sent it the log")
+            }
+            NodeLabelsRefused { node, why } => write!(f, "node {node} keeps its former labels: {why}"),
+            NodeClockWrong { node, ahead_ms } => {
+                let (wrong, direction) = (rough(ahead_ms.unsigned_abs()), if *ahead_ms > 0 { "ahead" } else { "behind" });
+                write!(f, "the clock of node {node} is {wrong} {direction}: correct it, or let the machine use a time server")
+            }
+            NodeDiskFull { node, free } => {
+                write!(f, "the disk of node {node} is almost full ({} free): a manager stops when it cannot write", size(*free))
+            }
+            NodeDiskSlow { node, took_ms, max_ms } => {
+                let [took, max] = [took_ms, max_ms].map(|ms| *ms as f64 / 1000.0);
+                write!(f, "the disk of node {node} takes {took:.1} s for a write; elections need less than {max:.1} s")
+            }
+            WritesLost { node, index } => write!(
+                f,
+                "writes are lost: node {node} has seen log entry {index}, but the managers came back with older data. Remove other \
+                 managers that have newer data with `disco node rm`, restart discod on the workers, and apply your changes again"
+            ),
+            SecondLeader { node } => write!(
+                f,
+                "node {node} leads a second cluster with the same name, because managers came back with old data: stop the managers of \
+                 one of the two, and remove them from the other with `disco node rm`"
+            ),
+            TooFewNodes { alive, min_nodes, below_min } => {
+                let nodes = if *alive == 1 { "node is" } else { "nodes are" };
+                write!(f, "only {alive} {nodes} alive, but `min_nodes` is {min_nodes}: ")?;
+                match below_min.as_str() {
+                    "stop" => write!(f, "services are stopped until {min_nodes} nodes are alive"),
+                    "pause" => write!(f, "services are paused until {min_nodes} nodes are alive"),
+                    _ => f.write_str("services keep running"),
+                }
+            }
+            InstancesFail { instances, why } => write!(f, "instance {}: {why}", instances.join(", ")),
+            MachinesKeepData { wanted, reasons } => {
+                write!(f, "{} machines stay, although {wanted} are wanted: {}; {GIVE_UP}", reasons.len(), reasons.join("; "))
+            }
+            MachinesKeepZones { wanted } => write!(
+                f,
+                "more than {wanted} machines stay, because each zone with a disk needs one; `disco volume restore NAME --to NODE` makes \
+                 a disk in another zone"
+            ),
+            LaunchHeldBack { missing, wanted, why } => {
+                write!(f, "{missing} of {wanted} nodes are missing, and no machine is launched for them: {why}")
+            }
+            LaunchRefused { missing, wanted, why } => {
+                write!(f, "{missing} of {wanted} nodes are missing, and the provider refuses to launch machines: {why}")
+            }
+            PublicAddressFails { why } => write!(f, "the cluster's public address might not lead to a node: {why}"),
+            CaRotating { stage, waits_for } if waits_for.is_empty() => {
+                write!(f, "the CA is being replaced ({stage}): run `disco ca rotate` to continue")
+            }
+            CaRotating { stage, waits_for } => write!(f, "the CA is being replaced ({stage}): waiting for {}", waits_for.join(", ")),
+            UpdateStopped { service, version, why } => write!(f, "service {service}: the update to version {version} stopped: {why}"),
+            UpdateWaits { service, version, why } => write!(f, "service {service} is not updated to version {version} yet: {why}"),
+            TasksMissing { service, up, desired, why, is_final } => {
+                let stays = if *is_final { "; it is not started again, because `restart` is \"never\"" } else { "" };
+                write!(f, "service {service}: {up} of {desired} tasks run{}{stays}", because(why))
+            }
+            ServiceWaitsForVolume { service, why } => write!(f, "service {service} waits: {why}"),
+            FilesHeldBack { service, path, files } => {
+                write!(f, "service {service} lacks the changes in {path}: they would replace {files}; `disco apply` asks")
+            }
+            TaskTroubled { task, why, .. } => write!(f, "task {task}: {why}"),
+            RunWaits { service, due_ms, why } => write!(f, "service {service}: the run of {} waits: {why}", utc(*due_ms)),
+            RunFailed { service, why } => write!(f, "service {service}: {why}"),
+            DiskOnLostNode { node, .. } => {
+                write!(f, "stays on {node}, which is lost, until AWS reports its machine as stopped or terminated; {}", terminate(node))
+            }
+            DisksInTwoZones { volume, volumes, zones } => {
+                let places: Vec<String> = volumes.iter().zip(zones).map(|(volume, zone)| format!("{volume} in zone {zone}")).collect();
+                write!(f, "has no node to go to: its services use {}; {}", places.join(" together with "), restore(volume))
+            }
+            DiskHasNoNode { volume, why, nodes } => {
+                write!(f, "has no node to go to: {why}; `disco scale {}` adds a machine, and {}", nodes.saturating_add(1), restore(volume))
+            }
+            DiskNotDeleted { why, .. } => write!(f, "cannot be deleted: {why}"),
+            DiskNotCreated { took_ms, why, .. } => write!(f, "is not created {}; the cluster keeps trying", after(took_ms, why)),
+            DiskNotAttached { name, node, took_ms, why, .. } => {
+                write!(f, "is not attached to {node} {}; `disco volume move {name} NODE` tries another node", after(took_ms, why))
+            }
+            DiskNotDetached { node, took_ms, why, is_off, .. } => {
+                let way_out = if *is_off { "the cluster keeps trying".into() } else { terminate(node) };
+                write!(f, "is not detached from {node} {}; {way_out}", after(took_ms, why))
+            }
+            DiskStray { disk } => write!(
+                f,
+                "disk {disk} costs money, but belongs to no volume: if you need none of its data, `aws ec2 delete-volume --volume-id \
+                 {disk}` deletes it"
+            ),
+            CopyOverdue { volume, age_ms: Some(ms), why } => {
+                write!(f, "the newest copy of volume {volume} is {} old{}", rough(*ms), because(why))
+            }
+            CopyOverdue { volume, age_ms: None, why } => write!(f, "volume {volume} has no copy{}", because(why)),
+            BucketKeyMissing { bucket, why } => write!(f, "copies to s3://{bucket} need a key: {why}"),
+            BackupFails { bucket, why } => write!(f, "cannot store the cluster's backup in s3://{bucket}: {why}"),
+            CertificateFails { name, why } => write!(f, "no new certificate for {name}: {why}"),
+            DnsFails { name, why } => write!(f, "cannot set the DNS records of {name}: {why}"),
+            DnsNeedsAddress { node } => write!(
+                f,
+                "the cluster sets no DNS records for node {node}: other nodes know it by a name, and a DNS record needs an IP address"
+            ),
+            ScriptFailed { project, why } => write!(f, "the script{} failed: {why}", of_project(project)),
+            NoticesFail { url, why } => write!(f, "cannot post problems to {url}: {why}; the URL is set by `notify` in cluster.js"),
+        }
+    }
+}
+
+fn of_project(project: &str) -> String {
+    if project == "/" { String::new() } else { format!(" of project {project}") }
+}

@@ -1,0 +1,129 @@
+//! Why the cluster refuses a request.
+//!
+//! Each refusal has one of the [`CODES`]. If a caller can act on names or limits, it has a [`Reason`] too.
+
+use super::coded::coded;
+use alloc::string::String;
+use core::fmt;
+
+/// The codes of refusals (`disco-code` on the wire). Released ones must not change.
+pub const CODES: [&str; 30] = [
+    "busy",
+    "busy_upgrading",
+    "denied",
+    "doubled",
+    "elsewhere",
+    "exists",
+    "has_volumes",
+    "in_use",
+    "internal",
+    "invalid",
+    "limit",
+    "no_partner",
+    "no_place",
+    "no_program",
+    "not_a_manager",
+    "not_found",
+    "removed",
+    "revoked",
+    "stale",
+    "taken",
+    "token_expired",
+    "token_unknown",
+    "token_used",
+    "too_old",
+    "unauthenticated",
+    "unavailable",
+    "unformed",
+    "unlisted",
+    "unresolved",
+    "waiting",
+];
+
+coded! {
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub enum Reason {
+        NoNode = "no_node" { node: String },
+        NoInstance = "no_instance" { instance: String },
+        NoService = "no_service" { service: String },
+        NoEarlierVersion = "no_earlier_version" { service: String },
+        NoLink = "no_link" { service: String, link: String },
+        NoProject = "no_project" { project: String },
+        NoVolume = "no_volume" { volume: String },
+        NoGivenUpVolume = "no_given_up_volume" { number: u64 },
+        NoToken = "no_token" { token: String },
+        NoAdmin = "no_admin" { admin: String },
+        VolumeExists = "volume_exists" { volume: String },
+        VolumeInUse = "volume_in_use" { volume: String, services: String },
+        AboveMaxNodes = "above_max_nodes" { nodes: u32, max: u32 },
+        TooManyNodes = "too_many_nodes" { max: usize },
+        TooManyAdmins = "too_many_admins" { max: usize },
+        TooManyTokens = "too_many_tokens" { max: usize },
+        TooManyProjects = "too_many_projects" { max: usize },
+        TooManyServices = "too_many_services" { max: usize },
+        TooManyTasks = "too_many_tasks" { tasks: u32, max: usize },
+        TooManyKeys = "too_many_keys" { max: usize },
+        KeysTooLarge = "keys_too_large" { bytes: usize, max: usize },
+        ValueTooLarge = "value_too_large" { bytes: usize, max: usize },
+        RequestTooLarge = "request_too_large" { bytes: usize, max: usize },
+        BadField = "bad_field" { field: String, value: String },
+        HasLeader = "has_leader" { leader: String, address: String },
+        Unformed = "unformed" { node: String },
+    }
+}
+
+use Reason::*;
+
+impl Reason {
+    /// One of the [`CODES`].
+    pub fn refusal_code(&self) -> &'static str {
+        match self {
+            NoNode { .. } | NoInstance { .. } | NoService { .. } | NoEarlierVersion { .. } | NoLink { .. } | NoProject { .. } => {
+                "not_found"
+            }
+            NoVolume { .. } | NoGivenUpVolume { .. } | NoToken { .. } | NoAdmin { .. } => "not_found",
+            VolumeExists { .. } => "taken",
+            VolumeInUse { .. } => "in_use",
+            AboveMaxNodes { .. } | TooManyNodes { .. } | TooManyAdmins { .. } | TooManyTokens { .. } | TooManyProjects { .. } => "limit",
+            TooManyServices { .. } | TooManyTasks { .. } | TooManyKeys { .. } => "limit",
+            KeysTooLarge { .. } | ValueTooLarge { .. } | RequestTooLarge { .. } => "limit",
+            BadField { .. } | HasLeader { .. } => "invalid",
+            Unformed { .. } => "unformed",
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            NoNode { node } => write!(f, "no node `{node}`"),
+            NoInstance { instance } => write!(f, "no instance `{instance}`"),
+            NoService { service } => write!(f, "no service `{service}`"),
+            NoEarlierVersion { service } => write!(f, "service `{service}` has no earlier version to go back to"),
+            NoLink { service, link } => write!(f, "service `{service}` has no link `{link}`"),
+            NoProject { project } => write!(f, "there is no project `{project}`"),
+            NoVolume { volume } => write!(f, "no volume `{volume}`"),
+            NoGivenUpVolume { number } => write!(f, "no given-up volume has the number {number}"),
+            NoToken { token } => write!(f, "no token `{token}`"),
+            NoAdmin { admin } => write!(f, "there is no administrator `{admin}`; `disco ca ls` lists them"),
+            VolumeExists { volume } => write!(f, "there is a volume {volume} already; `disco volume rm` gives it up"),
+            VolumeInUse { volume, services } => write!(f, "volume {volume} is used by {services}"),
+            AboveMaxNodes { nodes, max } => write!(f, "{nodes} nodes are more than max_nodes ({max})"),
+            TooManyNodes { max } => write!(f, "the cluster has {max} nodes already, the most it takes"),
+            TooManyAdmins { max } => write!(f, "there are {max} administrators already; `disco ca revoke` takes one out"),
+            TooManyTokens { max } => write!(f, "there are {max} live tokens already; revoke one"),
+            TooManyProjects { max } => write!(f, "there are {max} projects already, the most a cluster keeps"),
+            TooManyServices { max } => write!(f, "there are {max} services already, the most a cluster keeps"),
+            TooManyTasks { tasks, max } => write!(f, "a cluster runs at most {max} tasks, not {tasks}"),
+            TooManyKeys { max } => write!(f, "there are {max} keys already, the most a cluster keeps"),
+            KeysTooLarge { bytes, max } => write!(f, "keys and values would take {bytes} bytes, the most is {max}"),
+            ValueTooLarge { bytes, max } => write!(f, "a value has at most {max} bytes, this one {bytes}"),
+            RequestTooLarge { bytes, max } => write!(f, "the request has {bytes} bytes, but at most {max} are allowed"),
+            BadField { field, value } => write!(f, "`{field}` cannot be `{value}`"),
+            HasLeader { leader, address } => {
+                write!(f, "the cluster has a leader, node {leader} at {address}: there is nothing to recover from")
+            }
+            Unformed { node } => write!(f, "node {node} belongs to no cluster yet"),
+        }
+    }
+}
