@@ -71,7 +71,7 @@ pub struct NodeRecord {
     #[n(19)]
     #[cbor(default)]
     pub certificate_status: CertificateStatus,
-    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels. Recorded only once `KIND_OF_DESCRIPTIONS` is
+    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels. Recorded only once command kind 7 is
     /// allowed.
     #[n(20)]
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
@@ -101,9 +101,6 @@ impl NodeState {
         }
     }
 }
-
-/// Once the log may contain this kind of command, a node's name and labels in the state follow the node's configuration.
-pub const KIND_OF_DESCRIPTIONS: u32 = 7;
 
 /// The state shown to users for a node that is ready, but that the leader cannot connect to. It is not a `NodeState` and is not replicated,
 /// because each leader tests its own connections.

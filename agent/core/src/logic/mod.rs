@@ -4,8 +4,10 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod clock;
+mod compat;
 pub mod forming;
 mod health;
+pub mod kinds;
 mod lease;
 mod next_images;
 mod notices;

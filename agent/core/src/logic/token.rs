@@ -20,8 +20,6 @@ use ring::{
     signature::{Ed25519KeyPair, KeyPair},
 };
 
-/// From this command kind on, the state stores the public keys of tokens, and a joining node proves that it has its token.
-pub const KIND_OF_KEYS: u32 = 6;
 /// How many bytes of the HMAC go into a secret (160 bits).
 const SECRET_BYTES: usize = 20;
 

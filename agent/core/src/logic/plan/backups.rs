@@ -1,7 +1,10 @@
 //! Asks for a copy of each volume every night, or as often as cluster.js says, and reports the volumes that lack a recent copy.
 
 use super::{Decision, PlanInput, losses};
-use crate::logic::state::{HOUR_MS, bounded};
+use crate::logic::{
+    kinds,
+    state::{HOUR_MS, bounded},
+};
 use disco_model::{
     codec::fingerprint,
     command::Command,
@@ -29,7 +32,7 @@ const DAMAGE_NOTED_MS: u64 = 7 * 24 * HOUR_MS;
 
 /// Requests at most one copy per plan, because one request also covers the volumes of linked services.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    if input.state.allows(7) && !input.state.destroying {
+    if input.state.allows(kinds::VOLUMES) && !input.state.destroying {
         let mut due = wanted(input).filter(|(name, volume, every_ms)| is_due(input, name, volume, *every_ms));
         decisions.extend(due.find_map(|(name, volume, _)| request(input, name, volume)).map(Decision::Propose));
     }

@@ -5,6 +5,7 @@
 //! ordered twice.
 
 use super::{Call, Decision, PlanInput, State, dns, observed::CallKey};
+use crate::logic::kinds;
 use disco_model::{
     certificate::{CertificateChange, CertificateProblem, CertificateRecord, IssuedCertificate},
     codec,
@@ -28,7 +29,7 @@ pub enum CertificateStep {
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let (state, now_ms) = (input.state, input.stamp_ms());
-    if state.destroying || !state.allows(7) {
+    if state.destroying || !state.allows(kinds::CERTIFICATES) {
         return;
     }
     decisions.extend(useless(input).map(|name| Decision::Propose(Command::Certificate(CertificateChange::Forget(name.to_owned())))));

@@ -1,6 +1,6 @@
 //! What `disco plan` says about the data that a service has without a declared volume: where it is kept, and what is lost.
 
-use crate::logic::state::State;
+use crate::logic::{kinds, state::State};
 use disco_model::{
     container::{ContainerSpec, Filling, Mount, MountSource, contains},
     ids::NodeId,
@@ -73,7 +73,7 @@ impl<'a> KeptData<'a> {
         let container = self.state.services.get(name)?.spec().container.as_ref()?;
         self.state.tasks_of(name).find(|task| task.wanted && task.has_run())?;
         match unkept(container) {
-            _ if container.image_volumes.is_none() && self.state.allows(8) => Some("a VOLUME of its image".into()),
+            _ if container.image_volumes.is_none() && self.state.allows(kinds::LOCAL_VOLUMES) => Some("a VOLUME of its image".into()),
             paths if paths.is_empty() => None,
             paths => Some(paths.join(" and ")),
         }

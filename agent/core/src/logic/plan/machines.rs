@@ -12,6 +12,7 @@ use super::{
     Decision, PlanInput, disks,
     instances::{LAUNCH_SETTLES_AFTER_MS, billed_strays, may_repeat},
 };
+use crate::logic::kinds;
 use disco_model::{
     command::Command,
     ids::NodeId,
@@ -212,7 +213,7 @@ fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bo
 }
 
 fn end(input: &PlanInput, instance: &InstanceRecord, why: EndReason) -> Decision {
-    if input.state.allows(6) {
+    if input.state.allows(kinds::END_REASONS) {
         return Decision::Propose(Command::InstanceEnd { operation: instance.operation, why });
     }
     let id = instance.id.clone().unwrap_or_else(|| instance.pending_name());

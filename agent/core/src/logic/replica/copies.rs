@@ -2,6 +2,7 @@
 
 use super::{Config, Replica, secrets::open_secret, time::Time};
 use crate::logic::{
+    kinds,
     plan::CallKey,
     seal::derived_key,
     state::{State, bounded},
@@ -94,7 +95,7 @@ impl Replica {
                 VolumeChange::Copied { repository, copy: CopyRecord { at_ms, ..copy } }
             }
             (CopyOutcome::Filled, None) => VolumeChange::Filled(volume),
-            (CopyOutcome::Damaged { why, is_filled }, None) if self.state.allows(8) => {
+            (CopyOutcome::Damaged { why, is_filled }, None) if self.state.allows(kinds::DAMAGED_COPIES) => {
                 VolumeChange::Damaged { repository, volume: is_new.then_some(volume), why: bounded(&why, EVENT_TEXT_BYTES_MAX), is_filled }
             }
             // Another attempt of a move would use the same repository.
@@ -123,7 +124,7 @@ fn copy_order(repository: u64, volume: u64, keeper: Access, state: &State, confi
         fill_from: None,
         is_planned: false,
         is_to_prove: false,
-        reports_damage: state.allows(8),
+        reports_damage: state.allows(kinds::DAMAGED_COPIES),
         may_lack_files: false,
         is_first: false,
         size: state.size_of(name),

@@ -1,7 +1,7 @@
 //! Handles requests from machines that have no certificate: joining with a token, and checking whether a token is valid.
 
 use super::{Replica, contact::peers_in, seat::OwnSeat};
-use crate::logic::{state::State, token};
+use crate::logic::{compat, state::State, token};
 use disco_model::{
     command::{Command, Joiner},
     ids::{NodeId, Ticket},
@@ -15,15 +15,7 @@ impl Replica {
     pub(super) fn handle_join(&mut self, ticket: Ticket, token: &ShownToken, node: Joiner) {
         if self.leading.is_none() {
             let leader = self.leader_address().and_then(|(leader, _)| self.state.nodes.get(&leader));
-            let answer = match leader.filter(|leader| !token.sent && leader.commands_known < token::KIND_OF_KEYS) {
-                Some(leader) => Answer::Unavailable {
-                    why: format!(
-                        "the leader {} runs an older release, which cannot check this node's token; upgrade that node first",
-                        leader.name
-                    ),
-                },
-                None => self.redirect(),
-            };
+            let answer = leader.and_then(|leader| compat::tokens::leader_cannot_check(token, leader)).unwrap_or_else(|| self.redirect());
             return self.outbox.reply(ticket, answer);
         }
         if !self.leads_settled() {
@@ -33,10 +25,8 @@ impl Replica {
         let Some(credential) = credential(keyring, token, &self.state) else {
             return self.outbox.refuse(ticket, "token_unknown", "the token is not of this cluster, or was revoked".into());
         };
-        if token.sent && self.state.allows(token::KIND_OF_KEYS) {
-            let why = "this node's discod is older than the cluster's: it sends the token itself, and the cluster accepts only a proof of \
-                       it; install the cluster's release";
-            return self.outbox.refuse(ticket, "too_old", why.into());
+        if let Some(refusal) = compat::tokens::refuse_plain_join(token, &self.state) {
+            return self.outbox.reply(ticket, refusal);
         }
         self.propose_for(ticket, None, None, Command::Join { credential, node: Box::new(node) }, None);
     }
@@ -58,14 +48,8 @@ impl Replica {
         let Some(keyring) = &self.config.keyring else {
             return self.outbox.refuse(ticket, "not_a_manager", "this node is a worker; ask a manager".into());
         };
-        // Machines launched by an earlier build send the token itself instead of proving that they have it. Accept that only until the
-        // upgrade is finished.
-        if token.sent && self.state.allows(token::KIND_OF_KEYS) {
-            return self.outbox.refuse(
-                ticket,
-                "token_unknown",
-                "this request needs a pass that was made from the join token, not the token itself".into(),
-            );
+        if let Some(refusal) = compat::tokens::refuse_plain_fetch(token, &self.state) {
+            return self.outbox.reply(ticket, refusal);
         }
         let stamp_ms = self.time.reading(self.now.mono);
         let good = match token::check_launch(keyring, self.state.cluster, token) {

@@ -1,7 +1,7 @@
 //! Turns a command into a log entry, or refuses it.
 
 use super::{Config, Replica, seat::OwnSeat, time::Time};
-use crate::logic::{raft::NotProposed, state::State};
+use crate::logic::{kinds, raft::NotProposed, state::State};
 use disco_model::{
     codec,
     command::{Command, Proposal},
@@ -64,7 +64,9 @@ impl Replica {
     /// in which all pending requests come from new clients.
     pub(super) fn can_remember_client(&self, client: u64) -> bool {
         let clients = &self.state.clients;
-        !self.state.allows(6) || clients.knows(client) || clients.len() + self.pending.writes.len() < self.config.clients_max
+        !self.state.allows(kinds::ANSWERS_BY_AGE)
+            || clients.knows(client)
+            || clients.len() + self.pending.writes.len() < self.config.clients_max
     }
 }
 
@@ -76,7 +78,7 @@ pub(super) fn no_room(taken: usize) -> String {
 /// old to be repeated.
 pub(super) fn forget_clients(state: &State, config: &Config, time: &Time, now: u64) -> Option<Command> {
     let clients = &state.clients;
-    if !state.allows(6) || clients.len() < config.clients_max / 2 {
+    if !state.allows(kinds::ANSWERS_BY_AGE) || clients.len() < config.clients_max / 2 {
         return None;
     }
     let up_to = time.clock().index_before(config.timings.answers_kept_ms, now);

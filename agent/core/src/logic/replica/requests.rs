@@ -9,7 +9,7 @@ use super::{
     secrets::seal_secret,
 };
 use crate::logic::{
-    plan,
+    compat, kinds, plan,
     raft::NotProposed,
     state::{BUSY, Outcome, SetBack},
     token,
@@ -145,13 +145,10 @@ impl Replica {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
                 let new_token = token::person_token(keyring, &self.state.ca, id);
                 token = Some(new_token.text);
-                let (hash, key) = match self.state.allows(token::KIND_OF_KEYS) {
-                    true => (Vec::new(), Some(new_token.key)),
-                    false => (new_token.hash, None),
-                };
+                let (hash, key) = compat::tokens::hash_or_key(new_token.hash, new_token.key, &self.state);
                 // Older builds cannot restrict a token's labels. So until the upgrade is finished, an empty list of labels means no
                 // restriction.
-                let labels = labels.filter(|labels| !labels.is_empty() || self.state.allows(6));
+                let labels = labels.filter(|labels| !labels.is_empty() || self.state.allows(kinds::TOKEN_LIMITS));
                 Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
             }
             Op::NodeRemove(text) => {

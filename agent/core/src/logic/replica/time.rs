@@ -8,6 +8,7 @@
 use super::{Config, Replica, outbox::Outbox, seat::OwnSeat};
 use crate::logic::{
     clock::ClusterClock,
+    kinds,
     state::{State, rough},
 };
 use disco_model::{
@@ -22,8 +23,6 @@ use std::collections::BTreeMap;
 
 /// If a node has not sent its wall-clock time for this long, its clock counts as unknown.
 const HEARD_WITHIN_MS: u64 = 10_000;
-/// Builds that understand this kind of command also send their wall-clock time.
-const CLOCKS_SENT_SINCE_KIND: u32 = 6;
 
 pub(super) struct Time {
     clock: ClusterClock,
@@ -101,7 +100,7 @@ impl Time {
         let early_since = self.early_since.take();
         let (agreed, now) = (self.agreed_ms(state, config, seat, now)?, now.mono);
         self.clock.catch_up(agreed, now);
-        if self.reading(now) <= agreed + CLOCK_TOLERANCE_MS || !state.allows(CLOCKS_SENT_SINCE_KIND) {
+        if self.reading(now) <= agreed + CLOCK_TOLERANCE_MS || !state.allows(kinds::CLOCKS) {
             return None;
         }
         let since = early_since.unwrap_or(now);
@@ -120,7 +119,7 @@ impl Time {
         let voters = seat.consensus()?.membership().voters;
         let wall = |member: &MemberId| {
             let node = state.node_of_member(*member)?;
-            if node.commands_known < CLOCKS_SENT_SINCE_KIND { Some(now.wall) } else { self.wall_of(node.id, config, now) }
+            if node.commands_known < kinds::CLOCKS { Some(now.wall) } else { self.wall_of(node.id, config, now) }
         };
         let clocks = voters.iter().filter_map(wall).filter(|wall| *wall >= CLOCKS_SET_SINCE_MS).collect();
         agreement(clocks, voters.len() / 2 + 1)

@@ -14,15 +14,6 @@ use disco_model::{
 const SUFFIX_BYTES_MAX: usize = 4;
 
 impl State {
-    /// Creates the list in a cluster that issued certificates before it had a list. Those unlisted certificates stay valid until they
-    /// expire.
-    pub(super) fn list_admins(&mut self) {
-        let unlisted_until_ms = self.stamp_ms + ADMIN_CERTIFICATE_TTL_MS;
-        if self.allows(6) && self.admins.is_none() {
-            self.admins = Some(Admins { unlisted_until_ms, ..Admins::default() });
-        }
-    }
-
     pub(super) fn admin_access(&self) -> Option<AdminAccess> {
         let admins = self.admins.as_ref()?;
         Some(AdminAccess {

@@ -4,11 +4,12 @@
 //! The answer to each request is remembered, so that a retry gets the same answer.
 
 use super::{State, events::bounded};
+use crate::logic::kinds;
 use disco_model::{
     command::{Command, Proposal},
     ids::{MemberId, NodeId},
     limits::{NODES_MAX, NOTIFY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX},
-    node::{KIND_OF_DESCRIPTIONS, NodeState, Role, is_address},
+    node::{NodeState, Role, is_address},
     notice::{Posted, is_web_address},
     project::Project,
     refusal::Reason,
@@ -70,7 +71,7 @@ impl State {
             let why = format!("request {} of this client is older than those remembered", id.sequence);
             return (index, Outcome::refused("stale", why));
         }
-        if self.allows(6) && proposal.request.is_some_and(|id| !self.clients.has_room_for(id.client)) {
+        if self.allows(kinds::ANSWERS_BY_AGE) && proposal.request.is_some_and(|id| !self.clients.has_room_for(id.client)) {
             // Refuse the command: if it ran and its answer was not remembered, a retry could run it again.
             return (index, Outcome::refused(BUSY, "too many clients wrote within the last minute; try again".into()));
         }
@@ -82,8 +83,8 @@ impl State {
             _ => self.carry_out(index, proposal.command),
         };
         if let Some(id) = proposal.request {
-            let by_number = !self.allows(6);
-            let keeps_reasons = self.allows(8);
+            let by_number = !self.allows(kinds::ANSWERS_BY_AGE);
+            let keeps_reasons = self.allows(kinds::CODES);
             self.clients.remember(id, index, &outcome, by_number, keeps_reasons);
         }
         (index, outcome)
@@ -166,7 +167,7 @@ impl State {
 
     fn kinds_allow(&mut self, kinds: u32) -> Outcome {
         if kinds > self.kinds_allowed() {
-            let is_new = !self.allows(KIND_OF_DESCRIPTIONS) && kinds >= KIND_OF_DESCRIPTIONS;
+            let is_new = !self.allows(kinds::DESCRIPTIONS) && kinds >= kinds::DESCRIPTIONS;
             self.mark_older_volumes(kinds);
             self.kinds_allowed = Some(kinds);
             if is_new {

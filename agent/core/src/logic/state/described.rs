@@ -5,10 +5,11 @@ use super::{
     apply::Outcome,
     join::{self, numbered},
 };
+use crate::logic::kinds;
 use disco_model::{
     ids::NodeId,
     limits::LABELS_MAX,
-    node::{KIND_OF_DESCRIPTIONS, NodeRecord, NodeState, Role},
+    node::{NodeRecord, NodeState},
 };
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ impl State {
     /// # Errors
     /// The node's token does not allow the labels, or the labels or the name are too long.
     pub fn description_of(&self, node: &NodeRecord, name: &str, labels: &Labels) -> Result<Option<(String, Labels)>, String> {
-        if !self.allows(KIND_OF_DESCRIPTIONS) {
+        if !self.allows(kinds::DESCRIPTIONS) {
             return Ok(None);
         }
         // The leader calls this function for each report from a node. This check ensures that a node cannot put long texts into the log or
@@ -58,20 +59,11 @@ impl State {
 
     /// Renames a lost node so that a new node can take its name. A new node with the same name is probably the lost node's replacement.
     pub(super) fn free_name_of_lost(&mut self, name: &str) {
-        if !self.allows(KIND_OF_DESCRIPTIONS) {
+        if !self.allows(kinds::DESCRIPTIONS) {
             return;
         }
         if let Some(lost) = self.nodes.values_mut().find(|node| node.name == name && node.state == NodeState::Lost) {
             lost.name = numbered(name, lost.id);
-        }
-    }
-
-    /// Called when the command kind `KIND_OF_DESCRIPTIONS` becomes allowed. Earlier releases did not record which labels a token allows, so
-    /// each worker is restricted to the labels that it has now. Nodes with a manager's token are not restricted. They can get the cluster's
-    /// keys, so a restriction would not protect anything.
-    pub(super) fn limit_labels(&mut self) {
-        for node in self.nodes.values_mut().filter(|node| node.admitted == Role::Worker && node.label_limits.is_none()) {
-            node.label_limits = Some(node.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect());
         }
     }
 }

@@ -8,12 +8,6 @@ use disco_model::{
 };
 
 impl State {
-    /// Events and refusals are part of the state, so all members must write the same text. Returns the new wording `text` once command kind
-    /// 7 is allowed. Until then, returns `before`, the wording of earlier releases.
-    pub(super) fn reworded(&self, text: String, before: String) -> String {
-        if self.allows(7) { text } else { before }
-    }
-
     /// The digest from kind 8 on. It leaves out the sentences of events and of remembered refusals, so members whose builds word them
     /// differently have the same state, and a better wording needs no new kind.
     pub(super) fn digest_without_words(&self) -> u64 {

@@ -5,6 +5,7 @@
 //! an import is interrupted, its data is deleted like that of any given-up volume.
 
 use super::{State, apply::Outcome, events::bounded};
+use crate::logic::kinds;
 use disco_model::{
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
@@ -123,7 +124,7 @@ impl State {
             }
             volumes.by_name.insert(name.clone(), record);
         }
-        if import.is_none() && self.allows(8) {
+        if import.is_none() && self.allows(kinds::COPIES_TAKEN_BACK) {
             self.take_back_copies(&name, present);
         }
         self.event(if import.is_some() { "volume.created" } else { "volume.restored" }, &name, "");

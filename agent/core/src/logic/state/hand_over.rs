@@ -5,6 +5,7 @@
 //! successor has run. An update does the same if files of the old container belong in a new volume.
 
 use super::State;
+use crate::logic::kinds;
 use disco_model::{
     container::Mount,
     ids::NodeId,
@@ -119,7 +120,7 @@ impl State {
     /// Decides the lasting host name of a container service with one task. If a task runs already, its name stays, because programs like
     /// RabbitMQ keep their data under it.
     pub(super) fn fix_host(&mut self, name: &str) -> Option<u64> {
-        let is_single = |service: &&_| self.allows(8) && self.desired(service) <= 1;
+        let is_single = |service: &&_| self.allows(kinds::HAND_OVER) && self.desired(service) <= 1;
         let spec = self.services.get(name).filter(is_single)?.spec();
         if spec.container.is_none() || !spec.has_one_task() || spec.schedule.is_some() {
             return None;

@@ -1,6 +1,7 @@
 //! Instances: which machines should exist, what the provider reports about them, and the limits for launches.
 
 use super::{State, apply::Outcome};
+use crate::logic::kinds;
 use disco_model::{
     ids::OperationId,
     instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState},
@@ -55,7 +56,7 @@ impl State {
         let stamp = self.stamp_ms;
         // Keep the times of the last `kept` launches even if they seem older than an hour. The cluster's time may have jumped ahead, and
         // then these launches must still count towards the hourly limit.
-        let kept = if self.allows(6) { LAUNCHES_KEPT.max(self.settings.max_launches_per_hour as usize) } else { 0 };
+        let kept = if self.allows(kinds::LAUNCH_COUNT) { LAUNCHES_KEPT.max(self.settings.max_launches_per_hour as usize) } else { 0 };
         while self.launches.len() > kept && self.launches.front().is_some_and(|at| at + HOUR_MS <= stamp) {
             self.launches.pop_front();
         }
@@ -186,7 +187,7 @@ impl State {
     /// Records that the provider refused a launch. Because no machine was created, the launch does not count towards the hourly limit. If
     /// the reason is the same as before, no new event is added.
     fn launch_refused(&mut self, operation: OperationId, name: &str, problem: &str) {
-        if !self.allows(6) {
+        if !self.allows(kinds::LAUNCH_COUNT) {
             return self.event("instance.failed", name, problem);
         }
         let launched_ms = self.instances.get(&operation).map(|i| i.launched_ms);

@@ -1,14 +1,14 @@
 //! Admits nodes that present a valid credential, and removes nodes.
 
 use super::{State, apply::Outcome};
-use crate::logic::token;
+use crate::logic::{kinds, token};
 use disco_model::{
     authority::CertificateStatus,
     command::Joiner,
     ids::{NodeId, OperationId},
     instance::InstanceDesired,
     limits::{LABELS_MAX, NAME_BYTES_MAX, NODES_MAX, REMOVED_NODES_KEPT, TOKENS_MAX},
-    node::{KIND_OF_DESCRIPTIONS, NodeRecord, NodeState, Role, is_address},
+    node::{NodeRecord, NodeState, Role, is_address},
     refusal::Reason,
     token::{Credential, TokenKey, TokenLabels, TokenRecord},
 };
@@ -68,23 +68,9 @@ impl State {
         record.expires_ms = self.stamp_ms + ttl_ms;
         let id = record.id.clone();
         self.tokens.insert(id.clone(), record);
-        // The command may contain a hash instead of a key, if it was proposed before `KIND_OF_KEYS` was allowed.
+        // The command may contain a hash instead of a key, if it was proposed before `kinds::TOKEN_KEYS` was allowed.
         self.keep_only_keys_of_tokens();
         Outcome::TokenCreated { id }
-    }
-
-    /// Replaces each token's hash with the public key derived from it. Does nothing as long as older builds might still need to read the
-    /// state.
-    pub(super) fn keep_only_keys_of_tokens(&mut self) {
-        if !self.allows(token::KIND_OF_KEYS) {
-            return;
-        }
-        for record in self.tokens.values_mut().filter(|record| record.key.is_none()) {
-            record.key = token::key_of_hash(&record.hash);
-            if record.key.is_some() {
-                record.hash = Vec::new();
-            }
-        }
     }
 
     /// The token with this key. Also finds tokens for which an earlier build stored only a hash.
@@ -142,12 +128,12 @@ impl State {
                 joiner.instance = self.instances.get(operation).and_then(|i| i.id.clone()).or(joiner.instance);
             }
             // Only a launch token proves which machine a node runs on.
-            Credential::Token(_) if self.allows(6) => joiner.instance = None,
+            Credential::Token(_) if self.allows(kinds::TOKEN_LIMITS) => joiner.instance = None,
             Credential::Token(_) => {}
         }
         let id = joiner.id;
         let limits = match credential {
-            Credential::Token(token) if self.allows(KIND_OF_DESCRIPTIONS) => self.tokens.get(token).and_then(|token| token.labels.clone()),
+            Credential::Token(token) if self.allows(kinds::DESCRIPTIONS) => self.tokens.get(token).and_then(|token| token.labels.clone()),
             _ => None,
         };
         self.nodes.insert(id, NodeRecord { label_limits: limits, ..record(joiner, admitted, self.stamp_ms) });
@@ -225,7 +211,7 @@ impl State {
         if self.removed.len() > REMOVED_NODES_KEPT {
             self.removed.pop_front();
         }
-        let never_came = node.state == NodeState::Joining && self.allows(6);
+        let never_came = node.state == NodeState::Joining && self.allows(kinds::END_REASONS);
         let why = if never_came { "it was let in and never reported" } else { "removed from the cluster" };
         self.event("node.left", &node.name, why);
         self.forget_given_up_on(id);

@@ -1,6 +1,7 @@
 //! The volumes that stand for files and folders beside cluster.js: which content their services get, and how two of them become one.
 
 use super::{State, too_many_volumes};
+use crate::logic::kinds;
 use disco_model::{
     container::{LocalFiles, Mount, MountSource, contains},
     ids::NodeId,
@@ -43,7 +44,7 @@ impl State {
 
     /// Whether the modules get volumes for images and files, and shared folders. See `ScriptRecord::local_volumes`.
     pub fn has_rules_of_kind_8(&self, project: &Project, is_plan: bool) -> bool {
-        (is_plan && self.allows(8)) || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
+        (is_plan && self.allows(kinds::LOCAL_VOLUMES)) || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
     }
 
     /// The volumes that become parts of the declaration's volumes.

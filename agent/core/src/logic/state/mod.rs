@@ -58,6 +58,7 @@ pub use users::ServiceUsers;
 pub use volumes::Volumes;
 pub(super) use volumes::too_many_volumes;
 
+use crate::logic::kinds;
 use disco_model::{
     admin::Admins,
     authority::Rotation,
@@ -267,7 +268,7 @@ impl State {
 
     /// Equal states have equal digests.
     pub fn digest(&self) -> u64 {
-        if self.allows(8) { self.digest_without_words() } else { codec::fingerprint(&self.encode()) }
+        if self.allows(kinds::CODES) { self.digest_without_words() } else { codec::fingerprint(&self.encode()) }
     }
 
     /// The newest kind whose commands, fields and behaviour may be used: see `Command::kind`.

@@ -1,6 +1,7 @@
 //! How the state changes when one manager continues without the others, after a majority of the managers was lost (`disco recover`).
 
 use super::State;
+use crate::logic::kinds;
 use disco_model::ids::{MemberId, NodeId};
 
 /// A recovery adds this value to the counters of seats, tasks, volumes and CA versions. The lost managers may have assigned numbers that
@@ -18,7 +19,7 @@ impl State {
         self.next_member = member.0 + 1;
         self.last_task += NUMBERS_JUMP;
         self.ca_version += NUMBERS_JUMP;
-        if self.allows(7) {
+        if self.allows(kinds::VOLUMES) {
             let volumes = self.volumes.get_or_insert_default();
             volumes.last += NUMBERS_JUMP;
             // A log entry that only the lost managers had may have restored a given-up (removed) volume. To be safe, restart the retention

@@ -1,6 +1,7 @@
 //! Removes services. Their tasks end in the reverse order of `after`, so that a program can still save its work in its database.
 
 use super::{State, apply::Outcome, services::no_service};
+use crate::logic::kinds;
 use disco_model::{
     service::ServiceSpec,
     task::{Removed, TaskRecord},
@@ -18,7 +19,7 @@ impl State {
 
     pub(super) fn remove_services(&mut self, names: &[String]) {
         let mut removed = BTreeMap::new();
-        for name in names.iter().filter(|_| self.allows(8)) {
+        for name in names.iter().filter(|_| self.allows(kinds::ORDERED_REMOVAL)) {
             let dependents = self.dependents(name, names);
             let outlives = self.tasks.values().filter(|task| dependents.contains(task.service.as_str()) && task.removed.is_none());
             let outlives: Vec<_> = outlives.map(|task| task.number).collect();

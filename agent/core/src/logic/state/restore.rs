@@ -16,6 +16,7 @@ use disco_model::{
     node::NodeState,
     project::Project,
     secret::SecretValue,
+    service::ServiceRecord,
     service::single_of,
     units::utc,
 };
@@ -91,32 +92,23 @@ impl ClusterBackup {
         let newest_list =
             |project: &Project| Some(FileList::of(&state.script_of(project)?.sets.iter().max_by_key(|set| set.version)?.files));
         let lists: BTreeMap<_, _> = state.projects().filter_map(|project| Some((project.clone(), newest_list(project)?))).collect();
-        let mut changed = BTreeSet::new();
-        for service in state.services.values_mut() {
-            let project = Project::of(&service.name);
-            let containers = service.specs.values_mut().filter_map(|spec| spec.container.as_mut());
-            for mount in containers.flat_map(|container| &mut container.mounts) {
-                let MountSource::Local(files @ LocalFiles { packed: Some(_), .. }) = &mut mount.source else { continue };
-                let before = (files.packed, files.fingerprint);
-                if let Some(packed) = equal(&service.name, files) {
-                    files.packed = Some(packed);
-                    let pushed = state.images.as_mut().and_then(|images| images.get_mut(&image_name(&files.path)));
-                    pushed.into_iter().for_each(|pushed| pushed.digest = packed.image);
-                } else if let (Some(fingerprint), Some(list)) = (files.fingerprint.take(), lists.get(&project))
-                    && list.fingerprints.get(files.written_path()) == Some(&fingerprint)
-                    && let Some(Found::File(packed) | Found::Folder(Some(packed))) = list.found.get(files.written_path())
-                {
-                    // An apply from the old folder changes no module, and sends what the list names.
-                    files.packed = Some(*packed);
-                }
-                if before != (files.packed, files.fingerprint) {
-                    changed.insert(project.clone());
-                }
+        let changed = change_local_files(&mut state.services, |service, files| {
+            if files.packed.is_none() {
+                return;
             }
-        }
-        for project in changed {
-            state.script_mut(&project).into_iter().for_each(|script| script.digest = UNKNOWN_DIGEST);
-        }
+            if let Some(packed) = equal(service, files) {
+                files.packed = Some(packed);
+                let pushed = state.images.as_mut().and_then(|images| images.get_mut(&image_name(&files.path)));
+                pushed.into_iter().for_each(|pushed| pushed.digest = packed.image);
+            } else if let (Some(fingerprint), Some(list)) = (files.fingerprint.take(), lists.get(&Project::of(service)))
+                && list.fingerprints.get(files.written_path()) == Some(&fingerprint)
+                && let Some(Found::File(packed) | Found::Folder(Some(packed))) = list.found.get(files.written_path())
+            {
+                // An apply from the old folder changes no module, and sends what the list names.
+                files.packed = Some(*packed);
+            }
+        });
+        state.forget_digests(changed);
     }
 
     /// The volumes that a restore cannot fill, because they have no copy in a bucket.
@@ -134,19 +126,17 @@ impl State {
     /// For each volume that already exists, removes the reference to its initial files from the mounts. Such a volume does not need the
     /// files again. The files are not in the backup, so tasks that still referred to them would wait for ever.
     fn forget_first_contents(&mut self) {
-        let mut changed = BTreeSet::new();
-        for service in self.services.values_mut() {
-            let containers = service.specs.values_mut().filter_map(|spec| spec.container.as_mut());
-            for mount in containers.flat_map(|container| &mut container.mounts) {
-                if let (MountSource::Local(files), Some(volumes)) = (&mut mount.source, &self.volumes)
-                    && files.volume.as_ref().is_some_and(|name| volumes.by_name.contains_key(name))
-                    && files.packed.take().is_some()
-                {
-                    changed.insert(Project::of(&service.name));
-                }
+        let changed = change_local_files(&mut self.services, |_, files| {
+            if files.volume.as_ref().zip(self.volumes.as_ref()).is_some_and(|(name, volumes)| volumes.by_name.contains_key(name)) {
+                files.packed = None;
             }
-        }
-        for project in changed {
+        });
+        self.forget_digests(changed);
+    }
+
+    /// Makes the scripts of these projects declare their services again.
+    fn forget_digests(&mut self, projects: BTreeSet<Project>) {
+        for project in projects {
             self.script_mut(&project).into_iter().for_each(|script| script.digest = UNKNOWN_DIGEST);
         }
     }
@@ -255,4 +245,22 @@ impl State {
         let awaited = self.origin.as_ref()?.awaited_nodes;
         (awaited > 0).then(|| format!("the restored cluster waits until {awaited} nodes are ready; `disco scale` sets a lower number"))
     }
+}
+
+/// Calls `change` for each mount of local files in all versions of all services, with the service's name. Returns the projects in which
+/// it has changed the digests of a mount.
+fn change_local_files(services: &mut BTreeMap<String, ServiceRecord>, mut change: impl FnMut(&str, &mut LocalFiles)) -> BTreeSet<Project> {
+    let mut changed = BTreeSet::new();
+    for service in services.values_mut() {
+        let containers = service.specs.values_mut().filter_map(|spec| spec.container.as_mut());
+        for mount in containers.flat_map(|container| &mut container.mounts) {
+            let MountSource::Local(files) = &mut mount.source else { continue };
+            let before = (files.packed, files.fingerprint);
+            change(&service.name, files);
+            if before != (files.packed, files.fingerprint) {
+                changed.insert(Project::of(&service.name));
+            }
+        }
+    }
+    changed
 }

@@ -1,6 +1,7 @@
 //! Stores a project's script: the versions of its JavaScript modules, what these modules declare, and the error of the last run.
 
 use super::{State, apply::Outcome, events::bounded, projects::no_project, restore::UNKNOWN_DIGEST, services};
+use crate::logic::kinds;
 use disco_model::{
     codec,
     digest::Digest,
@@ -53,7 +54,7 @@ impl State {
 
     /// See `ScriptRecord::local_volumes`.
     fn adopt_rules_of_kind_8(&mut self, project: &Project) {
-        if self.allows(8)
+        if self.allows(kinds::LOCAL_VOLUMES)
             && let Some(script) = self.script_mut(project)
         {
             script.local_volumes.get_or_insert_default();
@@ -63,7 +64,7 @@ impl State {
     /// Makes the script's `leader()` hook run once for the newly activated modules, even if the leader stays the same.
     fn call_leader_again(&mut self, project: &Project) {
         // Earlier releases (before kind 7) call the hook only after an election.
-        let calls_again = self.allows(7);
+        let calls_again = self.allows(kinds::LEADER_HOOK_PER_APPLY);
         if let Some(script) = self.script_mut(project).filter(|_| calls_again) {
             script.led_term = 0;
         }
@@ -116,7 +117,7 @@ impl State {
         // New volumes need their options, and some are made right now.
         let sizes = self.volume_sizes();
         self.script_mut(project).into_iter().for_each(|script| script.backups.clone_from(&declaration.backups));
-        let merged = if self.allows(8) { self.begin_merges(project, &declaration) } else { Vec::new() };
+        let merged = if self.allows(kinds::LOCAL_VOLUMES) { self.begin_merges(project, &declaration) } else { Vec::new() };
         self.remove_services(&removed);
         for (name, mut spec) in declaration.services {
             // A declaration overrides any number of copies that a user has set by hand.
@@ -170,7 +171,7 @@ impl State {
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
         self.check_disks(project, declaration)?;
-        if self.allows(8) {
+        if self.allows(kinds::LOCAL_VOLUMES) {
             self.check_together(project, declaration)?;
         }
         let (mut count, mut bytes) = (self.keys_count(), self.kv_bytes);
@@ -207,7 +208,7 @@ impl State {
     }
 
     pub(super) fn script_led(&mut self, project: &Project, term: u64) -> Outcome {
-        let is_new = self.allows(7);
+        let is_new = self.allows(kinds::LEADER_HOOK_PER_APPLY);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         // Ignore the command if new modules have arrived and their `configure` has not been applied yet. The command then comes from the
         // `leader()` hook of the previous modules.

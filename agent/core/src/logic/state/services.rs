@@ -4,6 +4,7 @@
 //! of copies, the restart policy) also creates a version, but the existing tasks move to that version without a restart.
 
 use super::{State, apply::Outcome, events::bounded, projects::no_project};
+use crate::logic::kinds;
 use disco_model::{
     change::LinkTarget,
     codec,
@@ -92,7 +93,7 @@ impl State {
             None => {
                 // Tasks of a removed service with this name may still be running. Choose a version number above theirs, so that those tasks
                 // are not mistaken for tasks of the new spec.
-                let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(7));
+                let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(kinds::VERSION_HISTORY));
                 let version = former.unwrap_or(0) + 1;
                 let record = ServiceRecord {
                     name: name.clone(),
@@ -118,7 +119,7 @@ impl State {
     /// Adds the next version, and returns its number. If the change does not affect a task's process, the task moves to the new version
     /// without a restart. For any other `cause`, all tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: Cause) -> u64 {
-        let (remembers_restart, stops_first) = (self.allows(7), self.allows(8));
+        let (remembers_restart, stops_first) = (self.allows(kinds::VERSION_HISTORY), self.allows(kinds::HAND_OVER));
         let Some(service) = self.services.get_mut(name) else { return 0 };
         // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
@@ -142,7 +143,7 @@ impl State {
         service.specs.insert(next, spec);
         (service.roll, service.went_back) = (Rollout::InProgress, None);
         self.drop_unused_specs(name);
-        if self.allows(8) {
+        if self.allows(kinds::HAND_OVER) {
             self.mark_hand_overs(name, cause == Cause::Restart);
             self.restart_dependents(name);
         }
@@ -243,7 +244,11 @@ impl State {
         };
         let spec = service.specs.get(&target).expect("a rollback target is a kept spec").clone();
         // Earlier releases (before kind 7) do not keep the reason.
-        let why = if let Rollout::Stopped(why) = &service.roll { Some(why.clone()).filter(|_| self.allows(7)) } else { None };
+        let why = if let Rollout::Stopped(why) = &service.roll {
+            Some(why.clone()).filter(|_| self.allows(kinds::VERSION_HISTORY))
+        } else {
+            None
+        };
         let version = self.add_version(name, spec, Cause::Change);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
@@ -360,7 +365,7 @@ impl State {
             let node = self.nodes.get(&task.node).map(|n| n.state);
             // A task that has ended as intended counts as up even if its node is lost. Earlier releases (before kind 7) did not count such
             // a task.
-            let is_done = self.allows(7) && task.seen.state == TaskState::Exited;
+            let is_done = self.allows(kinds::FINISHED_TASKS) && task.seen.state == TaskState::Exited;
             up += u32::from(is_done || task.is_up_on(node));
             coming += u32::from(task.is_coming_on(node));
         }

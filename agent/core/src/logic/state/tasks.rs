@@ -1,6 +1,7 @@
 //! Tasks: where the plan placed them, and what their nodes report about them.
 
 use super::{State, apply::Outcome};
+use crate::logic::kinds;
 use disco_model::{
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_MAX, TASKS_PER_NODE_MAX},
@@ -115,8 +116,9 @@ impl State {
         seen.held_files.iter_mut().for_each(|all| all.truncate(MOUNTS_MAX));
         seen.unhealthy = seen.unhealthy.map(|why| super::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
         // A report with a note is of kind 8. It would not enter the log before the end of an upgrade, or while a member has missed one.
-        seen.note =
-            seen.note.filter(|_| self.allows(8) && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= 8));
+        seen.note = seen.note.filter(|_| {
+            self.allows(kinds::CODES) && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kinds::CODES)
+        });
         seen
     }
 

@@ -4,6 +4,7 @@
 //! removed service keeps its number for a while, so that the service still owns its files if it is declared again.
 
 use super::State;
+use crate::logic::kinds;
 use disco_model::{
     limits::SERVICE_USERS_KEPT,
     service::{USER_NUMBERS, single_of},
@@ -28,7 +29,7 @@ impl State {
 
     /// Gives a number to each service that has none.
     pub(super) fn number_users(&mut self) {
-        if !self.allows(7) {
+        if !self.allows(kinds::SERVICE_USERS) {
             return;
         }
         let users = self.users.get_or_insert_default();

@@ -146,7 +146,7 @@ fn a_token_of_an_earlier_build_stays_valid_after_the_upgrade_without_its_hash() 
     let record = log.state.tokens["before"].clone();
     assert_eq!((record.hash, record.key), (token::sha256(b"before"), None), "an earlier build must be able to read the token");
     assert_eq!(known(&log, "before").as_deref(), Some("before"));
-    log.apply(Command::KindsAllow(token::KIND_OF_KEYS));
+    log.apply(Command::KindsAllow(disco_core::logic::kinds::TOKEN_KEYS));
     // The leader proposed this token before the ceiling rose, but its log entry follows the entry that raised the ceiling.
     log.apply(create("late"));
     for id in ["before", "late"] {

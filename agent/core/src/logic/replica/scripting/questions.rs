@@ -5,7 +5,7 @@
 
 use super::{Running, Scripting};
 use crate::logic::{
-    plan,
+    kinds, plan,
     replica::{Replica, outbox::Outbox},
     state::{NO_EARLIER_MODULES, State, check_modules},
 };
@@ -121,10 +121,10 @@ impl Replica {
                 let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { check_adds_no_disk(&declared, &self.state) });
                 self.state.complete(&question.project, &mut declared, true);
                 // Which paths are volumes is known only when `disco` has named all files.
-                let is_whole = local_files.is_empty() && self.state.allows(8);
+                let is_whole = local_files.is_empty() && self.state.allows(kinds::LOCAL_VOLUMES);
                 let checked = checked
                     .and_then(|()| if is_whole { self.state.check_together(&question.project, &declared).map(drop) } else { Ok(()) });
-                let is_early = declared.kind() == 8 && !self.state.allows(8);
+                let is_early = declared.kind() == kinds::COMPOSE && !self.state.allows(kinds::COMPOSE);
                 let error = if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() };
                 let changes = plan::changes(&self.state, &question.project, &declared);
                 let users = self.with_plan_input(|input| plan::user_changes(input, &question.project, &declared));
@@ -149,7 +149,7 @@ impl Replica {
 /// The local files and folders (beside cluster.js) that the declaration refers to, but that are missing from the modules' file list.
 fn missing_files(project: &Project, declared: &Declaration, state: &State) -> Vec<WantedFiles> {
     let written = local_files::written(declared.services.values());
-    let roots = state.allows(8).then(|| Roots::new(declared.services.values(), &state.local_volumes(project)));
+    let roots = state.allows(kinds::LOCAL_VOLUMES).then(|| Roots::new(declared.services.values(), &state.local_volumes(project)));
     let exists = |path: &str| state.volume(&project.full_name(&local_files::volume_name(path))).is_some();
     let wanted = |path: String| {
         let part = roots.as_ref().and_then(|roots| roots.part_of(&path, false));
