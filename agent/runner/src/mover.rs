@@ -299,8 +299,18 @@ struct Source {
 
 impl Source {
     fn new(number: u64, pipe: OwnedFd, log: LogFile) -> Source {
-        let (lost, lost_in_total, lost_reported) = Default::default();
-        let mut source = Source { number, pipe, log, file: None, length: 0, grown: None, lost, lost_in_total, lost_reported, ended: false };
+        let mut source = Source {
+            number,
+            pipe,
+            log,
+            file: None,
+            length: 0,
+            grown: None,
+            lost: Default::default(),
+            lost_in_total: Default::default(),
+            lost_reported: Default::default(),
+            ended: false,
+        };
         source.open();
         source
     }

@@ -400,8 +400,14 @@ impl World {
     fn report_ends(&mut self, reporting: Reporting, input: Option<Input>) {
         let Reporting { host, life, directed: leader, .. } = reporting;
         let (managers, removed) = (Vec::new(), Vec::new());
-        let (orders, authorities) = Default::default();
-        let directed = Input::ReportAnswered { leader, managers, removed, orders, authorities, leave_seat: None };
+        let directed = Input::ReportAnswered {
+            leader,
+            managers,
+            removed,
+            orders: Default::default(),
+            authorities: Default::default(),
+            leave_seat: None,
+        };
         self.at(self.now, Event::Tell { host, life: Some(life), input: input.unwrap_or(directed) });
     }
 

@@ -59,8 +59,15 @@ struct Disk {
 
 impl Ebs {
     pub fn new(seed: u64) -> Ebs {
-        let (disks, notes, calls, orders, used) = Default::default();
-        Ebs { rng: Rng::new(seed), is_unreliable: false, disks, notes, calls, orders, used }
+        Ebs {
+            rng: Rng::new(seed),
+            is_unreliable: false,
+            disks: Default::default(),
+            notes: Default::default(),
+            calls: Default::default(),
+            orders: Default::default(),
+            used: Default::default(),
+        }
     }
 }
 

@@ -117,8 +117,15 @@ impl Images {
     /// The folder cannot be made.
     pub fn among(setting: Setting, neighbours: Option<Neighbours>) -> io::Result<Arc<Images>> {
         let (store, places) = (Store::open(&setting.folder)?, Semaphore::new(IMAGES_FETCHED_MAX));
-        let (transfers, pushed, importing) = Default::default();
-        Ok(Arc::new(Images { setting, store, transfers, places, neighbours, pushed, importing }))
+        Ok(Arc::new(Images {
+            setting,
+            store,
+            transfers: Default::default(),
+            places,
+            neighbours,
+            pushed: Default::default(),
+            importing: Default::default(),
+        }))
     }
 
     /// Returns the digest to which an image name currently refers.

@@ -45,8 +45,16 @@ pub(super) struct Fetches {
 
 impl Fetches {
     pub fn new(images: Arc<Images>, place: Place, node: NodeInfo, spawner: Spawner, report: Report) -> Arc<Fetches> {
-        let (has_old_runner, used, begun) = Default::default();
-        Arc::new(Fetches { has_old_runner, images, place, node, spawner, report, used, begun })
+        Arc::new(Fetches {
+            has_old_runner: Default::default(),
+            images,
+            place,
+            node,
+            spawner,
+            report,
+            used: Default::default(),
+            begun: Default::default(),
+        })
     }
 
     /// Like `begin`, for the next version of a running task. That task is stopped only once this has succeeded.

@@ -135,10 +135,15 @@ impl Replica {
                 let disks = WantedDisks { largest_gib, grows: largest_gib > before };
                 Answer::Planned { changes, users: users.unwrap_or_default(), error, local_images, local_files, open_ports, disks }
             }
-            (Some(_), Err(error)) => {
-                let (changes, users, local_images, local_files, open_ports, disks) = Default::default();
-                Answer::Planned { changes, users, error, local_images, local_files, open_ports, disks }
-            }
+            (Some(_), Err(error)) => Answer::Planned {
+                changes: Default::default(),
+                users: Default::default(),
+                error,
+                local_images: Default::default(),
+                local_files: Default::default(),
+                open_ports: Default::default(),
+                disks: Default::default(),
+            },
             (None, Ok(report)) => Answer::Evaluated { value: report.value, error: String::new() },
             (None, Err(error)) => Answer::Evaluated { value: String::new(), error },
         };
