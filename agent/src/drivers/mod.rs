@@ -5,6 +5,7 @@ pub mod acme;
 pub mod api;
 pub mod artifacts;
 pub mod cap;
+pub mod compat;
 pub mod copies;
 pub mod dns;
 pub mod file_access;

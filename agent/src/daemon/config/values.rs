@@ -1,5 +1,6 @@
 //! Parses setting values: text from flags and variables, typed values from TOML.
 
+use crate::drivers::compat::config::old_duration_ms;
 use disco_model::{duration::duration_ms, ids::ClusterId, limits, node};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
@@ -145,14 +146,6 @@ impl Raw {
         let plain = text.len() <= 256 && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
         (plain && text.strip_prefix("DISCO1-").is_some_and(|rest| rest.contains('-'))).then(|| text.to_owned())
     }
-}
-
-/// Parses a duration in the format of earlier releases, so that old `disco.toml` files still work. Those releases parsed the number as a
-/// Rust `f64`, and so accepted `+1s`, `.5s` and `1e1s`.
-fn old_duration_ms(text: &str) -> Option<u64> {
-    let (number, unit_ms) = text.strip_suffix("ms").map(|number| (number, 1.0)).or_else(|| Some((text.strip_suffix('s')?, 1e3)))?;
-    // An out-of-range number becomes 0 or `u64::MAX`, and no setting allows either value.
-    number.parse::<f64>().ok().map(|number| (number * unit_ms) as u64)
 }
 
 /// Returns a seed as `host:port`. Adds the default port if the seed has no port.

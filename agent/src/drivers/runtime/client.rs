@@ -7,25 +7,23 @@ use super::{
     Place, Report,
     connect::connect,
     fetches::{Fetches, OLD_RUNNER},
-    has_records,
 };
+use crate::drivers::compat::former_tasks;
 use async_channel::{Receiver, Sender};
 use disco_model::{
     io::Input,
-    runner::{NodeInfo, Reply, Request, VOLUMES},
+    runner::{NodeInfo, Reply, Request},
     task::{Exit, TaskCall, TaskEvent, TaskNumber},
 };
-use disco_os::{folder, frame, helpers};
-use disco_runner::{end_recorded, task_logs::Logs};
+use disco_os::frame;
+use disco_runner::task_logs::Logs;
 use futures_lite::FutureExt;
 use proto::Spawner;
 use smol::Async;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     io::{self, ErrorKind},
     os::unix::net::UnixStream,
-    path::Path,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -35,9 +33,6 @@ const RECONNECT: Duration = Duration::from_millis(20);
 const TRY_AGAIN: Duration = Duration::from_millis(200);
 /// After this many failures in a row, report waiting tasks as not started. One or two failures are normal while an old runner is exiting.
 const FAILURES_MAX: u32 = 5;
-/// For `end_former`: how long to wait for an earlier release's tasks to end, and the pause before another attempt.
-const FORMER_PATIENCE: Duration = Duration::from_secs(10);
-const FORMER_AGAIN: Duration = Duration::from_secs(5);
 /// How many replies from the runner may be queued before the client handles them.
 const AHEAD: usize = 64;
 
@@ -110,7 +105,7 @@ impl Client {
 
     pub async fn run(mut self, called: Receiver<TaskCall>) {
         if self.place.service.is_some() {
-            self.end_former().await;
+            former_tasks::end(self.place.tasks.clone()).await;
         }
         loop {
             if self.rests() {
@@ -137,27 +132,6 @@ impl Client {
                     async_io::Timer::after(TRY_AGAIN).await;
                 }
             }
-        }
-    }
-
-    /// Ends the tasks that an earlier release started. In that release the daemon, not the service manager, started the runner, so these
-    /// tasks still run with the daemon's rights.
-    async fn end_former(&self) {
-        let tasks = self.place.tasks.clone();
-        let end = move || {
-            if !tasks.exists() {
-                return Ok(());
-            }
-            if has_records(&tasks)? {
-                log::info!("ending the tasks that an earlier release has started; they start again, each service with its own user");
-            }
-            end_recorded(&tasks, FORMER_PATIENCE)?;
-            delete_except_volumes(&tasks)
-        };
-        // Retry until this succeeds: the tasks' new copies must not run alongside the old ones.
-        while let Err(error) = helpers::unblock(end.clone()).await {
-            log::error!("cannot end the tasks that an earlier release has started: {error}");
-            async_io::Timer::after(FORMER_AGAIN).await;
         }
     }
 
@@ -349,24 +323,6 @@ impl Client {
     }
 }
 
-/// Deletes a runner's folder, except for the volumes in it. They are kept because data is deleted only at the user's request.
-fn delete_except_volumes(tasks: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(tasks)? {
-        let entry = entry?;
-        if entry.file_name() == VOLUMES {
-            log::info!("keeping {}: it has data of containers that an earlier release ran", entry.path().display());
-        } else if entry.file_type()?.is_dir() {
-            folder::delete(&entry.path())?;
-        } else {
-            fs::remove_file(entry.path())?;
-        }
-    }
-    match fs::remove_dir(tasks) {
-        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
-        removed => removed,
-    }
-}
-
 enum Next {
     Reply(Option<Reply>),
     Call(Option<TaskCall>),
@@ -387,28 +343,5 @@ async fn read(stream: Arc<Async<UnixStream>>, heard: Sender<Reply>) {
             Err(error) if error.kind() == ErrorKind::ConnectionReset => return,
             Err(error) => return log::warn!("lost the connection to the runner (the process that runs tasks): {error}"),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_folder_of_a_former_runner_is_deleted_but_not_its_volumes() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let tasks = folder.path().join("tasks");
-        let make = |path: &str| fs::create_dir_all(tasks.join(path)).and_then(|()| fs::write(tasks.join(path).join("file"), "x"));
-        for path in ["1", "layers/ab", "volumes/c1/_/db.1"] {
-            make(path).expect("the disk works");
-        }
-        for _ in 0..2 {
-            delete_except_volumes(&tasks).expect("the disk works");
-            let left: Vec<_> = fs::read_dir(&tasks).expect("it is there").flatten().map(|entry| entry.file_name()).collect();
-            assert!(left == ["volumes"] && tasks.join("volumes/c1/_/db.1/file").exists(), "{left:?}");
-        }
-        make("2").and_then(|()| fs::remove_dir_all(tasks.join("volumes"))).expect("the disk works");
-        delete_except_volumes(&tasks).expect("the disk works");
-        assert!(!tasks.exists());
     }
 }
