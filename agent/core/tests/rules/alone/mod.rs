@@ -11,4 +11,5 @@ mod scripts;
 mod secrets;
 mod services;
 mod time;
+mod tokens;
 mod world;
