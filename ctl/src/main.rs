@@ -8,6 +8,7 @@
 mod args;
 mod cluster;
 mod commands;
+mod compat;
 mod compose;
 mod folder;
 mod install;

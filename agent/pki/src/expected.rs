@@ -34,7 +34,7 @@ pub enum Expected {
     Manager(Option<NodeId>),
     /// One of the managers listed in the user's `.disco` folder.
     Listed(Managers),
-    /// Like `Listed`, but for managers of an earlier release, whose certificates do not say that they are managers. The caller must check
+    /// Like `Listed`, but for managers of release 69c97c8, whose certificates do not say that they are managers. The caller must check
     /// that the server is a manager before it sends any other request. To keep that check valid, every later handshake must show the same
     /// key as the first one.
     Unproven(Managers, Arc<OnceLock<Vec<u8>>>),

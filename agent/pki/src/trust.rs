@@ -27,7 +27,10 @@ use rustls::{
     sign::CertifiedKey,
 };
 use std::{
-    sync::{Arc, Mutex, PoisonError, RwLock},
+    sync::{
+        Arc, Mutex, PoisonError, RwLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use webpki::KeyUsage;
@@ -40,6 +43,8 @@ pub struct Trust {
     signers: RwLock<Vec<Arc<Authority>>>,
     /// The nodes and their keys, as far as this process knows them.
     nodes: RwLock<Arc<Access>>,
+    /// See `refuse_unproven`.
+    refuses_unproven: AtomicBool,
 }
 
 struct Shown {
@@ -72,6 +77,15 @@ impl Trust {
     /// Starts empty: until `install`, it shows no certificate and accepts none.
     pub fn new() -> Arc<Trust> {
         Arc::default()
+    }
+
+    /// From now on, callers must not use `Expected::Unproven`, because the cluster has finished its upgrade from release 69c97c8.
+    pub fn refuse_unproven(&self) {
+        self.refuses_unproven.store(true, Ordering::Relaxed);
+    }
+
+    pub fn refuses_unproven(&self) -> bool {
+        self.refuses_unproven.load(Ordering::Relaxed)
     }
 
     /// Shows this certificate (DER) and trusts this CA (DER) from now on. The key is PKCS#8 DER.

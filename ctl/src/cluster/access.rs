@@ -27,7 +27,7 @@ pub struct Access {
 
 impl Access {
     pub fn new(cluster: ClusterFile, addresses: Vec<String>, identity: Identity) -> Access {
-        let Identity { ca_pem, certificate_pem, key_pem, managers } = identity;
+        let Identity { ca_pem, certificate_pem, key_pem, managers, .. } = identity;
         let managers = managers.iter().map(ToString::to_string).collect();
         Access { cluster, addresses, managers, ca: ca_pem, certificate: certificate_pem, key: key_pem }
     }
@@ -92,6 +92,8 @@ impl Access {
             certificate_pem: self.certificate.clone(),
             key_pem: self.key.clone(),
             managers: self.managers.iter().filter_map(|id| id.parse().ok()).collect(),
+            // Earlier releases refuse a line with more fields. The folder finds this out with its first status.
+            is_upgraded: false,
         }
     }
 }

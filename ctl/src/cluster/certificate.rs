@@ -19,6 +19,9 @@ pub fn trust(identity: &Identity) -> Result<Arc<Trust>, Failure> {
         trust.install_all(&certificates, &key, known)
     };
     installed().map_err(|e| unusable(&e))?;
+    if identity.is_upgraded {
+        trust.refuse_unproven();
+    }
     Ok(trust)
 }
 

@@ -74,6 +74,8 @@ pub fn issued(reply: &v1::IssueAdminReply, key: &[u8]) -> Identity {
         certificate_pem: pem::certificate_to_pem(&reply.certificate),
         key_pem: pem::key_to_pem(key),
         managers: reply.managers.iter().filter_map(|id| id.parse().ok()).collect(),
+        // Only a cluster with a list of administrators gives them names.
+        is_upgraded: !reply.name.is_empty(),
     }
 }
 
@@ -158,6 +160,7 @@ mod tests {
             certificate_pem: pem::certificate_to_pem(&certificate),
             key_pem: pem::key_to_pem(&key),
             managers: vec![NodeId(5)],
+            is_upgraded: false,
         };
         context.write_identity(&identity).unwrap();
         (dir, context)

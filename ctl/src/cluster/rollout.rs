@@ -5,7 +5,8 @@ use crate::{
         client::{CallError, Client},
         status_watch::StatusWatch,
     },
-    render::services::{is_healthy, tasks_on},
+    compat::status::is_healthy,
+    render::services::tasks_on,
     terminal::{message::Failure, text::counted},
 };
 use disco_model::project::Project;

@@ -2,6 +2,7 @@
 //!
 //! - `cluster.json`: the cluster's id, name and provider
 //! - `managers`: the ids of the nodes that `disco` connects to, one per line
+//! - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers of 69c97c8 (`compat/managers.rs`)
 //! - `addresses`: the addresses of these nodes (`host:port`), one per line
 //! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own certificate with its key
 //! - `stopped`: the ids of the instances that an administrator has stopped on purpose
@@ -39,6 +40,7 @@ const FILE_BYTES_MAX: u64 = 64 * 1024;
 pub const CLUSTER: &str = "cluster.json";
 pub const LOCK: &str = "lock";
 const MANAGERS: &str = "managers";
+const UPGRADED: &str = "upgraded";
 
 #[derive(Clone, Debug)]
 pub struct Context {
@@ -78,6 +80,8 @@ pub struct Identity {
     pub key_pem: String,
     /// Empty: no manager is known yet, and any manager of the cluster is accepted.
     pub managers: Vec<NodeId>,
+    /// Whether the cluster is known to have finished its upgrade from 69c97c8. A manager must then prove its role with its certificate.
+    pub is_upgraded: bool,
 }
 
 /// The lock that prevents commands such as `bootstrap` and `destroy` from running at the same time. The kernel releases the lock when the
@@ -221,7 +225,7 @@ impl Context {
         let read = |name: &str| read_small(&self.file(name));
         Ok(match (read("ca.crt")?, read("admin.crt")?, read("admin.key")?) {
             (Some(ca_pem), Some(certificate_pem), Some(key_pem)) => {
-                Some(Identity { ca_pem, certificate_pem, key_pem, managers: self.managers()? })
+                Some(Identity { ca_pem, certificate_pem, key_pem, managers: self.managers()?, is_upgraded: self.is_upgraded() })
             }
             _ => None,
         })
@@ -242,12 +246,23 @@ impl Context {
         self.write(MANAGERS, text.as_bytes(), 0o644)
     }
 
+    pub fn is_upgraded(&self) -> bool {
+        self.file(UPGRADED).exists()
+    }
+
+    pub fn write_upgraded(&self) -> Result<(), Failure> {
+        self.write(UPGRADED, b"", 0o644)
+    }
+
     /// Writes the key first. So an interruption may leave a key without a certificate, in which case `disco` requests a certificate for
     /// that key. A renewal does not change the key, so the old and the new certificate both match it.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), Failure> {
         self.write("admin.key", identity.key_pem.as_bytes(), 0o600)?;
         self.write("ca.crt", identity.ca_pem.as_bytes(), 0o644)?;
         self.write_managers(&identity.managers)?;
+        if identity.is_upgraded {
+            self.write_upgraded()?;
+        }
         self.write("admin.crt", identity.certificate_pem.as_bytes(), 0o644)
     }
 
@@ -443,7 +458,13 @@ mod tests {
         context.write_cluster(&cluster).unwrap();
         context.write_addresses(&["127.80.0.1:5080".into(), "127.80.0.2:5080".into()]).unwrap();
         let managers = vec![NodeId(1), NodeId(0xab)];
-        let identity = Identity { ca_pem: "ca".into(), certificate_pem: "crt".into(), key_pem: "key".into(), managers: managers.clone() };
+        let identity = Identity {
+            ca_pem: "ca".into(),
+            certificate_pem: "crt".into(),
+            key_pem: "key".into(),
+            managers: managers.clone(),
+            is_upgraded: false,
+        };
         context.write_identity(&identity).unwrap();
         assert_eq!(context.cluster().unwrap(), Some(cluster));
         assert_eq!(context.addresses().unwrap(), ["127.80.0.1:5080", "127.80.0.2:5080"]);

@@ -1,5 +1,6 @@
 //! Shows services and their tasks.
 
+use crate::compat::status::is_healthy;
 use crate::terminal::{
     table::Table,
     text::{Paint, plain, short},
@@ -57,13 +58,6 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
         _ => cell.to_owned(),
     };
     table.render(|h| paint.dim(h), colour)
-}
-
-/// Whether the task is healthy, as decided by the cluster (`TaskRecord::is_healthy`). Nodes of earlier releases do not send this value, in
-/// which case this function derives it from the states of the task and its node.
-pub fn is_healthy(task: &v1::Task, nodes: &[v1::Node]) -> bool {
-    let is_lost = || nodes.iter().any(|node| node.id == task.node && node.state == "lost");
-    task.healthy.unwrap_or_else(|| task.state == "exited" || task.state == "running" && !is_lost())
 }
 
 fn result(run: &v1::Run) -> String {

@@ -1,31 +1,20 @@
-//! Connects to managers of earlier releases. The certificate of such a manager does not state its role. The manager can still prove its
-//! role, because only managers have the key of the cluster's CA.
-//!
-//! The client makes a new key and asks the node to sign an administrator's certificate for it. A worker that pretends to be a manager
-//! cannot sign this certificate. The worker cannot get the signature from a manager either, because managers refuse that request from
-//! workers. After this proof, the client discards the key and sends its requests over the same connection.
+//! Lets the client reach managers of release 69c97c8; see `compat/managers.rs`.
 
 use super::{Client, Key};
-use disco_pki::{Expected, Managers, Subject, Trust};
-use proto::{Channel, ChannelLimits, v1, v1::disco_client::DiscoClient, with_timeout};
-use std::{sync::Arc, time::Duration};
+use crate::compat::managers::proven;
+use proto::{Channel, v1::disco_client::DiscoClient, with_timeout};
+use std::time::Duration;
 
 impl Client {
     /// Connects to `address`. Returns the connection only if the node there proves that it is one of the folder's known managers.
     pub(super) async fn reach_older(&self, address: &str, limit: Duration) -> Option<DiscoClient<Channel>> {
         let Key::Certificate(trust, managers) = &self.key else { return None };
-        with_timeout(limit, proven(self, address, trust, managers)).await?
+        with_timeout(limit, proven(&self.spawner, address, trust, managers)).await?
     }
-}
 
-async fn proven(client: &Client, address: &str, trust: &Arc<Trust>, managers: &Managers) -> Option<DiscoClient<Channel>> {
-    let tls = trust.client_tls(Expected::Unproven(managers.clone(), Arc::default()));
-    let channel = Channel::tcp(client.spawner.clone(), address.to_owned(), tls, ChannelLimits::default());
-    let key = disco_pki::new_key();
-    let csr = disco_pki::new_csr(&key).ok()?;
-    let reply = channel.admin_client().issue_admin(v1::IssueAdminRequest { csr, ..Default::default() }).await.ok()?.into_inner();
-    let (known, _) = trust.certificates()?;
-    let signed = Trust::new();
-    signed.install_all(&[reply.certificate], &key, known).ok()?;
-    matches!(signed.identity()?.subject, Subject::Admin(_)).then(|| channel.admin_client())
+    pub fn refuse_older(&self) {
+        if let Key::Certificate(trust, _) = &self.key {
+            trust.refuse_unproven();
+        }
+    }
 }

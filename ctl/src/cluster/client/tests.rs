@@ -26,6 +26,8 @@ pub struct FalseNode {
     scripted: Arc<Mutex<VecDeque<Result<&'static str, Status>>>>,
     /// The answer to reads.
     pub status: Arc<Mutex<Option<v1::Status>>>,
+    /// If set, the answer to reads instead of `status`.
+    pub admins: Arc<Mutex<Option<v1::Admins>>>,
     /// For each watch stream, the statuses that it sends, in order. After a `None`, the stream stays open and sends
     /// nothing. Without a `None`, the stream ends after the last status.
     pub streams: Arc<Mutex<VecDeque<Vec<Option<v1::Status>>>>>,
@@ -53,6 +55,9 @@ impl Disco for FalseNode {
         answer.map(|index| Response::new(v1::WriteReply { index, result: None }))
     }
     async fn read(&self, _: Request<v1::ReadRequest>) -> Result<Response<v1::ReadReply>, Status> {
+        if let Some(admins) = self.admins.lock().unwrap().clone() {
+            return Ok(Response::new(v1::ReadReply { index: 1, result: Some(v1::read_reply::Result::Admins(admins)) }));
+        }
         Ok(Response::new(status_reply(self.status.lock().unwrap().clone())))
     }
     async fn watch(&self, _: Request<v1::ReadRequest>) -> Result<Response<Self::WatchStream>, Status> {
@@ -194,6 +199,7 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
         certificate_pem: pem::certificate_to_pem(&authority.sign_admin(&public_key(&key).unwrap(), now_ms()).unwrap()),
         key_pem: pem::key_to_pem(&key),
         managers: managers.iter().copied().map(NodeId).collect(),
+        is_upgraded: false,
     };
     #[derive(Clone, Copy, PartialEq)]
     enum Is {
@@ -224,6 +230,13 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
         server.set_keyring((who == Is::Manager).then_some(&keyring)).unwrap();
         let node = FalseNode { signs_as_joiner: who == Is::Forger, ..FalseNode::default() };
         *node.authority.lock().unwrap() = matches!(who, Is::Older | Is::Forger).then(again);
+        if who == Is::Older && refused.is_none() {
+            let upgraded = Identity { is_upgraded: true, ..folder(managers) };
+            let error = write_to(&server, &node, &upgraded).expect_err("an upgraded cluster has no such manager");
+            assert!(error.contains("does not prove that it is a manager") && node.asked.lock().unwrap().is_empty(), "{error}");
+        } else if who == Is::Manager && refused.is_none() {
+            assert_eq!(write_to(&server, &node, &Identity { is_upgraded: true, ..folder(managers) }), Ok(7));
+        }
         let outcome = write_to(&server, &node, &folder(managers));
         match refused {
             None => assert_eq!(outcome, Ok(7), "{managers:?}"),

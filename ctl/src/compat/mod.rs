@@ -1,0 +1,4 @@
+//! What `disco` needs only for clusters of earlier releases. Each module names the newest release that needs it.
+
+pub mod managers;
+pub mod status;
