@@ -12,6 +12,7 @@
 mod access;
 mod ca;
 mod check;
+mod compat;
 mod csr;
 mod error;
 mod expected;
@@ -26,12 +27,13 @@ mod verify;
 
 pub use access::{Admitted, CallerVerifier, Refusal};
 pub use ca::{Authority, ca_cluster};
+pub use compat::sent_token;
 pub use csr::{CSR_BYTES_MAX, check_csr, new_csr, new_key, public_key};
 pub use error::PkiError;
 pub use expected::{Expected, Managers};
 pub use files::{FilesError, ImageFiles, KeyFiles};
 pub use identity::{Identity, Subject};
-pub use token::{BadToken, FetchPass, JoinToken, Purpose, TokenProof, sent_token};
+pub use token::{BadToken, FetchPass, JoinToken, Purpose, TokenProof};
 pub use trust::Trust;
 pub use verify::{CaDigest, joiner_tls};
 

@@ -80,7 +80,7 @@ impl JoinToken {
         FetchPass(self.sign(Purpose::Fetch))
     }
 
-    /// Returns the token with its `sent` flag set. The flag means that the request contained the secret itself. See [`sent_token`].
+    /// Returns the token with its `sent` flag set. The flag means that the request contained the secret itself. See [`crate::sent_token`].
     pub fn sent(&self) -> ShownToken {
         ShownToken { sent: true, ..ShownToken::new(&self.secret, self.key()) }
     }
@@ -97,11 +97,6 @@ impl TokenProof {
         let is_for = |ca: &Certificate| key.verify(&purpose.message(&sha256(&ca.0)), &self.signature).is_ok();
         authorities.iter().any(is_for).then_some(self.shown)
     }
-}
-
-/// The token of an older client, which sends the secret itself instead of a signature.
-pub fn sent_token(secret: &str) -> ShownToken {
-    JoinToken::new([0; 32], secret.to_owned()).sent()
 }
 
 /// `DISCOFETCH1-<launch>-<key>-<signature>`, for the `Authorization` header of an HTTP request.
@@ -214,6 +209,6 @@ mod tests {
         assert!(!pass.to_string().contains("0123456789"));
         assert_eq!(read.0.clone().check(std::slice::from_ref(&ours), join(&[0; 32], b"")), None, "a pass must not allow joining");
         assert_eq!(read.0.check(&[ours], Purpose::Fetch).map(|shown| shown.launch).as_deref(), Some("l1.2a"));
-        assert_eq!(sent_token(secret), ShownToken { sent: true, ..ShownToken::new(secret, key_of(secret)) });
+        assert_eq!(crate::sent_token(secret), ShownToken { sent: true, ..ShownToken::new(secret, key_of(secret)) });
     }
 }

@@ -114,8 +114,8 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
     Err((StatusCode::FORBIDDEN, why))
 }
 
-/// Returns the token from which the pass was derived. Also accepts a plain token, because machines launched by an earlier release send the
-/// token instead of a pass.
+/// Returns the token from which the pass was derived. Also accepts a plain token, because machines launched by release 69c97c8 send the
+/// token instead of a pass. The replica refuses it once the upgrade is finished (`logic/compat/tokens.rs`).
 fn token_of(trust: &disco_pki::Trust, text: &str) -> Option<ShownToken> {
     match text.parse::<disco_pki::FetchPass>() {
         Ok(pass) => pass.0.check(&trust.authorities(), Purpose::Fetch),

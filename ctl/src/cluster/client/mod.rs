@@ -397,7 +397,8 @@ impl Client {
                         let is_worker = matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
                         reached |= unsent.is_none() && !is_worker;
                         remedy = remedy.max(Remedy::of(&status));
-                        tried.push((endpoint.address.clone(), unsent.map_or_else(|| status.message().to_owned(), ToString::to_string)));
+                        let why = unsent.map_or_else(|| status.message().to_owned(), ToString::to_string);
+                        tried.push((endpoint.address.clone(), if is_not_a_manager(&status) { self.with_way_out(why) } else { why }));
                     }
                     None if attempt_max > ATTEMPT_MAX => {
                         let why =

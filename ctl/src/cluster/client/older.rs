@@ -12,6 +12,12 @@ impl Client {
         with_timeout(limit, proven(&self.spawner, address, trust, managers)).await?
     }
 
+    /// Adds to the error about a node that is not a manager why `reach_older` was not tried.
+    pub(super) fn with_way_out(&self, why: String) -> String {
+        let way_out = "it is a worker, or its release is older than the cluster's: in that case, install the cluster's release on it";
+        if matches!(&self.key, Key::Certificate(trust, _) if trust.refuses_unproven()) { format!("{why}; {way_out}") } else { why }
+    }
+
     pub fn refuse_older(&self) {
         if let Key::Certificate(trust, _) = &self.key {
             trust.refuse_unproven();

@@ -233,7 +233,7 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
         if who == Is::Older && refused.is_none() {
             let upgraded = Identity { is_upgraded: true, ..folder(managers) };
             let error = write_to(&server, &node, &upgraded).expect_err("an upgraded cluster has no such manager");
-            assert!(error.contains("does not prove that it is a manager") && node.asked.lock().unwrap().is_empty(), "{error}");
+            assert!(error.contains("install the cluster's release") && node.asked.lock().unwrap().is_empty(), "{error}");
         } else if who == Is::Manager && refused.is_none() {
             assert_eq!(write_to(&server, &node, &Identity { is_upgraded: true, ..folder(managers) }), Ok(7));
         }

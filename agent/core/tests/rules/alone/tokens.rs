@@ -58,7 +58,7 @@ fn a_plain_token_works_until_the_upgrade_is_finished_and_its_proof_works_afterwa
     let mut world = world.restart();
     world.advance(5_000);
     let after = fetch_and_join(&mut world, &plain, 3);
-    let (Answer::Refused { code: "token_unknown", why: fetch }, Answer::Refused { code: "too_old", why: join }) = &after else {
+    let (Answer::Refused { code: "token_unknown", why: fetch, .. }, Answer::Refused { code: "too_old", why: join, .. }) = &after else {
         panic!("{after:?}")
     };
     assert!(fetch.contains("disco token create") && join.contains("install the cluster's release"), "{after:?}");

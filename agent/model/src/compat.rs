@@ -1,4 +1,4 @@
-//! The log command for a change within a project.
+//! What exists only for release 69c97c8, which knows one project and has a command for each change to it.
 
 use super::{change::ProjectChange, command::Command, project::Project};
 
