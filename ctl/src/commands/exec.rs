@@ -94,10 +94,7 @@ pub async fn attach(
 /// Prints the output in this message. If the message reports the end of the program, returns the exit status instead.
 fn print(output: Output) -> Result<Option<Exit>, Failure> {
     let printed = match output {
-        Output::Out(data) => {
-            crate::terminal::out::note_written();
-            stdout().write_all(&data).and_then(|()| stdout().flush())
-        }
+        Output::Out(data) => stdout().write_all(&data).and_then(|()| stdout().flush()),
         Output::Err(data) => stderr().write_all(&data),
         Output::ExitCode(code) => return Ok(Some(Exit::Program(code as u8))),
         Output::ExitSignal(signal) => return Ok(Some(Exit::Program((SIGNAL_CODE + signal) as u8))),

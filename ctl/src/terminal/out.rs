@@ -3,15 +3,6 @@
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::text::Paint;
 use std::io::{self, Write as _};
-use std::sync::atomic::{AtomicBool, Ordering};
-
-/// Whether this process has written data.
-static HAS_WRITTEN: AtomicBool = AtomicBool::new(false);
-
-/// For code that writes to stdout without `Out`.
-pub fn note_written() {
-    HAS_WRITTEN.store(true, Ordering::Relaxed);
-}
 
 #[derive(Clone, Copy)]
 pub struct Out {
@@ -30,7 +21,6 @@ impl Out {
     /// # Errors
     /// Stdout cannot be written.
     pub fn data(&self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
-        note_written();
         let mut stdout = io::stdout().lock();
         match stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()) {
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => std::process::exit(Exit::Done.code().into()),
@@ -65,14 +55,11 @@ impl Out {
         let _ = write!(io::stderr().lock(), "{}", words.as_ref());
     }
 
-    /// With `--json`, adds the failure as one line of JSON. That line goes to stderr if stdout has data already, whose form it would break.
+    /// With `--json`, adds the failure as one line of JSON. Not on stdout: scripts take a document there for the command's answer.
     pub fn complain(&self, failure: &Failure) {
         let _ = io::stderr().lock().write_all(failure.render(Paint::stderr()).as_bytes());
-        if self.json && HAS_WRITTEN.load(Ordering::Relaxed) {
+        if self.json {
             self.say(failure.json().to_string());
-        } else if self.json {
-            // Not with `data`: a closed pipe must not change the exit code.
-            let _ = writeln!(io::stdout().lock(), "{}", failure.json());
         }
     }
 }

@@ -9,8 +9,11 @@ fn plans_problems_notes_and_errors_have_codes() {
     let project = Project::new();
     let run = |args: &[&str]| {
         let output = project.disco(&[args, &["--json"]].concat());
-        let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{args:?}: {output:?}"));
-        (output.status.code(), printed, text(&output.stderr))
+        let (printed, said) = (text(&output.stdout), text(&output.stderr));
+        let line = said.lines().last().unwrap_or_default();
+        let json: Value = serde_json::from_str(if printed.is_empty() { line } else { &printed }).unwrap_or_else(|_| panic!("{output:?}"));
+        assert_eq!(printed.is_empty(), json.get("error").is_some(), "errors, and only errors, are on stderr: {output:?}");
+        (output.status.code(), json, said)
     };
     assert_eq!(run(&["status"]).1["error"]["code"], "no_cluster");
     let (exit, printed, _) = run(&["stauts"]);

@@ -214,8 +214,8 @@ impl Runner {
         let interrupted = async {
             loop {
                 match words.recv().await {
-                    Ok(LaneMessage::End) | Err(_) => return None,
-                    Ok(LaneMessage::EndForMemory) => return Some(Err(OUT_OF_MEMORY.to_owned())),
+                    Ok(LaneMessage::End) | Err(_) => return Err(LaneMessage::End),
+                    Ok(LaneMessage::EndForMemory) => return Err(LaneMessage::EndForMemory),
                     Ok(LaneMessage::EndIfIdle) => {}
                     Ok(LaneMessage::Call { id, .. }) => {
                         replica.report(Input::Scripted { id, outcome: Err("another call of this script has not ended yet".into()) });
@@ -223,14 +223,15 @@ impl Runner {
                 }
             }
         };
-        let outcome = or(async { Some(self.carry_out(call, &ops).await) }, interrupted).await;
+        let outcome = or(async { Ok(self.carry_out(call, &ops).await) }, interrupted).await;
         self.sequence = ops.last_sequence();
-        if matches!(&outcome, Some(Err(why)) if why == OUT_OF_MEMORY) {
-            self.stop();
-        }
         match outcome {
-            Some(outcome) => self.replica.report(Input::Scripted { id, outcome }),
-            None => self.stop(),
+            Ok(outcome) => self.replica.report(Input::Scripted { id, outcome }),
+            Err(LaneMessage::EndForMemory) => {
+                self.stop();
+                self.replica.report(Input::Scripted { id, outcome: Err(OUT_OF_MEMORY.to_owned()) });
+            }
+            Err(_) => self.stop(),
         }
     }
 
