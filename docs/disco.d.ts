@@ -337,8 +337,9 @@ interface ServiceSpec {
   restart?: "always" | "on-failure" | "never" | { policy?: "always" | "on-failure" | "never"; backoff?: Duration; max?: number; with?: string[] };
   /**
    * Runs the program at scheduled times; the program must end each time. The schedule has the five fields of cron (minute, hour, day of the
-   * month, month, day of the week). It is in UTC unless `zone` is given ("Europe/Berlin"). If the previous run is still in progress, the
-   * next run is skipped, unless `overlap` is set. With a schedule, `restart` is "never" (default) or "on-failure".
+   * month, month, day of the week), or is "@hourly", "@daily", "@midnight", "@weekly", "@monthly", "@yearly" or "@annually". It is in UTC
+   * unless `zone` names a zone of the time zone database ("Europe/Berlin"). If the previous run is still in progress, the next run is
+   * skipped, unless `overlap` is set. With a schedule, `restart` is "never" (default) or "on-failure".
    */
   schedule?: string | { cron: string; zone?: string; overlap?: boolean };
   /**

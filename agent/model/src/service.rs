@@ -178,6 +178,9 @@ impl ServiceSpec {
         if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
             return 8;
         }
+        if self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8) {
+            return 8;
+        }
         let is_new = self.container.is_some()
             || self.env_secrets.is_some()
             || self.health.is_some()

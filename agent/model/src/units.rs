@@ -6,6 +6,7 @@ use alloc::{
     string::{String, ToString},
     vec::Vec,
 };
+use jiff::{Timestamp, civil::DateTime, tz::Offset};
 
 /// Formats a number of bytes, like `64 MiB`.
 pub fn size(bytes: u64) -> String {
@@ -44,30 +45,18 @@ pub fn rough(ms: u64) -> String {
 
 /// Formats a time in milliseconds since 1970, like `2026-12-22 14:30 UTC`.
 pub fn utc(ms: u64) -> String {
-    let minutes = (ms / 60_000).cast_signed();
-    let (year, month, day) = civil(minutes / 1_440);
-    format!("{year}-{month:02}-{day:02} {:02}:{:02} UTC", minutes % 1_440 / 60, minutes % 60)
+    let at = civil((ms / 60_000).cast_signed());
+    format!("{}-{:02}-{:02} {:02}:{:02} UTC", at.year(), at.month(), at.day(), at.hour(), at.minute())
 }
 
-/// Converts a number of days since 1970 to year, month and day in the Gregorian calendar. The algorithm is from H. Hinnant,
-/// "chrono-compatible low-level date algorithms".
-pub fn civil(day: i64) -> (i64, i64, i64) {
-    let since = day + 719_468;
-    let (era, in_era) = (since.div_euclid(146_097), since.rem_euclid(146_097));
-    let year = (in_era - in_era / 1_460 + in_era / 36_524 - in_era / 146_096) / 365;
-    let in_year = in_era - (365 * year + year / 4 - year / 100);
-    let from_march = (5 * in_year + 2) / 153;
-    let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
-    (year + era * 400 + i64::from(month <= 2), month, in_year - (153 * from_march + 2) / 5 + 1)
+/// The date and time of day of a number of minutes since 1970.
+pub(crate) fn civil(minute: i64) -> DateTime {
+    Offset::UTC.to_datetime(timestamp(minute))
 }
 
-/// The reverse of `civil`.
-pub fn day_of(year: i64, month: i64, day: i64) -> i64 {
-    let year = year - i64::from(month <= 2);
-    let (era, in_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let from_march = if month > 2 { month - 3 } else { month + 9 };
-    let in_year = (153 * from_march + 2) / 5 + day - 1;
-    era * 146_097 + in_era * 365 + in_era / 4 - in_era / 100 + in_year - 719_468
+/// Converts a number of minutes since 1970. The calendar ends with the year 9999, and later times count as its end.
+pub(crate) fn timestamp(minute: i64) -> Timestamp {
+    Timestamp::from_second(minute.saturating_mul(60)).unwrap_or(if minute < 0 { Timestamp::MIN } else { Timestamp::MAX })
 }
 
 /// A service's option in the form that `disco plan` needs: its name in cluster.js, and its value as a list of strings.

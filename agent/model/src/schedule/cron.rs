@@ -1,7 +1,8 @@
 //! Cron expressions, as defined in crontab(5): minute, hour, day of the month, month, day of the week.
 
+use super::ScheduleError;
 use crate::units::civil;
-use alloc::{format, string::String, vec::Vec};
+use alloc::vec::Vec;
 
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
@@ -22,14 +23,11 @@ pub struct Cron {
 
 impl Cron {
     /// # Errors
-    /// The expression is invalid. The message for the user names the wrong part.
-    pub fn parse(text: &str) -> Result<Cron, String> {
+    /// The expression is invalid.
+    pub fn parse(text: &str) -> Result<Cron, ScheduleError> {
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {
-            return Err(format!(
-                "a schedule has five fields: minute, hour, day of the month, month, day of the week; `{text}` has {}",
-                fields.len()
-            ));
+            return Err(ScheduleError::FieldCount { cron: text.into(), count: fields.len() });
         };
         let weekdays = set("day of the week", weekday, (0, 7), &WEEKDAYS)?;
         Ok(Cron {
@@ -58,10 +56,10 @@ impl Cron {
 
     /// Whether the expression can match any minute on this day. `day` counts the days since 1970.
     pub fn is_on(&self, day: i64) -> bool {
-        let (_, month, day_of_month) = civil(day);
+        let date = civil(day * MINUTES_A_DAY);
         // 1970-01-01 was a Thursday.
-        let (by_date, by_week) = (has(self.days, day_of_month), has(self.weekdays, (day + 4).rem_euclid(7)));
-        has(self.months, month) && if self.is_either { by_date || by_week } else { by_date && by_week }
+        let (by_date, by_week) = (has(self.days, date.day().into()), has(self.weekdays, (day + 4).rem_euclid(7)));
+        has(self.months, date.month().into()) && if self.is_either { by_date || by_week } else { by_date && by_week }
     }
 }
 
@@ -70,8 +68,8 @@ fn has(set: u64, number: i64) -> bool {
 }
 
 /// Reads a field like `1,10-20/5`. `names` lists the words that may be used instead of numbers; the first one stands for `min`.
-fn set(what: &str, text: &str, (min, max): (u32, u32), names: &[&str]) -> Result<u64, String> {
-    let wrong = |part: &str| format!("the {what} `{part}` is not from {min} to {max}, a range, or a list of them");
+fn set(what: &'static str, text: &str, (min, max): (u32, u32), names: &[&str]) -> Result<u64, ScheduleError> {
+    let wrong = |part: &str| ScheduleError::Field { what, part: part.into(), min, max };
     let number = |word: &str| {
         let named = names.iter().position(|name| word.eq_ignore_ascii_case(name)).and_then(|at| u32::try_from(at).ok());
         named.map(|at| at + min).or_else(|| word.parse().ok()).filter(|number| (min..=max).contains(number))

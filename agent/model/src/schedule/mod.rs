@@ -4,11 +4,12 @@
 //! when the clock changes. If a time of day occurs twice, the run begins at the first occurrence. A schedule whose hour is `*` means "each
 //! hour" and not a time of day, so it runs in every real hour, including an hour that is repeated. Debian's cron does the same.
 
+pub mod compat;
 mod cron;
 mod zone;
 
-use self::cron::Cron;
-pub use self::zone::Zone;
+pub use self::zone::{ClockChange, Zone};
+use self::{cron::Cron, zone::CHANGE_MINUTES_MAX};
 use super::{ids::TaskNumber, units::utc};
 use alloc::{borrow::ToOwned, format, string::String, vec::Vec};
 use core::fmt;
@@ -18,8 +19,6 @@ const MINUTE_MS: u64 = 60_000;
 const MINUTES_A_DAY: i64 = 1_440;
 /// The search covers nine years, because two leap days can be eight years apart, as in 2096 and 2104.
 const DAYS_SEARCHED: i64 = 9 * 366;
-/// Summer time never changes a clock by more than this.
-const CHANGE_MINUTES_MAX: i64 = 180;
 
 /// A schedule as declared in cluster.js.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -44,7 +43,43 @@ pub struct DeclaredZone {
     /// See `Zone::parse`.
     #[n(1)]
     pub rule: String,
+    /// The clock changes that come before the rule holds, oldest first. The rule holds from the last one on, and the first one also stands
+    /// for all earlier times. `None`: the rule holds already. Kind 8.
+    #[n(2)]
+    pub listed: Option<Vec<ClockChange>>,
 }
+
+impl DeclaredZone {
+    /// # Errors
+    /// The rule is malformed.
+    pub fn offsets(&self) -> Result<Zone, ScheduleError> {
+        Ok(Zone::parse(&self.rule)?.with_listed(self.listed.clone().unwrap_or_default()))
+    }
+}
+
+/// What is wrong with a schedule.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScheduleError {
+    FieldCount { cron: String, count: usize },
+    Field { what: &'static str, part: String, min: u32, max: u32 },
+    NeverMatches(String),
+    Rule(String),
+}
+
+impl fmt::Display for ScheduleError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::FieldCount { cron, count } => {
+                write!(f, "a schedule has five fields: minute, hour, day of the month, month, day of the week; `{cron}` has {count}")
+            }
+            Self::Field { what, part, min, max } => write!(f, "the {what} `{part}` is not from {min} to {max}, a range, or a list of them"),
+            Self::NeverMatches(cron) => write!(f, "`{cron}` never matches, because no such day exists"),
+            Self::Rule(rule) => write!(f, "`{rule}` is not a valid time zone rule"),
+        }
+    }
+}
+
+impl core::error::Error for ScheduleError {}
 
 /// `0 3 * * *, Europe/Berlin`
 impl fmt::Display for Schedule {
@@ -54,13 +89,18 @@ impl fmt::Display for Schedule {
 }
 
 impl Schedule {
+    /// Whether managers that know only kind 7 would compute other times.
+    pub fn is_of_kind_8(&self) -> bool {
+        self.zone.as_ref().is_some_and(|zone| zone.listed.is_some() || !compat::is_rule(&zone.rule))
+    }
+
     /// # Errors
-    /// Returns a message for the user that says which part of the schedule is wrong.
-    pub fn check(&self) -> Result<(), String> {
+    /// A part of the schedule is wrong.
+    pub fn check(&self) -> Result<(), ScheduleError> {
         let times = self.times()?;
         match times.after(0) {
             Some(_) => Ok(()),
-            None => Err(format!("`{}` never matches, because no such day exists", self.cron)),
+            None => Err(ScheduleError::NeverMatches(self.cron.clone())),
         }
     }
 
@@ -69,8 +109,8 @@ impl Schedule {
         self.times().ok()?.after(after_ms)
     }
 
-    fn times(&self) -> Result<Times, String> {
-        let zone = self.zone.as_ref().map_or(Ok(Zone::UTC), |zone| Zone::parse(&zone.rule));
+    fn times(&self) -> Result<Times, ScheduleError> {
+        let zone = self.zone.as_ref().map_or(Ok(Zone::UTC), DeclaredZone::offsets);
         Ok(Times { cron: Cron::parse(&self.cron)?, zone: zone? })
     }
 }
@@ -198,11 +238,11 @@ impl Runs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::vec;
+    use alloc::{string::ToString, vec};
 
     /// The first `count` times after `from_ms`, in UTC.
     fn times(cron: &str, rule: &str, from_ms: u64, count: usize) -> Vec<String> {
-        let zone = (!rule.is_empty()).then(|| DeclaredZone { name: "X/Y".into(), rule: rule.into() });
+        let zone = (!rule.is_empty()).then(|| DeclaredZone { name: "X/Y".into(), rule: rule.into(), listed: None });
         let schedule = Schedule { cron: cron.into(), zone, overlap: false };
         assert_eq!(schedule.check(), Ok(()));
         let next = |at: &u64| schedule.next(*at);
@@ -265,7 +305,7 @@ mod tests {
             ("0 0 31 2 *", "never matches"),
         ];
         for (cron, expected) in table {
-            let error = Schedule { cron: cron.into(), zone: None, overlap: false }.check().expect_err(cron);
+            let error = Schedule { cron: cron.into(), zone: None, overlap: false }.check().expect_err(cron).to_string();
             assert!(error.contains(expected), "{cron}: {error}");
         }
     }

@@ -21,6 +21,7 @@ mod schedule;
 mod secrets;
 mod surroundings;
 mod update;
+mod zone;
 
 use serde_json::Value;
 

@@ -11,7 +11,7 @@ use disco_model::{
     ids::NodeId,
     limits::ZONE_BYTES_MAX,
     project::Project,
-    schedule::Zone,
+    schedule::{Zone, compat},
     service::ServiceSpec,
     volume::{VolumeChange, VolumeRecord},
 };
@@ -91,7 +91,7 @@ impl State {
 }
 
 fn is_rule(rule: &str) -> bool {
-    rule.is_empty() || (rule.len() <= ZONE_BYTES_MAX && Zone::parse(rule).is_ok())
+    rule.is_empty() || (rule.len() <= ZONE_BYTES_MAX && compat::is_rule(rule))
 }
 
 fn linked(spec: &ServiceSpec) -> impl Iterator<Item = &str> {

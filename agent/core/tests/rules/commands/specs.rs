@@ -6,7 +6,7 @@ use disco_model::{
     digest::Digest,
     health::{Check, Health, HttpCheck, Milestone},
     public::{Public, PublicName},
-    schedule::{DeclaredZone, Schedule},
+    schedule::{ClockChange, DeclaredZone, Schedule},
     service::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, ServiceSpec, Update},
     surroundings::{FileRights, Limit, Surroundings},
 };
@@ -48,7 +48,15 @@ pub fn full_spec() -> ServiceSpec {
         }
     }
     let reserve = Some(Reserve { memory: Some(1 << 10), cpus_milli: Some(100) });
-    ServiceSpec { container: Some(container.into()), reserve, restart_with: Some(vec!["db".into()]), ..spec_of_kind_7() }
+    let mut schedule = Box::new(schedule());
+    schedule.zone.iter_mut().for_each(|zone| zone.listed = Some(vec![ClockChange { minute: 1, ahead: 60 }]));
+    ServiceSpec {
+        container: Some(container.into()),
+        schedule: Some(schedule),
+        reserve,
+        restart_with: Some(vec!["db".into()]),
+        ..spec_of_kind_7()
+    }
 }
 
 /// A spec that fills every field up to kind 7.
@@ -98,7 +106,7 @@ fn public() -> Public {
 }
 
 fn schedule() -> Schedule {
-    let zone = DeclaredZone { name: "Europe/Berlin".into(), rule: "CET-1CEST,M3.5.0,M10.5.0/3".into() };
+    let zone = DeclaredZone { name: "Europe/Berlin".into(), rule: "CET-1CEST,M3.5.0,M10.5.0/3".into(), listed: None };
     Schedule { cron: "0 3 * * *".into(), zone: Some(zone), overlap: true }
 }
 
