@@ -5,6 +5,7 @@
 
 mod complete;
 mod history;
+mod tokens;
 mod variables;
 
 use super::{

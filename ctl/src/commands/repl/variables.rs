@@ -4,7 +4,7 @@
 //! with the variables that the line uses. JSON cannot express some values, such as functions. For such a value, `disco` sends the original
 //! line that declared the variable.
 
-use crate::folder::modules::tokens::{Token, Tokens};
+use super::tokens::{Token, Tokens};
 use serde_json::{Map, Value};
 
 /// JavaScript that classifies a value: 0 if JSON can express it, 1 if it is a function, otherwise 2.
@@ -55,7 +55,7 @@ impl Asked {
 impl Variables {
     pub fn ask(&self, line: &str) -> Asked {
         let line = line.trim().trim_end_matches(';').to_owned();
-        let tokens: Vec<Token> = Tokens::new(&line).map(|(_, token)| token).collect();
+        let tokens: Vec<Token> = Tokens::new(&line).collect();
         let declared = declared(&tokens);
         let assigned = assigned(&tokens).filter(|name| self.0.iter().any(|known| known.name == *name));
         let before = self.used(&tokens, &declared);
@@ -109,7 +109,7 @@ impl Variables {
             let before = used.clone();
             for (at, variable) in self.0.iter().enumerate().filter(|(_, variable)| !except.contains(&variable.name)) {
                 let of_others = self.0.iter().zip(&before).filter(|(_, used)| **used).any(|(other, _)| {
-                    let tokens: Vec<Token> = Tokens::new(&other.declaration).map(|(_, token)| token).collect();
+                    let tokens: Vec<Token> = Tokens::new(&other.declaration).collect();
                     has(&tokens, &variable.name)
                 });
                 used[at] |= of_others || has(tokens, &variable.name);
@@ -197,7 +197,7 @@ mod tests {
             ("letter = 1", vec![]),
             ("f(let_)", vec![]),
         ] {
-            let tokens: Vec<Token> = Tokens::new(line).map(|(_, token)| token).collect();
+            let tokens: Vec<Token> = Tokens::new(line).collect();
             assert_eq!(declared(&tokens), expected, "{line}");
         }
     }

@@ -2,22 +2,27 @@
 //!
 //! `disco` sends only the variables that a script imports by name, because other variables may be secret.
 
-use super::imports;
+use super::imports::Import;
 use crate::terminal::{message::Failure, text::plain};
 use disco_script::CALLERS_ENV;
 use std::collections::BTreeMap;
 
-/// Adds the variables that the module `importer` imports.
+/// Adds the variables that an import of the module `importer` names.
 ///
 /// # Errors
 /// A variable is not set, or the import does not name its variables.
-pub fn add(modules: &mut BTreeMap<String, String>, importer: &str, variable: impl Fn(&str) -> Option<String>) -> Result<(), Failure> {
-    let names = imports::names(&modules[importer], CALLERS_ENV).map_err(|line| {
-        Failure::negative(format!("{importer}:{line}: an import of \"{CALLERS_ENV}\" must name the variables"))
+pub fn add(
+    modules: &mut BTreeMap<String, String>,
+    importer: &str,
+    import: &Import,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<(), Failure> {
+    let names = import.names.as_ref().ok_or_else(|| {
+        Failure::negative(format!("{importer}:{}: an import of \"{CALLERS_ENV}\" must name the variables", import.line))
             .hint(format!("for example: import {{ TAG }} from \"{CALLERS_ENV}\""))
     })?;
     for name in names {
-        let name = plain(&name);
+        let name = plain(name);
         let Some(value) = variable(&name) else {
             return Err(Failure::negative(format!("{importer} needs the environment variable {name}, which is not set"))
                 .hint(format!("set it for this command: {name}=… disco apply")));
@@ -35,6 +40,12 @@ pub fn add(modules: &mut BTreeMap<String, String>, importer: &str, variable: imp
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::folder::modules::imports::imports;
+
+    fn add(modules: &mut BTreeMap<String, String>, importer: &str, variable: impl Fn(&str) -> Option<String>) -> Result<(), Failure> {
+        let found = imports(&modules[importer]).expect("it is not deep");
+        super::add(modules, importer, &found[0], variable)
+    }
 
     #[test]
     fn a_script_gets_the_variables_that_it_names_and_no_others() {

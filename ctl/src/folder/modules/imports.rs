@@ -1,79 +1,95 @@
-//! Finds the modules that a source text imports, without running it or parsing all of it.
+//! Finds the modules that a source text imports, without running it.
 //!
 //! The search misses an `import(name)` whose argument is computed at run time. Unless `disco` sends that module anyway, the import fails on
 //! the leader, with an error that names the module.
 
-use super::tokens::{Token, Tokens};
+use super::syntax::{Unparsed, line_of, parse};
+use boa_ast::{
+    Expression, Spanned,
+    declaration::{ExportDeclaration, ImportDeclaration, ImportKind, ReExportKind},
+    expression::ImportCall,
+    visitor::{VisitWith, Visitor},
+};
+use boa_interner::{Interner, Sym};
+use std::{convert::Infallible, ops::ControlFlow};
 
-/// An import: its line, counted from 1, and the text between its quotes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Import {
+    /// Counted from 1.
     pub line: usize,
+    /// The text between the quotes.
     pub specifier: String,
+    /// What is imported: `TAG` for `{ TAG as tag }`. `None`: the import does not list its names, like `import * as all`.
+    pub names: Option<Vec<String>>,
 }
 
 /// All imports of these forms, in order: `import … from "x"`, `import "x"`, `import("x")` and `export … from "x"`.
-pub fn imports(source: &str) -> Vec<Import> {
-    let mut found = Vec::new();
-    // Whether the tokens since `import` or `export` can still lead to the name of a module.
-    let mut state = State::Other;
-    for (line, token) in Tokens::new(source) {
-        state = match (state, token) {
-            (State::Import | State::From, Token::Text(specifier)) => {
-                found.push(Import { line, specifier });
-                State::Other
-            }
-            // `import.meta` imports nothing, but `import(` and `import {` do.
-            (State::Import, Token::Sign('.')) => State::Other,
-            (State::Import, Token::Sign('(')) => State::Import,
-            (State::Import | State::Clause | State::From, Token::Word(word)) if word == "from" => State::From,
-            (State::Import | State::Clause | State::From, Token::Word(_) | Token::Sign('{' | '}' | ',' | '*')) => State::Clause,
-            // In `thing.import`, `import` is the name of a property.
-            (State::Member, Token::Word(_)) => State::Other,
-            (_, Token::Word(word)) if word == "import" => State::Import,
-            (_, Token::Word(word)) if word == "export" => State::Export,
-            // `export { a } from` and `export * from` import a module. Any other `export` declares something in this module.
-            (State::Export, Token::Sign('{' | '*')) => State::Clause,
-            (_, Token::Sign('.')) => State::Member,
-            _ => State::Other,
-        };
-    }
-    found
-}
-
-/// The names that the source imports from one module.
+///
+/// A module with a syntax error imports nothing. The script engine reports that error when it loads the module, with the line's text.
 ///
 /// # Errors
-/// Returns the line number of an import that does not list its names, like `import * as all`.
-pub fn names(source: &str, module: &str) -> Result<Vec<String>, usize> {
-    let (mut names, mut clause) = (Vec::new(), Vec::new());
-    for (line, token) in Tokens::new(source) {
-        match token {
-            Token::Word(word) if word == "import" || word == "export" => clause.clear(),
-            Token::Word(word) => clause.push(word),
-            Token::Sign(sign) => clause.push(sign.to_string()),
-            Token::Text(text) if text == module => match clause.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-                ["{", ref listed @ .., "}", "from"] => {
-                    // `TAG as tag` imports TAG.
-                    names.extend(listed.split(|word| *word == ",").filter_map(|name| name.first()).map(|name| (*name).to_owned()));
-                }
-                [.., "from"] | ["("] => return Err(line),
-                _ => {}
-            },
-            Token::Text(_) | Token::Other => clause.clear(),
-        }
+/// The text is nested too deeply to be parsed.
+pub fn imports(source: &str) -> Result<Vec<Import>, Unparsed> {
+    let found = parse(source, |module, interner| {
+        let mut search = Search { source, interner, found: Vec::new() };
+        let ControlFlow::Continue(()) = search.visit_module(module);
+        search.found
+    });
+    match found {
+        Err(Unparsed::Syntax(_)) => Ok(Vec::new()),
+        found => found,
     }
-    Ok(names)
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    Other,
-    Member,
-    Import,
-    Export,
-    Clause,
-    From,
+struct Search<'a> {
+    source: &'a str,
+    interner: &'a Interner,
+    found: Vec<Import>,
+}
+
+impl Search<'_> {
+    fn add(&mut self, specifier: Sym, names: Option<Vec<Sym>>, line: Option<usize>) {
+        let text = |symbol| self.interner.resolve_expect(symbol).to_string();
+        let specifier = text(specifier);
+        let quoted = [format!("\"{specifier}\""), format!("'{specifier}'")];
+        let line = line.or_else(|| line_of(self.source, |line| quoted.iter().any(|quoted| line.contains(quoted)))).unwrap_or(1);
+        let names = names.map(|names| names.into_iter().map(text).collect());
+        self.found.push(Import { line, specifier, names });
+    }
+}
+
+impl<'ast> Visitor<'ast> for Search<'_> {
+    type BreakTy = Infallible;
+
+    fn visit_import_declaration(&mut self, import: &'ast ImportDeclaration) -> ControlFlow<Infallible> {
+        let names = match (import.default(), import.kind()) {
+            (None, ImportKind::Named { names }) => Some(names.iter().map(|name| name.export_name()).collect()),
+            (None, ImportKind::DefaultOrUnnamed) => Some(Vec::new()),
+            _ => None,
+        };
+        self.add(import.specifier().sym(), names, None);
+        ControlFlow::Continue(())
+    }
+
+    fn visit_export_declaration(&mut self, export: &'ast ExportDeclaration) -> ControlFlow<Infallible> {
+        if let ExportDeclaration::ReExport { kind, specifier, .. } = export {
+            let names = match kind {
+                ReExportKind::Named { names } => Some(names.iter().map(|name| name.private_name()).collect()),
+                ReExportKind::Namespaced { .. } => None,
+            };
+            self.add(specifier.sym(), names, None);
+        }
+        export.visit_with(self)
+    }
+
+    fn visit_import_call(&mut self, call: &'ast ImportCall) -> ControlFlow<Infallible> {
+        if let Expression::Literal(literal) = call.specifier().flatten()
+            && let Some(specifier) = literal.as_string()
+        {
+            self.add(specifier, None, Some(literal.span().start().line_number() as usize));
+        }
+        call.visit_with(self)
+    }
 }
 
 #[cfg(test)]
@@ -81,7 +97,7 @@ mod tests {
     use super::*;
 
     fn found(source: &str) -> Vec<(usize, String)> {
-        imports(source).into_iter().map(|i| (i.line, i.specifier)).collect()
+        imports(source).expect("it is not deep").into_iter().map(|i| (i.line, i.specifier)).collect()
     }
 
     #[test]
@@ -97,6 +113,11 @@ mod tests {
                 vec![(1, "./a.js"), (1, "./b.js"), (1, "./c.js")],
             ),
             ("const m = await import('./a.js')", vec![(1, "./a.js")]),
+            ("export default class { async m() { return `${await import('./a.js')}` } }", vec![(1, "./a.js")]),
+            ("export const f = async () => ({ a: [await import('./a.js')] })", vec![(1, "./a.js")]),
+            ("export async function f() {\n try { await import('./a.js') } catch {} }", vec![(2, "./a.js")]),
+            ("// import './a.js'\nimport './a.js'", vec![(2, "./a.js")]),
+            ("if (a) /'/.test(b); import './\\x61.js'", vec![(1, "./a.js")]),
             ("x/2; import './a.js'", vec![(1, "./a.js")]),
             ("f(`${a + `${b}`} import './no.js'`); import './a.js'", vec![(1, "./a.js")]),
             ("`${ {a: {}} }`; import './a.js'", vec![(1, "./a.js")]),
@@ -121,7 +142,13 @@ mod tests {
             ("// import { A } from 'env'", Ok(&[])),
         ];
         for (source, expected) in table {
-            assert_eq!(names(source, "env"), expected.map(|names| names.iter().map(|name| (*name).to_owned()).collect()), "{source}");
+            let of_env = imports(source).expect("it is not deep").into_iter().filter(|import| import.specifier == "env");
+            let names: Result<Vec<_>, _> = of_env.map(|import| import.names.ok_or(import.line)).collect();
+            assert_eq!(
+                names.map(|names| names.concat()),
+                expected.map(|names| names.iter().map(|name| (*name).to_owned()).collect()),
+                "{source}"
+            );
         }
     }
 

@@ -6,7 +6,7 @@
 mod environment;
 mod imports;
 mod project;
-pub mod tokens;
+mod syntax;
 
 use crate::{
     compose::{self, Stack, is_compose},
@@ -71,7 +71,9 @@ impl Modules {
         let (mut unprotected, mut has_stacks) = (Vec::new(), false);
         let mut open = VecDeque::from([ENTRY.to_owned()]);
         while let Some(importer) = open.pop_front() {
-            for import in imports::imports(&modules[&importer]) {
+            check(&modules)?;
+            let unparsed = |why| Failure::negative(format!("cannot send {ENTRY}")).because(format!("{importer}: {why}"));
+            for import in imports::imports(&modules[&importer]).map_err(unparsed)? {
                 if is_built_in(&import.specifier) {
                     continue;
                 }
@@ -82,7 +84,7 @@ impl Modules {
                 };
                 let name = resolve(&import.specifier, Some(Path::new(&importer))).map_err(refuse)?;
                 if name == CALLERS_ENV {
-                    environment::add(&mut modules, &importer, |name| env::var(name).ok())?;
+                    environment::add(&mut modules, &importer, &import, |name| env::var(name).ok())?;
                     continue;
                 }
                 if modules.contains_key(&name) {
@@ -233,7 +235,10 @@ pub fn project(context: &Context) -> Result<Project, Failure> {
         Ok(Some(name)) => Project::parse(&name)
             .filter(|project| project.name() == name)
             .ok_or_else(|| unclear(format!("{ENTRY} exports the project `{}`, which is not a valid name", plain(&name)))),
-        Err(line) => Err(unclear(format!("{ENTRY}:{line}: write it as `export const project = \"blog\";`"))),
+        Err(project::Unclear::Unparsed(why)) => Err(Failure::negative("cannot tell which project this folder is")
+            .because(format!("{ENTRY}: {why}"))
+            .hint("correct the file, or name the project with `--project`")),
+        Err(project::Unclear::NotPlain(line)) => Err(unclear(format!("{ENTRY}:{line}: write it as `export const project = \"blog\";`"))),
     }
 }
 

@@ -3,62 +3,76 @@
 //! Commands need to know the project before they contact the cluster. When the leader runs the module later, it refuses the module if the
 //! exported name differs from the name found here.
 
-use super::tokens::{Token, Tokens};
+use super::syntax::{Unparsed, line_of, parse};
+use boa_ast::{
+    Declaration, Expression, Module, ModuleItem,
+    declaration::{Binding, ExportDeclaration},
+};
+use boa_interner::Interner;
 
-#[derive(Clone, Copy)]
-enum State {
-    Other,
-    /// After a dot: in `thing.export`, `export` is the name of a property.
-    Member,
-    Export,
-    /// `export const`
-    Declaration,
-    /// `export const project`, with its line number.
-    Name(usize),
-    /// `export const project =`
-    Value(usize),
-    /// `export {`
-    List,
+const NAME: &str = "project";
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Unclear {
+    /// This line exports `project` as something other than a plain string.
+    NotPlain(usize),
+    /// The text cannot be parsed as far as the line that seems to export `project`.
+    Unparsed(Unparsed),
 }
 
 /// The name of the project. `None`: the source text does not export one.
-///
-/// # Errors
-/// Returns the number of the line that exports `project` as something other than a plain string.
-pub fn exported(source: &str) -> Result<Option<String>, usize> {
-    let mut state = State::Other;
-    for (line, token) in Tokens::new(source) {
-        state = match (state, token) {
-            (State::Member, Token::Word(_)) => State::Other,
-            (State::Export, Token::Word(word)) if ["const", "let", "var", "function", "async", "class"].contains(&word.as_str()) => {
-                State::Declaration
-            }
-            (State::Export, Token::Sign('{')) => State::List,
-            (State::Declaration, Token::Word(word)) if word == "project" => State::Name(line),
-            (State::Name(line), Token::Sign('=')) => State::Value(line),
-            (State::Value(_), Token::Text(name)) => return Ok(Some(name)),
-            (State::Name(line) | State::Value(line), _) => return Err(line),
-            (State::List, Token::Word(word)) if word == "project" => return Err(line),
-            (State::List, Token::Sign('}')) => State::Other,
-            (State::List, _) => State::List,
-            (_, Token::Word(word)) if word == "export" => State::Export,
-            (_, Token::Sign('.')) => State::Member,
-            _ => State::Other,
-        };
-    }
-    Ok(None)
+pub fn exported(source: &str) -> Result<Option<String>, Unclear> {
+    let has = |line: &str, word| line.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '$').any(|other| other == word);
+    let Some(first) = line_of(source, |line| line.contains(NAME)).or_else(|| source.contains(NAME).then_some(1)) else { return Ok(None) };
+    let line = line_of(source, |line| has(line, "export") && has(line, NAME));
+    let found = match (parse(source, find), line) {
+        (Ok(found), _) => found,
+        // Commands like `disco logs` must work while a later part of the file is unfinished.
+        (Err(why), Some(line)) => {
+            parse(&source.split_inclusive('\n').take(line).collect::<String>(), find).map_err(|_| Unclear::Unparsed(why))?
+        }
+        (Err(why), None) if declares(source) => return Err(Unclear::Unparsed(why)),
+        (Err(_), None) => None,
+    };
+    found.map(|name| name.ok_or(Unclear::NotPlain(line.unwrap_or(first)))).transpose()
+}
+
+/// Whether the words `export`, `const` or the like, and `project` follow each other, in whatever lines.
+fn declares(text: &str) -> bool {
+    text.split_whitespace().collect::<Vec<_>>().windows(3).any(|words| words[0] == "export" && words[2].starts_with(NAME))
+}
+
+/// `None`: the module does not export the name. `Some(None)`: it does, but not as a plain string.
+fn find(module: &Module, interner: &Interner) -> Option<Option<String>> {
+    let name = interner.get(NAME).filter(|name| module.items().exported_names().contains(name))?;
+    let lists = module.items().items().iter().filter_map(|item| match item {
+        ModuleItem::ExportDeclaration(export) => match &**export {
+            ExportDeclaration::Declaration(Declaration::Lexical(declaration)) => Some(declaration.variable_list()),
+            ExportDeclaration::VarStatement(declaration) => Some(&declaration.0),
+            _ => None,
+        },
+        _ => None,
+    });
+    let text = lists.flat_map(AsRef::as_ref).find_map(|variable| match (variable.binding(), variable.init()) {
+        (Binding::Identifier(bound), Some(Expression::Literal(value))) if bound.sym() == name => value.as_string(),
+        _ => None,
+    });
+    Some(text.map(|text| interner.resolve_expect(text).to_string()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::exported;
+    use super::*;
 
     #[test]
     fn a_project_is_a_plain_text_or_refused_with_its_line() {
         let named = Ok(Some("blog".to_owned()));
         let table = [
             ("export const project = \"blog\";", named.clone()),
-            ("import './a.js'\nexport let project='blog'", named),
+            ("import './a.js'\nexport let project='blog'", named.clone()),
+            ("export const a = 1,\n  project = 'blog'", named.clone()),
+            ("export const project = 'blog';\nexport function configure( {", named),
+            ("const project = 'blog';\nexport function configure( {", Ok(None)),
             ("export const projects = \"blog\"; const project = \"blog\"", Ok(None)),
             ("// export const project = \"blog\"\n'export const project = 1'", Ok(None)),
             ("export const a = { project: 'blog' }; export { a as b }", Ok(None)),
@@ -70,7 +84,14 @@ mod tests {
             ("export function project() {}", Err(1)),
         ];
         for (source, expected) in table {
-            assert_eq!(exported(source), expected, "{source}");
+            assert_eq!(exported(source), expected.map_err(Unclear::NotPlain), "{source}");
+        }
+    }
+
+    #[test]
+    fn a_syntax_error_before_the_name_never_leads_to_another_project() {
+        for source in ["let = = 1;\nexport const project = 'blog';", "export const\nproject = 'blog';\nlet = = 1;"] {
+            assert!(matches!(exported(source), Err(Unclear::Unparsed(Unparsed::Syntax(_)))), "{source}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A minimal tokenizer, just good enough to find a module's imports and exports without running the module.
+//! A minimal tokenizer, just good enough to find the names in a line of `disco repl`, which need not be a whole program.
 //!
 //! The code knows enough of JavaScript's lexical grammar (ECMA-262, section 12) to distinguish a word in the code from the same word in a
 //! comment, a string, a template or a regular expression.
@@ -15,7 +15,6 @@ pub enum Token {
 
 pub struct Tokens<'a> {
     rest: std::iter::Peekable<std::str::Chars<'a>>,
-    line: usize,
     /// Whether the last token ended a value. If so, `/` is a division; otherwise it begins a regular expression.
     after_value: bool,
     /// For each `${` that is still open: the number of braces that are open inside of it.
@@ -24,13 +23,7 @@ pub struct Tokens<'a> {
 
 impl<'a> Tokens<'a> {
     pub fn new(source: &'a str) -> Tokens<'a> {
-        Tokens { rest: source.chars().peekable(), line: 1, after_value: false, templates: Vec::new() }
-    }
-
-    fn take(&mut self) -> Option<char> {
-        let next = self.rest.next()?;
-        self.line += usize::from(next == '\n');
-        Some(next)
+        Tokens { rest: source.chars().peekable(), after_value: false, templates: Vec::new() }
     }
 
     fn word(&mut self, first: char) -> Token {
@@ -48,10 +41,10 @@ impl<'a> Tokens<'a> {
     /// line break in a string.
     fn text(&mut self, quote: char) -> Token {
         let mut text = String::new();
-        while let Some(c) = self.take().filter(|c| *c != quote && *c != '\n') {
+        while let Some(c) = self.rest.next().filter(|c| *c != quote && *c != '\n') {
             text.push(c);
             if c == '\\' {
-                text.extend(self.take());
+                text.extend(self.rest.next());
             }
         }
         self.after_value = true;
@@ -60,13 +53,13 @@ impl<'a> Tokens<'a> {
 
     /// Reads up to the closing backtick or the next `${`. The code inside `${…}` is then returned as ordinary tokens.
     fn template(&mut self) -> Token {
-        while let Some(c) = self.take() {
+        while let Some(c) = self.rest.next() {
             match c {
                 '`' => {
                     self.after_value = true;
                     return Token::Other;
                 }
-                '\\' => drop(self.take()),
+                '\\' => drop(self.rest.next()),
                 '$' if self.rest.next_if_eq(&'{').is_some() => {
                     self.templates.push(0);
                     self.after_value = false;
@@ -80,9 +73,9 @@ impl<'a> Tokens<'a> {
 
     fn regular_expression(&mut self) -> Token {
         let mut in_class = false;
-        while let Some(c) = self.take() {
+        while let Some(c) = self.rest.next() {
             match c {
-                '\\' => drop(self.take()),
+                '\\' => drop(self.rest.next()),
                 '[' => in_class = true,
                 ']' => in_class = false,
                 '/' if !in_class => break,
@@ -98,14 +91,14 @@ impl<'a> Tokens<'a> {
     /// Skips the comment that begins here. Returns false if there is none.
     fn comment(&mut self) -> bool {
         if self.rest.next_if_eq(&'/').is_some() {
-            while self.take().is_some_and(|c| c != '\n') {}
+            while self.rest.next().is_some_and(|c| c != '\n') {}
             return true;
         }
         if self.rest.next_if_eq(&'*').is_none() {
             return false;
         }
         let mut star = false;
-        while let Some(c) = self.take() {
+        while let Some(c) = self.rest.next() {
             if star && c == '/' {
                 break;
             }
@@ -130,12 +123,11 @@ impl<'a> Tokens<'a> {
 }
 
 impl Iterator for Tokens<'_> {
-    type Item = (usize, Token);
+    type Item = Token;
 
-    fn next(&mut self) -> Option<(usize, Token)> {
+    fn next(&mut self) -> Option<Token> {
         loop {
-            let c = self.take()?;
-            let line = self.line;
+            let c = self.rest.next()?;
             let token = match c {
                 c if c.is_whitespace() => continue,
                 '/' if self.comment() => continue,
@@ -145,7 +137,7 @@ impl Iterator for Tokens<'_> {
                 c if is_name(c) => self.word(c),
                 c => self.sign(c),
             };
-            return Some((line, token));
+            return Some(token);
         }
     }
 }
