@@ -105,39 +105,39 @@ impl Backups {
 
     /// # Errors
     /// A sentence that names the option whose value is not allowed.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), BackupsError> {
         if self.volumes.len().max(self.sizes.len()).max(self.disks.len()) > VOLUMES_MAX {
-            return Err(format!("the script names more than {VOLUMES_MAX} volumes"));
+            return Err(BackupsError::TooManyVolumes);
         }
         if self.sizes.values().any(|bytes| !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(bytes)) {
-            return Err(format!("`size` must be between {} and {}", size(VOLUME_BYTES_MIN), size(VOLUME_BYTES_MAX)));
+            return Err(BackupsError::Size);
         }
         for (name, gib) in &self.disks {
             if !(1..=DISK_GIB_MAX).contains(gib) {
-                return Err(format!("volume `{name}`: `disk` must be from \"1GiB\" to \"{DISK_GIB_MAX}GiB\""));
+                return Err(BackupsError::DiskSize(name.clone()));
             }
             if self.sizes.contains_key(name) {
-                return Err(format!("volume `{name}`: `disk` is a limit already, so leave out `size`"));
+                return Err(BackupsError::DiskWithSize(name.clone()));
             }
             if self.of(name).restore_after_ms.is_some() {
-                return Err(format!("volume `{name}`: a `disk` outlives its node, so leave out `on_loss`"));
+                return Err(BackupsError::DiskWithOnLoss(name.clone()));
             }
         }
         if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
-            return Err(format!("`rate` must be at least {}", size(COPY_RATE_MIN)));
+            return Err(BackupsError::Rate);
         }
         if !(COPIES_KEPT_MS_MIN..=COPIES_KEPT_MS_MAX).contains(&self.kept_ms()) {
-            return Err(format!("`keep` must be from \"{}d\" to \"{}d\"", COPIES_KEPT_MS_MIN / DAY_MS, COPIES_KEPT_MS_MAX / DAY_MS));
+            return Err(BackupsError::Keep);
         }
         for backup in self.volumes.values() {
             if backup.restore_after_ms.is_some_and(|after| after < RESTORE_AFTER_MS_MIN) {
-                return Err(format!("`on_loss.restore` must be at least {}", duration(RESTORE_AFTER_MS_MIN)));
+                return Err(BackupsError::RestoreAfter);
             }
             if backup.every_ms.is_some_and(|every| every < COPY_EVERY_MS_MIN) {
-                return Err(format!("`backup.every` must be at least {}", duration(COPY_EVERY_MS_MIN)));
+                return Err(BackupsError::Every);
             }
             if backup.pause_ms > COPY_PAUSE_MS_MAX {
-                return Err(format!("`backup.pause` must be at most {}", duration(COPY_PAUSE_MS_MAX)));
+                return Err(BackupsError::Pause);
             }
         }
         self.bucket.as_ref().map_or(Ok(()), Bucket::check)
@@ -151,21 +151,21 @@ impl Bucket {
     }
 
     /// Allows only characters that need no escaping in a URL.
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), BackupsError> {
         let is_plain = |text: &str, signs: &str| {
             (1..=BUCKET_TEXT_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
         };
         if !is_plain(&self.path, "-_./") || self.path.split('/').any(|part| ["", ".", ".."].contains(&part)) {
-            return Err(format!("`to` must be like \"s3://bucket/folder\", with at most {BUCKET_TEXT_BYTES_MAX} letters, digits and -_./"));
+            return Err(BackupsError::BucketPath);
         }
         if !is_plain(&self.region, "-_") {
-            return Err("`region` must be like \"eu-central-1\"".into());
+            return Err(BackupsError::BucketRegion);
         }
         let host = self.endpoint.strip_prefix("https://").or_else(|| self.endpoint.strip_prefix("http://"));
         if !host.is_some_and(|host| is_plain(host, "-_.:[]")) {
-            return Err("`endpoint` must be like \"https://s3.example.com\", without a path".into());
+            return Err(BackupsError::BucketEndpoint);
         }
-        if is_secret_name(&self.key) { Ok(()) } else { Err("`key` must be a secret, like secret(\"s3\")".into()) }
+        if is_secret_name(&self.key) { Ok(()) } else { Err(BackupsError::BucketKey) }
     }
 }
 
@@ -188,5 +188,55 @@ impl fmt::Display for Backup {
             write!(f, ", after `{}`", self.before.join(" "))?;
         }
         if self.skip.is_empty() { Ok(()) } else { write!(f, ", without {}", self.skip.join(" ")) }
+    }
+}
+
+/// What is wrong with the options of volumes and their copies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupsError {
+    TooManyVolumes,
+    Size,
+    DiskSize(String),
+    DiskWithSize(String),
+    DiskWithOnLoss(String),
+    Rate,
+    Keep,
+    RestoreAfter,
+    Every,
+    Pause,
+    BucketPath,
+    BucketRegion,
+    BucketEndpoint,
+    BucketKey,
+}
+
+impl fmt::Display for BackupsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TooManyVolumes => write!(f, "the script names more than {VOLUMES_MAX} volumes"),
+            Self::Size => write!(f, "`size` must be between {} and {}", size(VOLUME_BYTES_MIN), size(VOLUME_BYTES_MAX)),
+            Self::DiskSize(name) => write!(f, "volume `{name}`: `disk` must be from \"1GiB\" to \"{DISK_GIB_MAX}GiB\""),
+            Self::DiskWithSize(name) => write!(f, "volume `{name}`: `disk` is a limit already, so leave out `size`"),
+            Self::DiskWithOnLoss(name) => write!(f, "volume `{name}`: a `disk` outlives its node, so leave out `on_loss`"),
+            Self::Rate => write!(f, "`rate` must be at least {}", size(COPY_RATE_MIN)),
+            Self::Keep => write!(f, "`keep` must be from \"{}d\" to \"{}d\"", COPIES_KEPT_MS_MIN / DAY_MS, COPIES_KEPT_MS_MAX / DAY_MS),
+            Self::RestoreAfter => write!(f, "`on_loss.restore` must be at least {}", duration(RESTORE_AFTER_MS_MIN)),
+            Self::Every => write!(f, "`backup.every` must be at least {}", duration(COPY_EVERY_MS_MIN)),
+            Self::Pause => write!(f, "`backup.pause` must be at most {}", duration(COPY_PAUSE_MS_MAX)),
+            Self::BucketPath => {
+                write!(f, "`to` must be like \"s3://bucket/folder\", with at most {BUCKET_TEXT_BYTES_MAX} letters, digits and -_./")
+            }
+            Self::BucketRegion => f.write_str("`region` must be like \"eu-central-1\""),
+            Self::BucketEndpoint => f.write_str("`endpoint` must be like \"https://s3.example.com\", without a path"),
+            Self::BucketKey => f.write_str("`key` must be a secret, like secret(\"s3\")"),
+        }
+    }
+}
+
+impl core::error::Error for BackupsError {}
+
+impl From<BackupsError> for String {
+    fn from(error: BackupsError) -> String {
+        format!("{error}")
     }
 }

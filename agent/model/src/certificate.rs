@@ -10,6 +10,7 @@ use super::{
     secret::SecretValue,
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use core::fmt;
 use minicbor::{Decode, Encode};
 
 /// A certificate authority that speaks ACME.
@@ -44,15 +45,15 @@ impl CertificateAuthority {
 
     /// # Errors
     /// The URL or the root certificate is invalid. The error is a message for the user.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), AuthorityError> {
         let is_plain = |c: char| c.is_ascii_graphic() && !"\"<>\\".contains(c);
         if !self.url.starts_with("https://") || self.url.len() > AUTHORITY_URL_BYTES_MAX || !self.url.chars().all(is_plain) {
             let url: String = self.url.chars().take(AUTHORITY_URL_BYTES_MAX).collect();
-            return Err(format!("certificates is \"letsencrypt\", \"staging\" or the https URL of an ACME directory, not `{url}`"));
+            return Err(AuthorityError::Url(url));
         }
         let root = self.root.as_deref();
         if root.is_some_and(|root| root.len() > AUTHORITY_ROOT_BYTES_MAX || !root.contains("-----BEGIN CERTIFICATE-----")) {
-            return Err(format!("the root of certificates is one certificate as PEM, with at most {AUTHORITY_ROOT_BYTES_MAX} bytes"));
+            return Err(AuthorityError::Root);
         }
         Ok(())
     }
@@ -401,5 +402,29 @@ impl CertificateRecord {
         let counted_ms = life_ms.min(CERTIFICATES_COUNTED_MS);
         let counts = |one: &&Finalized| one.authority == authority && one.at_ms + counted_ms > now_ms;
         self.finalized.iter().filter(counts).count() < CERTIFICATES_PER_NAME_MAX
+    }
+}
+
+/// What is wrong with the option `certificates`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AuthorityError {
+    Url(String),
+    Root,
+}
+
+impl fmt::Display for AuthorityError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Url(url) => write!(f, "certificates is \"letsencrypt\", \"staging\" or the https URL of an ACME directory, not `{url}`"),
+            Self::Root => write!(f, "the root of certificates is one certificate as PEM, with at most {AUTHORITY_ROOT_BYTES_MAX} bytes"),
+        }
+    }
+}
+
+impl core::error::Error for AuthorityError {}
+
+impl From<AuthorityError> for String {
+    fn from(error: AuthorityError) -> String {
+        format!("{error}")
     }
 }

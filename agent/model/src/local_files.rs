@@ -20,6 +20,7 @@ use alloc::{
     string::String,
     vec::Vec,
 };
+use core::fmt;
 
 /// The name of the module that holds the list. It cannot collide with a user's module, because the names of those modules never begin with
 /// a dot.
@@ -117,7 +118,7 @@ impl FileList {
         services: impl IntoIterator<Item = (&'a String, &'a mut ServiceSpec)>,
         existing: Option<&LocalVolumes>,
         roaming: &BTreeSet<String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), FolderError> {
         let mut services: Vec<_> = services.into_iter().collect();
         let written = written(services.iter().map(|(_, spec)| &**spec));
         let roots = existing.map(|existing| Roots::new(services.iter().map(|(_, spec)| &**spec), existing));
@@ -145,15 +146,15 @@ impl FileList {
                 let Some(volume) = mount.source.volume() else { continue };
                 let source = mount.part().map_or(mount.source.as_declared(), |part| &part.root);
                 if source != volume && !single {
-                    return Err(format!(
-                        "service `{service}`: `replicas` is at most 1 with the folder {source}, because a container writes to it: then it \
-                         is a volume, and only one task may write to a volume; if no service writes to it, add `:ro` in all of them"
-                    ));
+                    return Err(FolderError::SeveralWriters { service: (*service).clone(), source: source.to_owned() });
                 }
                 if let Some(other) = names.insert(volume.to_owned(), source.to_owned()).filter(|other| other != source) {
-                    return Err(format!(
-                        "service `{service}`: {source} and {other} would be the same volume `{volume}`; rename one of them"
-                    ));
+                    return Err(FolderError::SameVolume {
+                        service: (*service).clone(),
+                        source: source.to_owned(),
+                        other,
+                        volume: volume.to_owned(),
+                    });
                 }
             }
         }
@@ -178,6 +179,36 @@ pub fn volume_name(path: &str) -> String {
     match name.len() {
         0 => "folder".into(),
         length => name[length.saturating_sub(NAME_BYTES_MAX)..].into(),
+    }
+}
+
+/// Why a folder of the project cannot become a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FolderError {
+    SeveralWriters { service: String, source: String },
+    SameVolume { service: String, source: String, other: String, volume: String },
+}
+
+impl fmt::Display for FolderError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SeveralWriters { service, source } => write!(
+                f,
+                "service `{service}`: `replicas` is at most 1 with the folder {source}, because a container writes to it: then it \
+                         is a volume, and only one task may write to a volume; if no service writes to it, add `:ro` in all of them"
+            ),
+            Self::SameVolume { service, source, other, volume } => {
+                write!(f, "service `{service}`: {source} and {other} would be the same volume `{volume}`; rename one of them")
+            }
+        }
+    }
+}
+
+impl core::error::Error for FolderError {}
+
+impl From<FolderError> for String {
+    fn from(error: FolderError) -> String {
+        format!("{error}")
     }
 }
 
@@ -255,7 +286,7 @@ mod tests {
             (&["./data"], 2, "`replicas` is at most 1 with the folder ./data"),
         ] {
             for existing in [None, Some(&LocalVolumes::new())] {
-                let why = list().resolve(&mut services(mounts, copies), existing, &BTreeSet::new()).expect_err(words);
+                let why = list().resolve(&mut services(mounts, copies), existing, &BTreeSet::new()).map_err(String::from).expect_err(words);
                 assert!(why.contains(words), "{why}");
             }
         }

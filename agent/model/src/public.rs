@@ -70,38 +70,38 @@ impl PublicName {
     ///
     /// # Errors
     /// Why the text is not a valid public name.
-    pub fn parse(text: &str) -> Result<PublicName, String> {
+    pub fn parse(text: &str) -> Result<PublicName, PublicNameError> {
         if text.contains("://") {
-            return Err("leave out `https://`: both protocols lead to the service".into());
+            return Err(PublicNameError::Protocol);
         }
         let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));
         let host = host.to_ascii_lowercase();
         let fixed = host.strip_prefix("*.").unwrap_or(&host);
         if fixed.contains('*') || is_wildcard(&host) && !fixed.contains('.') {
-            return Err("`*` can only be the first part, like in \"*.example.org\"".into());
+            return Err(PublicNameError::Wildcard);
         }
         if !host.is_ascii() {
-            return Err("write the name in its ASCII (Punycode) form, like \"xn--bcher-kva.example\"".into());
+            return Err(PublicNameError::NotAscii);
         }
         if host.contains(':') {
-            return Err("leave out the port: services are public at the ports 80 and 443".into());
+            return Err(PublicNameError::Port);
         }
         if host.parse::<IpAddr>().is_ok() {
-            return Err("it is an address; `true` makes the service public at the addresses of the nodes".into());
+            return Err(PublicNameError::Address);
         }
         let is_label = |label: &str| {
             let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
             !label.is_empty() && label.len() <= 63 && !label.starts_with('-') && !label.ends_with('-') && label.chars().all(plain)
         };
         if host.len() > PUBLIC_HOST_BYTES_MAX || !fixed.split('.').all(is_label) {
-            return Err("a host name has letters, digits and `-`, in parts with `.` between them".into());
+            return Err(PublicNameError::Host);
         }
         let path = path.trim_end_matches('/');
         // Refuse empty segments, `.` and `..`. Browsers normalize paths, so no request would match a path with such segments.
         let is_part = |part: &str| !part.is_empty() && part != "." && part != "..";
         let is_plain = |c: char| c.is_ascii_graphic() && !"?#%\\\"<>".contains(c);
         if path.len() > PUBLIC_PATH_BYTES_MAX || !path.split('/').skip(1).all(is_part) || !path.chars().all(is_plain) {
-            return Err("a path is like \"/api\", without `?`, `#`, `%` and `..`".into());
+            return Err(PublicNameError::Path);
         }
         Ok(PublicName { host, path: if path.is_empty() { "/".to_owned() } else { path.to_owned() } })
     }
@@ -124,6 +124,34 @@ impl fmt::Display for PublicName {
         f.write_str(if self.path == "/" { "" } else { &self.path })
     }
 }
+
+/// Why a text is not a public name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PublicNameError {
+    Protocol,
+    Wildcard,
+    NotAscii,
+    Port,
+    Address,
+    Host,
+    Path,
+}
+
+impl fmt::Display for PublicNameError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Protocol => f.write_str("leave out `https://`: both protocols lead to the service"),
+            Self::Wildcard => f.write_str("`*` can only be the first part, like in \"*.example.org\""),
+            Self::NotAscii => f.write_str("write the name in its ASCII (Punycode) form, like \"xn--bcher-kva.example\""),
+            Self::Port => f.write_str("leave out the port: services are public at the ports 80 and 443"),
+            Self::Address => f.write_str("it is an address; `true` makes the service public at the addresses of the nodes"),
+            Self::Host => f.write_str("a host name has letters, digits and `-`, in parts with `.` between them"),
+            Self::Path => f.write_str("a path is like \"/api\", without `?`, `#`, `%` and `..`"),
+        }
+    }
+}
+
+impl core::error::Error for PublicNameError {}
 
 #[cfg(test)]
 mod tests {
@@ -151,7 +179,7 @@ mod tests {
             ("example.org/a//b", "a path is like"),
             ("example.org/a?b", "a path is like"),
         ] {
-            let error = parsed(text).expect_err(text);
+            let error = alloc::format!("{}", parsed(text).expect_err(text));
             assert!(error.contains(expected), "{text}: {error}");
         }
     }

@@ -129,18 +129,18 @@ impl Surroundings {
 ///
 /// # Errors
 /// Why the container cannot have the setting.
-pub fn check_sysctl(name: &str, host_network: bool) -> Result<(), &'static str> {
+pub fn check_sysctl(name: &str, host_network: bool) -> Result<(), SysctlError> {
     const OF_IPC: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
     let is_word = |word: &str| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
     if !name.split('.').all(is_word) {
-        return Err("it is not a name like net.core.somaxconn");
+        return Err(SysctlError::Name);
     }
     match name.split_once('.') {
-        Some(("net", _)) if host_network => Err("the container uses the node's network, so set it on the node"),
+        Some(("net", _)) if host_network => Err(SysctlError::HostNetwork),
         Some(("net", _) | ("kernel", "domainname")) => Ok(()),
         Some(("kernel", rest)) if OF_IPC.contains(&rest) => Ok(()),
         Some(("fs", rest)) if rest.starts_with("mqueue.") => Ok(()),
-        _ => Err("it holds for the whole machine, so set it on the node"),
+        _ => Err(SysctlError::WholeMachine),
     }
 }
 
@@ -161,7 +161,7 @@ impl Tmpfs {
     ///
     /// # Errors
     /// An option is unknown, or its value is wrong.
-    pub fn parse(options: &str) -> Result<Tmpfs, String> {
+    pub fn parse(options: &str) -> Result<Tmpfs, TmpfsError> {
         let is_number = |text: &str, radix| !text.is_empty() && text.chars().all(|c| c.is_digit(radix));
         let is_amount = |text: &str| is_number(text.strip_suffix(['k', 'm', 'g', 'K', 'M', 'G', '%']).unwrap_or(text), 10);
         let mut tmpfs = Tmpfs::default();
@@ -179,10 +179,52 @@ impl Tmpfs {
                     tmpfs.has_mode = true;
                     tmpfs.data.push(option.into());
                 }
-                _ => return Err(format!("`{option}` is not an option like exec, ro, size=16m, mode=700, uid=1000 or gid=1000")),
+                _ => return Err(TmpfsError::Unknown(option.into())),
             }
         }
         Ok(tmpfs)
+    }
+}
+
+/// Why a container cannot have a kernel setting of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SysctlError {
+    Name,
+    HostNetwork,
+    WholeMachine,
+}
+
+impl fmt::Display for SysctlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name => f.write_str("it is not a name like net.core.somaxconn"),
+            Self::HostNetwork => f.write_str("the container uses the node's network, so set it on the node"),
+            Self::WholeMachine => f.write_str("it holds for the whole machine, so set it on the node"),
+        }
+    }
+}
+
+impl core::error::Error for SysctlError {}
+
+/// What is wrong with the options of a folder in memory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TmpfsError {
+    Unknown(String),
+}
+
+impl fmt::Display for TmpfsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown(option) => write!(f, "`{option}` is not an option like exec, ro, size=16m, mode=700, uid=1000 or gid=1000"),
+        }
+    }
+}
+
+impl core::error::Error for TmpfsError {}
+
+impl From<TmpfsError> for String {
+    fn from(error: TmpfsError) -> String {
+        format!("{error}")
     }
 }
 

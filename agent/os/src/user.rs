@@ -24,29 +24,52 @@ impl Users {
     ///
     /// # Errors
     /// The service names an account that does not exist, or that the task is not allowed to run as. The message is meant for the user.
-    pub fn user_of(&self, order: &TaskOrder) -> Result<Option<User>, String> {
+    pub fn user_of(&self, order: &TaskOrder) -> Result<Option<User>, UserError> {
         let named = order.spec.user.as_deref().map(find).transpose()?;
         let Users::OnePerService { daemon } = self else { return Ok(named) };
         match named {
-            Some(user) if user.identity.uid == 0 => Err("tasks may not run as root on this node: choose another user".into()),
-            Some(user) if user.identity.uid == daemon.identity.uid => {
-                Err(format!("user `{}` runs the node itself, and may read the cluster's keys: choose another user", user.name))
-            }
-            Some(user) if PEOPLE.contains(&user.identity.uid) => {
-                Err(format!("user `{}` is a login account, which may be allowed to become root: choose a system account", user.name))
-            }
+            Some(user) if user.identity.uid == 0 => Err(UserError::Root),
+            Some(user) if user.identity.uid == daemon.identity.uid => Err(UserError::RunsTheNode(user.name)),
+            Some(user) if PEOPLE.contains(&user.identity.uid) => Err(UserError::LoginAccount(user.name)),
             Some(user) => match user.power() {
-                Some(group) => Err(format!("user `{}` is in group `{group}` and can become root: choose another user", user.name)),
+                Some(group) => Err(UserError::PowerfulGroup { user: user.name.clone(), group: group.to_owned() }),
                 None => Ok(Some(user)),
             },
             None => match order.user {
                 // The daemon chose this user id. Check the range, so that the daemon cannot make a task run as root or as the daemon's own
                 // user.
-                Some(number) if !USER_NUMBERS.contains(&number) => Err(format!("{number} is not a valid number for the user of a service")),
+                Some(number) if !USER_NUMBERS.contains(&number) => Err(UserError::Number(number)),
                 Some(number) => Ok(Some(numbered(number))),
                 None => Ok(Some(numbered(USER_SHARED))),
             },
         }
+    }
+}
+
+/// Why a task cannot run as a user.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UserError {
+    #[error("tasks may not run as root on this node: choose another user")]
+    Root,
+    #[error("user `{0}` runs the node itself, and may read the cluster's keys: choose another user")]
+    RunsTheNode(String),
+    #[error("user `{0}` is a login account, which may be allowed to become root: choose a system account")]
+    LoginAccount(String),
+    #[error("user `{user}` is in group `{group}` and can become root: choose another user")]
+    PowerfulGroup { user: String, group: String },
+    #[error("{0} is not a valid number for the user of a service")]
+    Number(u32),
+    #[error("cannot read {path}: {why}")]
+    Unreadable { path: &'static str, why: String },
+    #[error("user `{0}` is not in /etc/passwd")]
+    Unknown(String),
+    #[error("cannot become user `{0}`: this node does not run as root")]
+    NeedsRoot(String),
+}
+
+impl From<UserError> for String {
+    fn from(error: UserError) -> String {
+        error.to_string()
     }
 }
 
@@ -94,14 +117,14 @@ impl User {
 ///
 /// # Errors
 /// There is no such account, or this process is not allowed to switch to it. The message is meant for the user.
-pub fn find(wanted: &str) -> Result<User, String> {
-    let unread = |path: &'static str| move |error: io::Error| format!("cannot read {path}: {error}");
+pub fn find(wanted: &str) -> Result<User, UserError> {
+    let unread = |path: &'static str| move |error: io::Error| UserError::Unreadable { path, why: error.to_string() };
     let users = fs::read_to_string("/etc/passwd").map_err(unread("/etc/passwd"))?;
     let groups = fs::read_to_string("/etc/group").map_err(unread("/etc/group"))?;
-    let user = look_up(wanted, &users, &groups).ok_or_else(|| format!("user `{wanted}` is not in /etc/passwd"))?;
+    let user = look_up(wanted, &users, &groups).ok_or_else(|| UserError::Unknown(wanted.to_owned()))?;
     let own_uid = syscall::effective_uid();
     if own_uid != 0 && own_uid != user.identity.uid {
-        return Err(format!("cannot become user `{wanted}`: this node does not run as root"));
+        return Err(UserError::NeedsRoot(wanted.to_owned()));
     }
     Ok(user)
 }

@@ -59,6 +59,30 @@ struct Range {
     count: u32,
 }
 
+/// Why a user namespace cannot get its ids.
+#[derive(Debug, thiserror::Error)]
+pub enum IdsError {
+    #[error("cannot read {file}: {error}")]
+    Unreadable { file: &'static str, error: io::Error },
+    #[error(
+        "{file} gives the user `{user}` fewer than {IDS_MIN} ids, so only root can run containers: `sudo usermod {option} {first}-{} {user}`",
+        .first + IDS_MIN
+    )]
+    TooFew { file: &'static str, option: &'static str, user: String, first: u32 },
+    #[error("the program `{0}` is missing, so only root can run containers: `sudo apt install uidmap`")]
+    NoProgram(&'static str),
+    #[error("cannot run `{program}`: {error}")]
+    CannotRun { program: &'static str, error: io::Error },
+    #[error("`{program}` refuses the ids in {file}: {why}")]
+    Refused { program: &'static str, file: &'static str, why: String },
+}
+
+impl From<IdsError> for String {
+    fn from(error: IdsError) -> String {
+        error.to_string()
+    }
+}
+
 /// The id ranges of this process's user, and the programs that map them into a process's user namespace.
 pub struct Ids {
     tables: [(Kind, PathBuf, Vec<String>); 2],
@@ -67,28 +91,26 @@ pub struct Ids {
 impl Ids {
     /// # Errors
     /// The user has too few ids, or a program is missing. The message names a command that fixes the problem.
-    pub fn find() -> Result<Ids, String> {
+    pub fn find() -> Result<Ids, IdsError> {
         let (uid, gid) = (syscall::effective_uid(), rustix::process::getegid().as_raw());
         let name = user::find(&uid.to_string()).map(|user| user.name).or_else(|_| env::var("USER")).unwrap_or_else(|_| uid.to_string());
         let table = |kind: Kind, own| {
             let ranges = kind.ranges(&name, uid)?;
-            let program = find_program(kind.program).ok_or_else(|| {
-                format!("the program `{}` is missing, so only root can run containers: `sudo apt install uidmap`", kind.program)
-            })?;
-            Ok::<_, String>((kind, program, table(own, &ranges)))
+            let program = find_program(kind.program).ok_or(IdsError::NoProgram(kind.program))?;
+            Ok::<_, IdsError>((kind, program, table(own, &ranges)))
         };
         Ok(Ids { tables: [table(USERS, uid)?, table(GROUPS, gid)?] })
     }
 
     /// Writes the tables of ids for the process `pid`, which is in a new user namespace. Call this before the process runs another program,
     /// because execve(2) drops all capabilities of a process whose user id is not mapped.
-    pub fn give(&self, pid: u32) -> Result<(), String> {
+    pub fn give(&self, pid: u32) -> Result<(), IdsError> {
         for (kind, program, table) in &self.tables {
             let output = Command::new(program).arg(pid.to_string()).args(table).output();
-            let output = output.map_err(|error| format!("cannot run `{}`: {error}", kind.program))?;
+            let output = output.map_err(|error| IdsError::CannotRun { program: kind.program, error })?;
             if !output.status.success() {
                 let why = String::from_utf8_lossy(&output.stderr);
-                return Err(format!("`{}` refuses the ids in {}: {}", kind.program, kind.file, why.trim()));
+                return Err(IdsError::Refused { program: kind.program, file: kind.file, why: why.trim().to_owned() });
             }
         }
         Ok(())
@@ -99,28 +121,21 @@ impl Ids {
 ///
 /// # Errors
 /// As [`Ids::find`] and [`Ids::give`].
-pub fn map(pid: u32) -> Result<(), String> {
+pub fn map(pid: u32) -> Result<(), IdsError> {
     Ids::find()?.give(pid)
 }
 
 impl Kind {
-    fn ranges(&self, name: &str, uid: u32) -> Result<Vec<Range>, String> {
+    fn ranges(&self, name: &str, uid: u32) -> Result<Vec<Range>, IdsError> {
         let text = match fs::read_to_string(self.file) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(format!("cannot read {}: {error}", self.file)),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(IdsError::Unreadable { file: self.file, error }),
             text => text.unwrap_or_default(),
         };
         let ranges = ranges_of(&text, name, uid);
         if ranges.iter().map(|range| u64::from(range.count)).sum::<u64>() >= IDS_MIN.into() {
             return Ok(ranges);
         }
-        let first = first_free(&text);
-        Err(format!(
-            "{} gives the user `{name}` fewer than {IDS_MIN} ids, so only root can run containers: \
-             `sudo usermod {} {first}-{} {name}`",
-            self.file,
-            self.option,
-            first + IDS_MIN
-        ))
+        Err(IdsError::TooFew { file: self.file, option: self.option, user: name.to_owned(), first: first_free(&text) })
     }
 }
 
@@ -186,7 +201,7 @@ pub fn become_root() -> io::Result<()> {
         Fork::Child => {
             drop(go);
             let is_inside = wait.read(&mut [0]).is_ok_and(|read| read == 1);
-            let mapped = if is_inside { map(this) } else { Err("the namespace is missing".into()) };
+            let mapped = if is_inside { map(this).map_err(String::from) } else { Err("the namespace is missing".into()) };
             exit(mapped.map_or_else(
                 |why| {
                     eprintln!("disco: {why}");

@@ -26,5 +26,5 @@ pub use child::child_main;
 pub use error::ScriptError;
 pub use frame::{Arg, Home, Modules};
 pub use host::{Declared, Exports, HostOps, Limits, ScriptHost, ScriptOptions};
-pub use modules::{CALLERS_ENV, is_built_in, read_file, resolve};
-pub use spec::parse as read_service;
+pub use modules::{CALLERS_ENV, ModuleError, is_built_in, read_file, resolve};
+pub use spec::{SpecError, read_service};

@@ -17,6 +17,29 @@ use disco_model::limits::SCRIPT_SOURCE_BYTES_MAX;
 /// this module and sends it with the others.
 pub const CALLERS_ENV: &str = "disco/env";
 
+/// Why a module cannot be imported.
+#[derive(Debug, thiserror::Error)]
+pub enum ModuleError {
+    #[error(
+        "{importer} cannot import \"{specifier}\": a module is \"disco\", \"@disco/provider\", \"@disco/storage\", \"@disco/cluster\" or a file by its relative name (\"./{specifier}\")"
+    )]
+    NotRelative { importer: String, specifier: String },
+    #[error("{importer} cannot import \"{specifier}\": it is outside the script's folder")]
+    Outside { importer: String, specifier: String },
+    #[error("cannot read {name}: {}", reason(.error))]
+    Unreadable { name: String, error: io::Error },
+    #[error("cannot read {0}: it is a link that leaves the script's folder")]
+    LinkLeaves(String),
+    #[error("cannot read {0}: it is not a file")]
+    NotAFile(String),
+}
+
+impl From<ModuleError> for String {
+    fn from(error: ModuleError) -> String {
+        error.to_string()
+    }
+}
+
 /// Whether this is one of Disco's built-in modules, which are not read from a folder.
 pub fn is_built_in(specifier: &str) -> bool {
     matches!(specifier, "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster")
@@ -26,17 +49,15 @@ pub fn is_built_in(specifier: &str) -> bool {
 ///
 /// # Errors
 /// The specifier is not a relative name, or it leaves the folder. The message is meant for the user.
-pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, String> {
+pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, ModuleError> {
     if is_built_in(specifier) || specifier == CALLERS_ENV {
         return Ok(specifier.to_owned());
     }
     let importer = from.map_or("<eval>".into(), |p| p.display().to_string());
     if !(specifier.starts_with("./") || specifier.starts_with("../")) {
-        return Err(format!(
-            "{importer} cannot import \"{specifier}\": a module is \"disco\", \"@disco/provider\", \"@disco/storage\", \"@disco/cluster\" or a file by its relative name (\"./{specifier}\")"
-        ));
+        return Err(ModuleError::NotRelative { importer, specifier: specifier.to_owned() });
     }
-    let leaves = || format!("{importer} cannot import \"{specifier}\": it is outside the script's folder");
+    let leaves = || ModuleError::Outside { importer: importer.clone(), specifier: specifier.to_owned() };
     let mut name = from.and_then(Path::parent).map(Path::to_path_buf).unwrap_or_default();
     for part in Path::new(specifier).components() {
         match part {
@@ -57,17 +78,17 @@ pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, String> {
 ///
 /// # Errors
 /// The file is not readable UTF-8 text, or it is a link that leaves the folder. The message is meant for the user.
-pub fn read_file(folder: &Path, name: &str) -> Result<String, String> {
-    let cannot = |e: io::Error| format!("cannot read {name}: {}", reason(&e));
+pub fn read_file(folder: &Path, name: &str) -> Result<String, ModuleError> {
+    let cannot = |error| ModuleError::Unreadable { name: name.to_owned(), error };
     // Resolve links first, so that we check the same path that we read.
     let root: PathBuf = folder.canonicalize().map_err(cannot)?;
     let path = root.join(name).canonicalize().map_err(cannot)?;
     if !path.starts_with(&root) {
-        return Err(format!("cannot read {name}: it is a link that leaves the script's folder"));
+        return Err(ModuleError::LinkLeaves(name.to_owned()));
     }
     // Accept only regular files. Reading a FIFO could block for ever, and a device could return endless data.
     if !fs::metadata(&path).map_err(cannot)?.is_file() {
-        return Err(format!("cannot read {name}: it is not a file"));
+        return Err(ModuleError::NotAFile(name.to_owned()));
     }
     let mut text = String::new();
     // Read one byte more than allowed, so that the caller can detect a file that is too large.
@@ -105,7 +126,7 @@ mod tests {
             ("@disco/other", "client.js", Err("cannot import")),
         ];
         for (specifier, from, expected) in table {
-            match (resolve(specifier, Some(Path::new(from))), expected) {
+            match (resolve(specifier, Some(Path::new(from))).map_err(String::from), expected) {
                 (Ok(name), Ok(expected)) => assert_eq!(name, expected),
                 (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
                 (got, expected) => panic!("{specifier} from {from}: {got:?}, not {expected:?}"),

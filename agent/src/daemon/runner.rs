@@ -93,7 +93,9 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(Setting, Option<I
     let missing = |name: &str| lexopt::Error::from(format!("`--{name}` is missing"));
     let starter = match (node, user) {
         (Some(node), None) => Starter::Daemon(node),
-        (None, Some(user)) => Starter::ServiceManager { socket: socket.ok_or_else(|| missing("socket"))?, daemon: user::find(&user)? },
+        (None, Some(user)) => {
+            Starter::ServiceManager { socket: socket.ok_or_else(|| missing("socket"))?, daemon: user::find(&user).map_err(String::from)? }
+        }
         _ => return Err("either `--node` or `--user` is needed".into()),
     };
     let setting = Setting { folder: folder.ok_or_else(|| missing("folder"))?, logs: logs.ok_or_else(|| missing("logs"))?, starter };

@@ -41,7 +41,9 @@ pub fn check(folder: &Path) -> Result<(), String> {
     // Only one thread at a time: all use the same folder.
     let mut is_fine = IS_FINE.lock().unwrap_or_else(PoisonError::into_inner);
     if syscall::effective_uid() != 0 && !*is_fine {
-        let tried = Ids::find().and_then(|ids| try_in(folder, &ids).map_err(|why| user_namespace::forbidden().unwrap_or(why)));
+        let tried = Ids::find()
+            .map_err(String::from)
+            .and_then(|ids| try_in(folder, &ids).map_err(|why| user_namespace::forbidden().unwrap_or(why)));
         tried.map_err(|why| format!("{why}, or make the cluster with `sudo`"))?;
         *is_fine = true;
     }

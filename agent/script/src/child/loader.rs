@@ -91,7 +91,7 @@ impl Loader {
             Modules::Folder(_) if name == CALLERS_ENV => {
                 Err(format!("\"{CALLERS_ENV}\" is for cluster.js: here, ENV has all your variables"))
             }
-            Modules::Folder(folder) => read_file(folder, name),
+            Modules::Folder(folder) => Ok(read_file(folder, name)?),
         }
     }
 
@@ -120,7 +120,7 @@ impl ModuleLoader for Loader {
         context: &RefCell<&mut Context>,
     ) -> JsResult<Module> {
         let specifier = request.specifier().to_std_string_lossy();
-        let name = resolve(&specifier, referrer.path()).map_err(|why| JsNativeError::typ().with_message(why))?;
+        let name = resolve(&specifier, referrer.path()).map_err(|why| JsNativeError::typ().with_message(why.to_string()))?;
         self.load(&name, &mut context.borrow_mut())
     }
 }

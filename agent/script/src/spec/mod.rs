@@ -41,6 +41,25 @@ const KNOWN: &[&str] = &[
 /// Documented fields that only later versions support.
 const LATER: &[&str] = &[];
 
+/// A service's declaration is wrong. The text names the service, the field and its allowed values; callers only show it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SpecError(String);
+
+impl From<SpecError> for String {
+    fn from(error: SpecError) -> String {
+        error.to_string()
+    }
+}
+
+/// Reads the declaration of a service.
+///
+/// # Errors
+/// The spec is invalid.
+pub fn read_service(name: &str, value: &Value) -> Result<ServiceSpec, SpecError> {
+    parse(name, value).map_err(SpecError)
+}
+
 /// # Errors
 /// The spec is invalid. The message names the service, the field, and the field's allowed values.
 pub fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {

@@ -82,7 +82,7 @@ impl Modules {
                         .because(format!("{importer}:{}: import of \"{}\"", import.line, import.specifier))
                         .because(why)
                 };
-                let name = resolve(&import.specifier, Some(Path::new(&importer))).map_err(refuse)?;
+                let name = resolve(&import.specifier, Some(Path::new(&importer))).map_err(|why| refuse(why.into()))?;
                 if name == CALLERS_ENV {
                     environment::add(&mut modules, &importer, &import, |name| env::var(name).ok())?;
                     continue;
@@ -93,7 +93,7 @@ impl Modules {
                 if Path::new(&name).components().any(|part| part.as_os_str().to_string_lossy().starts_with('.')) {
                     return Err(refuse(format!("{name} is hidden, and hidden files are not sent")));
                 }
-                let text = read_file(&context.folder, &name).map_err(refuse)?;
+                let text = read_file(&context.folder, &name).map_err(|why| refuse(why.into()))?;
                 if is_compose(&name) {
                     let stack = stack(context, &name)?;
                     claim(&mut volumes, &stack)?;
