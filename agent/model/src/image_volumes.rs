@@ -18,6 +18,7 @@ use alloc::{
     string::String,
     vec::Vec,
 };
+use core::fmt;
 
 /// The container gets these folders from the kernel.
 const OF_KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
@@ -65,15 +66,15 @@ pub fn volume_name(service: &str, path: &str) -> String {
 ///
 /// # Errors
 /// `volumes_from` names no container, or leads in a circle.
-pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<String>) -> Result<(), String> {
+pub fn add(services: &mut BTreeMap<&str, &mut ServiceSpec>, roaming: &BTreeSet<String>) -> Result<(), VolumesFromError> {
     let mut open: Vec<&str> = services.keys().copied().collect();
     while !open.is_empty() {
         let is_ready = |name: &&str| sources(services[name]).iter().all(|source| !open.contains(&source.service.as_str()));
-        let at = open.iter().position(is_ready).ok_or_else(|| format!("service `{}`: `volumes_from` leads in a circle", open[0]))?;
+        let at = open.iter().position(is_ready).ok_or_else(|| VolumesFromError::Circle { service: open[0].into() })?;
         let name = open.remove(at);
         let (mut borrowed, mut after) = (Vec::new(), Vec::new());
         for VolumesFrom { service: source, read_only } in sources(services[name]) {
-            let missing = || format!("service `{name}`: `volumes_from` names `{source}`, which is no service with an image");
+            let missing = || VolumesFromError::Unknown { service: name.into(), source: source.clone() };
             let other = services.get(source.as_str()).and_then(|spec| spec.container.as_ref()).ok_or_else(missing)?;
             let borrow = |mount: &Mount| Mount {
                 read_only: read_only || mount.read_only,
@@ -145,6 +146,32 @@ impl VolumesFrom {
 impl core::fmt::Display for VolumesFrom {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         write!(f, "{}{}", self.service, if self.read_only { ":ro" } else { "" })
+    }
+}
+
+/// What is wrong with `volumes_from`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VolumesFromError {
+    Circle { service: String },
+    Unknown { service: String, source: String },
+}
+
+impl fmt::Display for VolumesFromError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Circle { service } => write!(f, "service `{service}`: `volumes_from` leads in a circle"),
+            Self::Unknown { service, source } => {
+                write!(f, "service `{service}`: `volumes_from` names `{source}`, which is no service with an image")
+            }
+        }
+    }
+}
+
+impl core::error::Error for VolumesFromError {}
+
+impl From<VolumesFromError> for String {
+    fn from(error: VolumesFromError) -> String {
+        format!("{error}")
     }
 }
 

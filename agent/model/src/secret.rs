@@ -87,20 +87,20 @@ pub type TaskSecrets = BTreeMap<String, SecretValue>;
 ///
 /// # Errors
 /// Returns a message for the user that explains why the tasks cannot start.
-pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result<TaskSecrets, String> {
+pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result<TaskSecrets, SecretError> {
     let project = Project::of(service);
     let mut secrets = TaskSecrets::new();
     for name in spec.secrets() {
         let key = SecretName::new(project.clone(), name);
-        secrets.insert(name.into(), known.get(&key).ok_or_else(|| key.missing())?.clone());
+        secrets.insert(name.into(), known.get(&key).ok_or_else(|| SecretError::Missing(key.clone()))?.clone());
     }
     for (variable, name) in spec.env_secrets.iter().flatten() {
         if secrets[name].as_text().is_none() {
-            return Err(format!("the secret `{name}` is not text, so the variable {variable} cannot hold it"));
+            return Err(SecretError::NotTextForVariable { name: name.clone(), variable: variable.clone() });
         }
     }
     if let Some(name) = spec.command_secrets.iter().flat_map(BTreeMap::values).find(|name| secrets[*name].as_text().is_none()) {
-        return Err(format!("the secret `{name}` is not text, so it cannot be an argument"));
+        return Err(SecretError::NotTextForArgument(name.clone()));
     }
     Ok(secrets)
 }
@@ -132,6 +132,34 @@ pub fn bytes_of<'a>(file: &'a Content, secrets: &'a TaskSecrets) -> Option<&'a [
     }
 }
 
+/// Why a task cannot get its secrets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SecretError {
+    NotTextForVariable { name: String, variable: String },
+    NotTextForArgument(String),
+    Missing(SecretName),
+}
+
+impl fmt::Display for SecretError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotTextForVariable { name, variable } => {
+                write!(f, "the secret `{name}` is not text, so the variable {variable} cannot hold it")
+            }
+            Self::NotTextForArgument(name) => write!(f, "the secret `{name}` is not text, so it cannot be an argument"),
+            Self::Missing(secret) => f.write_str(&secret.missing()),
+        }
+    }
+}
+
+impl core::error::Error for SecretError {}
+
+impl From<SecretError> for String {
+    fn from(error: SecretError) -> String {
+        format!("{error}")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,7 +174,7 @@ mod tests {
         let secrets = |service: &str, name: &str| {
             let env_secrets = Some(BTreeMap::from([("PASSWORD".to_string(), name.to_string())]));
             let spec = ServiceSpec { env_secrets, ..ServiceSpec::default() };
-            of_task(service, &spec, &known)
+            of_task(service, &spec, &known).map_err(String::from)
         };
         let only = |value: &[u8]| Ok(TaskSecrets::from([("db".to_string(), SecretValue::new(value.to_vec()))]));
         assert_eq!((secrets("web", "db"), secrets("blog/web", "db")), (only(b"first"), only(b"second")));

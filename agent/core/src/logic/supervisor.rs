@@ -370,7 +370,7 @@ impl TaskSupervisor {
                             entry.phase = Phase::Starting;
                             calls.push(TaskCall::Start { order: Box::new(order.clone()), restarts: entry.restarts, secrets });
                         }
-                        Err(why) => entry.handle_end(None, Noted::new(TaskNote::SecretUnusable, &why), true, now),
+                        Err(why) => entry.handle_end(None, Noted::new(TaskNote::SecretUnusable, &String::from(why)), true, now),
                     },
                 },
                 _ => {}

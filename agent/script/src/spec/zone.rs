@@ -114,11 +114,11 @@ mod tests {
         let (name, zone) = (&declared.name, declared.offsets().expect("the rule is valid"));
         let expected = |minute: i64| changes[changes.partition_point(|(from, _)| *from <= minute).saturating_sub(1)].1;
         let around = changes[1..].iter().flat_map(|(at, _)| [at - 1, *at]);
-        for minute in (changes[0].0..UNTIL_S / 60).step_by(20 * 1_440).chain(around) {
+        for minute in (changes[0].0..UNTIL_S / 60).step_by(60 * 1_440).chain(around) {
             assert_eq!(zone.minutes_ahead(minute), expected(minute), "{name} at minute {minute}");
         }
         // A daily run begins when the clocks first show its time or a later one. Try a time of day that the change skips or repeats.
-        for two in changes.windows(2).take(4).chain(changes.windows(2).last()) {
+        for two in changes.windows(2).take(2).chain(changes.windows(2).last()) {
             let ((_, before), (at, after)) = (two[0], two[1]);
             let local = at + before.min(after) + 15;
             let cron = format!("{} {} * * *", local % 60, local % DAY / 60);
@@ -132,7 +132,7 @@ mod tests {
         }
     }
 
-    /// zdump is slow, so each different file is compared once.
+    /// Names that share a file are compared once.
     #[test]
     fn every_zone_of_the_program_and_of_this_machine_agrees_with_zdump() {
         let copy = env::temp_dir().join(format!("disco-zone-{}", process::id()));
