@@ -23,9 +23,11 @@ pub enum Unparsed {
 
 /// Parses `source`, and returns what `look` finds in it.
 pub fn parse<T: Send>(source: &str, look: impl Fn(&Module, &Interner) -> T + Sync) -> Result<T, Unparsed> {
+    // Without a token after it, Boa takes a last `export { a }` for incomplete.
+    let ended = format!("{source}\n;");
     let work = || {
         let mut interner = Interner::new();
-        let module = Parser::new(Source::from_bytes(source)).parse_module(&Scope::new_global(), &mut interner);
+        let module = Parser::new(Source::from_bytes(&ended)).parse_module(&Scope::new_global(), &mut interner);
         Ok(look(&module.map_err(|error| Unparsed::Syntax(error.to_string()))?, &interner))
     };
     let mut bytes = stack_bytes(source).ok_or(Unparsed::TooDeep)?;
