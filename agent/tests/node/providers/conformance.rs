@@ -6,7 +6,7 @@ use disco_model::{
     query::LaunchRequest,
 };
 use disco_provider::{FirstLaunch, Provider, ProviderError, carry_out, first_operation};
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 use testkit::wait::eventually;
 
 /// The environment in which a provider is tested, for one cluster.
