@@ -21,14 +21,15 @@ fn main() -> ExitCode {
     // Every variant passes `discod --check`. It crashes or hangs only when it runs as a node.
     let is_checked = std::env::args().any(|argument| argument == "--check");
     let build = match variant().as_str() {
-        "same" => Build::default(),
+        "same" | "twin" => Build::default(),
         "older" => Build { kinds_known: KINDS_KNOWN - 1, ..Build::default() },
         "crashes" if !is_checked => abort(),
         "hangs" if !is_checked => loop {
             std::thread::park_timeout(Duration::from_secs(1));
         },
+        "forwards-nothing" if std::env::args().nth(1).is_some_and(|role| role == "links" || role == "ingress") => abort(),
         "differs" => Build { apply: apply_otherwise, ..Build::default() },
-        "crashes" | "hangs" => Build::default(),
+        "crashes" | "hangs" | "forwards-nothing" => Build::default(),
         other => panic!("there is no variant `{other}`"),
     };
     agent::daemon::main(build)

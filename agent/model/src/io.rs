@@ -18,6 +18,7 @@ use super::{
     notice::Notice,
     project::Project,
     query::{Answer, LaunchRequest, LogFacts, ManagerAddress, Peer, Principal, Report, Request},
+    runner::OldProcess,
     script::{ScriptCall, ScriptReport},
     task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
@@ -193,6 +194,8 @@ pub enum Input {
     Seeds(Vec<ManagerAddress>),
     /// The status of this node's certificates. Sent when the process starts, and after each change.
     CertificateStatus(CertificateStatus),
+    /// The processes of this node that run another program than this one. Sent soon after the start, and after each change.
+    OldProcesses(Vec<OldProcess>),
     /// The answer to a report said that this node was permanently removed from the cluster.
     Removed,
     /// The runtime reports what happened to a task's process. When the daemon starts, the runtime sends one `Up { ready: true }` or `Ended`

@@ -20,6 +20,7 @@ use super::{
     problem::Problem,
     project::Project,
     refusal::Reason,
+    runner::OldProcess,
     secret::{SecretValue, TaskSecrets},
     service::ServiceRecord,
     task::{Orders, TaskNumber, TaskRecord},
@@ -394,6 +395,8 @@ pub struct StatusView {
     pub wrong_clocks: Vec<WrongClock>,
     /// For each node, the Unix users that its tasks run as, as far as this leader knows.
     pub task_users: BTreeMap<NodeId, TaskUsers>,
+    /// The processes that run another program than their node's daemon, as far as this leader knows.
+    pub old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
     /// The live nodes that this leader cannot connect to, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
     pub volumes: Vec<VolumeView>,

@@ -5,6 +5,7 @@ use super::{
     authority::CertificateStatus,
     ids::{MemberId, NodeId},
     node::TaskUsers,
+    runner::OldProcess,
     task::TaskSeen,
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
@@ -43,6 +44,7 @@ pub struct Report {
     pub leads: bool,
     /// Another node has just refused this report with the code `DOUBLED`. The driver sets this.
     pub doubled: bool,
+    pub old_processes: Vec<OldProcess>,
 }
 
 /// A report is refused with this code if a second process may be running with the same node id.

@@ -311,6 +311,96 @@ pub enum LinkRequest {
         #[n(0)]
         folder: String,
     },
+    /// Like `Begin` or `BeginIngress`, but the process is to replace the current one.
+    #[n(6)]
+    BeginSuccessor {
+        #[n(0)]
+        role: Resident,
+        #[n(1)]
+        folder: String,
+        #[n(2)]
+        runner: String,
+    },
+    /// Send duplicates of the listening sockets of a `discod links` or `discod ingress` that cannot hand them over itself. They follow
+    /// [`LinkAnswer::Count`].
+    #[n(7)]
+    ListenersOf {
+        #[n(0)]
+        pid: u32,
+    },
+    /// Count the TCP sockets of such a process.
+    #[n(8)]
+    CountSockets {
+        #[n(0)]
+        pid: u32,
+    },
+}
+
+/// A process of a node that keeps running while the daemon restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Resident {
+    #[n(0)]
+    Runner,
+    #[n(1)]
+    Links,
+    #[n(2)]
+    Ingress,
+}
+
+impl Resident {
+    /// The word after `discod` in its command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Resident::Runner => "runner",
+            Resident::Links => "links",
+            Resident::Ingress => "ingress",
+        }
+    }
+}
+
+/// A resident process that runs another program than its node's daemon.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OldProcess {
+    pub role: Resident,
+    /// 0: not known.
+    pub pid: u32,
+    pub why: WhyOld,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WhyOld {
+    /// The daemon will renew it shortly, or when its own program is confirmed.
+    Pending,
+    /// It takes no new connections, and exits when its open ones have ended.
+    HasConnections,
+    /// It is a runner that only root may renew.
+    NeedsRoot,
+    /// It gets its program from such a runner.
+    FollowsRunner,
+    /// The renewal has failed, and will be tried again. Contains the reason, as a message for the user.
+    Failed(String),
+}
+
+impl OldProcess {
+    /// `None`: the role or the code is from a newer release.
+    pub fn parse(role: &str, pid: u32, code: &str, why: &str) -> Option<OldProcess> {
+        let role = [Resident::Runner, Resident::Links, Resident::Ingress].into_iter().find(|known| known.name() == role)?;
+        let all = [WhyOld::Pending, WhyOld::HasConnections, WhyOld::NeedsRoot, WhyOld::FollowsRunner, WhyOld::Failed(why.into())];
+        Some(OldProcess { role, pid, why: all.into_iter().find(|known| known.code() == code)? })
+    }
+}
+
+impl WhyOld {
+    pub fn code(&self) -> &'static str {
+        match self {
+            WhyOld::Pending => "pending",
+            WhyOld::HasConnections => "has_connections",
+            WhyOld::NeedsRoot => "needs_root",
+            WhyOld::FollowsRunner => "follows_runner",
+            WhyOld::Failed(_) => "failed",
+        }
+    }
 }
 
 /// The answer to [`Request::Link`].
@@ -346,6 +436,8 @@ pub enum LinkAnswer {
     /// port for each port that the task declares.
     #[n(5)]
     Ports(#[n(0)] BTreeMap<u16, u16>),
+    #[n(6)]
+    Count(#[n(0)] usize),
 }
 
 /// The answer to [`Request::Renew`].

@@ -1,4 +1,5 @@
 //! The two processes that carry the traffic of services, `discod links` and `discod ingress`, and the daemon's handles to them.
 
 pub mod ingress;
+pub mod life;
 pub mod links;

@@ -65,29 +65,28 @@ use disco_model::{
     runner::{NodeInfo, Renewal, Reply, Request},
 };
 use disco_os::{
-    digest::Digest as ProgramDigest,
-    helpers, process,
-    socket_path::SocketPath,
-    syscall,
+    helpers,
+    lock_file::{self, LockError},
+    process, resident, syscall,
     user::{User, Users},
 };
 use smol::{Async, Executor};
 use std::{
     collections::BTreeSet,
     convert::Infallible,
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File},
     io::{self, ErrorKind},
     net::Shutdown,
     os::{
         fd::OwnedFd,
         unix::{
-            fs::{OpenOptionsExt, PermissionsExt},
+            fs::PermissionsExt,
             net::{UnixListener, UnixStream},
         },
     },
     path::{Path, PathBuf},
     pin::pin,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::Duration,
 };
 
@@ -147,27 +146,22 @@ impl Prepared {
     /// The folder cannot be used, or the socket cannot be made.
     pub fn new(setting: Setting) -> io::Result<Option<Prepared>> {
         Tasks::open(setting.folder.clone(), None)?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(setting.folder.join("runner.lock"))?;
-        match lock.try_lock() {
-            Err(TryLockError::WouldBlock) => return Ok(None),
-            Err(TryLockError::Error(error)) => return Err(error),
-            Ok(()) => {}
-        }
+        let lock = match lock_file::lock(&setting.folder.join("runner.lock")) {
+            Ok(lock) => lock,
+            Err(LockError::Held { .. }) => return Ok(None),
+            Err(LockError::File(error)) => return Err(error),
+        };
         let path = setting.socket();
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
         if let Some(folder) = path.parent().filter(|folder| !folder.exists()) {
             fs::create_dir_all(folder)?;
             // Set the mode in a separate step, because mkdir(2) applies the process's umask.
             fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
         }
-        let listener = UnixListener::bind(SocketPath::of(&path)?.as_path())?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
-        if let Starter::ServiceManager { daemon, .. } = &setting.starter {
-            std::os::unix::fs::chown(&path, Some(daemon.identity.uid), Some(daemon.identity.gid))?;
-        }
+        let owner = match &setting.starter {
+            Starter::Daemon(_) => None,
+            Starter::ServiceManager { daemon, .. } => Some((daemon.identity.uid, daemon.identity.gid)),
+        };
+        let listener = resident::listen(&path, owner)?;
         Ok(Some(Prepared { setting, listener, lock, asker: None, former_output: Vec::new(), children: Vec::new() }))
     }
 
@@ -331,7 +325,7 @@ async fn serve(
             served
         }
         Ok(Some(Request::Program)) => {
-            let digest = helpers::unblock(own_digest).await;
+            let digest = helpers::unblock(resident::own_program).await;
             match digest {
                 Ok(digest) => disco_os::frame::send(&mut &*stream, &digest).await,
                 Err(error) => Err(error),
@@ -382,16 +376,6 @@ async fn with_used(keep: Vec<Digest>, messages: &Sender<Message>) -> BTreeSet<Di
     let tasks = tasks.recv().await.unwrap_or_default();
     let images = tasks.into_iter().filter_map(|task| task.image);
     keep.into_iter().chain(images.flat_map(|image| image.layers)).collect()
-}
-
-/// The SHA-256 of the running program.
-fn own_digest() -> io::Result<String> {
-    static OWN: OnceLock<String> = OnceLock::new();
-    if let Some(own) = OWN.get() {
-        return Ok(own.clone());
-    }
-    let own = ProgramDigest::of_file(Path::new("/proc/self/exe"))?;
-    Ok(OWN.get_or_init(|| own.as_str().to_owned()).clone())
 }
 
 /// Forwards a daemon's messages to the supervisor, until the connection closes.

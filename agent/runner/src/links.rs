@@ -5,10 +5,14 @@ use super::{container::link_rules, message::Message, probe, record::TaskFile};
 use async_channel::Sender;
 use disco_model::{
     link::link_address,
-    runner::{LinkAnswer, LinkRequest},
+    runner::{LinkAnswer, LinkRequest, Resident},
+    service::USER_INGRESS,
     task::TaskNumber,
 };
-use disco_os::{descriptor, frame, helpers, port_holder, resident, syscall};
+use disco_os::{
+    descriptor, frame, helpers, port_holder,
+    resident::{self, Home, Rank, compat::Inspected},
+};
 use futures_lite::AsyncReadExt;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use smol::Async;
@@ -17,7 +21,7 @@ use std::{
     net::{SocketAddr, SocketAddrV4},
     os::{
         fd::OwnedFd,
-        unix::{fs::MetadataExt, net::UnixStream, process::CommandExt},
+        unix::{fs::MetadataExt, net::UnixStream},
     },
     path::Path,
     time::Duration,
@@ -33,20 +37,29 @@ type Answered = (LinkAnswer, Option<OwnedFd>);
 /// `daemon`: the user id of the daemon.
 pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daemon: u32, messages: &Sender<Message>) -> io::Result<()> {
     let opens = if let LinkRequest::Open { task, .. } = request { Some(task) } else { None };
+    let mut listeners = Vec::new();
     let answered = match request {
-        LinkRequest::Begin { folder, runner } => helpers::unblock(move || begin(Path::new(&folder), &runner, daemon)).await,
+        LinkRequest::Begin { folder, runner } => begin(Resident::Links, Rank::Current, folder, runner, daemon).await,
+        LinkRequest::BeginIngress { folder } => begin(Resident::Ingress, Rank::Current, folder, String::new(), daemon).await,
+        LinkRequest::BeginSuccessor { role, folder, runner } => begin(role, Rank::Successor, folder, runner, daemon).await,
+        LinkRequest::ListenersOf { pid } => helpers::unblock(move || inspect(pid, daemon)?.listeners()).await.map(|found| {
+            listeners = found;
+            (LinkAnswer::Count(listeners.len()), None)
+        }),
+        LinkRequest::CountSockets { pid } => {
+            helpers::unblock(move || Ok((LinkAnswer::Count(inspect(pid, daemon)?.tcp_sockets()?.len()), None))).await
+        }
         LinkRequest::Open { task, ports, listen } => match record_of(task, messages).await {
             Some(task) => helpers::unblock(move || open(&task, &ports, listen)).await,
             None => Ok((LinkAnswer::Refused(format!("task {} does not run", task.0)), None)),
         },
         LinkRequest::Find { task } => Ok((address_of(record_of(task, messages).await), None)),
         LinkRequest::Listen { address } => helpers::unblock(move || listen(&address)).await,
-        LinkRequest::BeginIngress { folder } => helpers::unblock(move || begin_ingress(Path::new(&folder), daemon)).await,
         LinkRequest::Connect { task, port } => connect(task, port, messages).await,
     };
     let (answer, socket) = answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));
     frame::send(&mut &*stream, &answer).await?;
-    if let Some(socket) = socket {
+    for socket in socket.into_iter().chain(listeners) {
         descriptor::send(stream, socket).await?;
     }
     if let Some(task) = opens.filter(|_| !matches!(answer, LinkAnswer::Refused(_))) {
@@ -79,32 +92,19 @@ async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io:
     Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket.into())))
 }
 
-fn begin_ingress(folder: &Path, daemon: u32) -> io::Result<Answered> {
-    of_daemon(folder, daemon)?;
-    resident::start(Path::new("/proc/self/exe"), folder)?;
-    Ok((LinkAnswer::Done, None))
+async fn begin(role: Resident, rank: Rank, folder: String, runner: String, daemon: u32) -> io::Result<Answered> {
+    let start = move || {
+        if fs::metadata(&folder)?.uid() != daemon {
+            return Err(io::Error::other(format!("{folder} does not belong to the daemon")));
+        }
+        Home { folder: Path::new(&folder), role }.start(rank, Path::new("/proc/self/exe"), resident::own_program()?, Path::new(&runner))
+    };
+    helpers::unblock(start).await.map(|()| (LinkAnswer::Done, None))
 }
 
-fn of_daemon(folder: &Path, daemon: u32) -> io::Result<fs::Metadata> {
-    let about = fs::metadata(folder)?;
-    match about.uid() == daemon {
-        true => Ok(about),
-        false => Err(io::Error::other(format!("{} does not belong to the daemon", folder.display()))),
-    }
-}
-
-fn begin(folder: &Path, runner: &str, daemon: u32) -> io::Result<Answered> {
-    let about = of_daemon(folder, daemon)?;
-    let mut command = resident::links_command(Path::new("/proc/self/exe"), folder, Path::new(runner));
-    if syscall::effective_uid() != daemon {
-        // This also clears the child's supplementary groups.
-        command.uid(daemon).gid(about.gid());
-    }
-    let status = command.status()?;
-    if !status.success() {
-        return Err(io::Error::other(format!("`discod links` ended with {status}")));
-    }
-    Ok((LinkAnswer::Done, None))
+/// The daemon gets no socket that it could not have had anyway: the processes of these two users have all theirs from it.
+fn inspect(pid: u32, daemon: u32) -> io::Result<Inspected> {
+    Inspected::open(pid, &[daemon, USER_INGRESS])
 }
 
 fn open(task: &TaskFile, ports: &[(u8, u16)], listen: bool) -> io::Result<Answered> {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use disco_model::limits::SCRIPT_FRAME_BYTES_MAX;
+use disco_os::frame;
 
 /// Where a script's modules come from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,8 +135,7 @@ pub fn encode(frame: &impl Serialize) -> io::Result<Vec<u8>> {
             format!("a message may have at most {SCRIPT_FRAME_BYTES_MAX} bytes, not {size}"),
         ));
     }
-    let length = u32::try_from(size).expect("SCRIPT_FRAME_BYTES_MAX fits in 32 bits").to_le_bytes();
-    bytes[..4].copy_from_slice(&length);
+    bytes[..4].copy_from_slice(&frame::head(size)?);
     Ok(bytes)
 }
 
@@ -144,14 +144,7 @@ pub fn encode(frame: &impl Serialize) -> io::Result<Vec<u8>> {
 /// # Errors
 /// An error of the socket; `InvalidData` if the frame is too long or its text is not valid.
 pub fn read<F: DeserializeOwned>(mut from: impl Read) -> io::Result<Option<F>> {
-    let mut length = [0; 4];
-    match from.read_exact(&mut length) {
-        Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        other => other?,
-    }
-    let mut body = vec![0; body_length(length)?];
-    from.read_exact(&mut body)?;
-    decode(&body).map(Some)
+    frame::blocking::receive_bytes(&mut from, SCRIPT_FRAME_BYTES_MAX)?.as_deref().map(decode).transpose()
 }
 
 /// Collects bytes as they arrive, and decodes each complete frame. So a reader may be interrupted after any byte without losing data.
@@ -171,7 +164,7 @@ impl Decoder {
     /// As [`read`]. After an error the stream cannot be used any more.
     pub fn poll_frame<F: DeserializeOwned>(&mut self) -> io::Result<Option<F>> {
         let Some(length) = self.buffer.first_chunk::<4>() else { return Ok(None) };
-        let end = 4 + body_length(*length)?;
+        let end = 4 + frame::length(*length, SCRIPT_FRAME_BYTES_MAX)?;
         let Some(body) = self.buffer.get(4..end) else { return Ok(None) };
         let frame = decode(body)?;
         self.buffer.drain(..end);
@@ -179,14 +172,6 @@ impl Decoder {
         self.buffer.shrink_to(64 * 1024);
         Ok(Some(frame))
     }
-}
-
-fn body_length(length: [u8; 4]) -> io::Result<usize> {
-    let length = u32::from_le_bytes(length) as usize;
-    if length > SCRIPT_FRAME_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is too long")));
-    }
-    Ok(length)
 }
 
 fn decode<F: DeserializeOwned>(body: &[u8]) -> io::Result<F> {

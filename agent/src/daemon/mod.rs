@@ -8,11 +8,10 @@ pub mod detach;
 mod dns;
 mod error_text;
 mod forming;
+mod forwarder;
 mod image;
-mod ingress;
 mod join;
 mod keys;
-mod links;
 mod memory;
 mod origin;
 mod provide;
@@ -33,6 +32,7 @@ mod upgrade;
 
 use crate::drivers;
 use disco_core::logic::replica::Build;
+use disco_model::runner::Resident;
 use disco_runner::{
     archives::{fill, unpack},
     container,
@@ -53,8 +53,8 @@ pub fn main(build: Build) -> ExitCode {
         Some(argument) if argument == "__fill" => fill::main(arguments),
         Some(argument) if argument == "__copy" => child::main(arguments),
         Some(argument) if argument == "runner" => runner::main(arguments),
-        Some(argument) if argument == "links" => links::main(arguments),
-        Some(argument) if argument == "ingress" => ingress::main(),
+        Some(argument) if argument == "links" => forwarder::main(Resident::Links, arguments),
+        Some(argument) if argument == "ingress" => forwarder::main(Resident::Ingress, arguments),
         Some(argument) if argument == "__door" => relay::main(arguments.next()),
         _ => run::main(build),
     }

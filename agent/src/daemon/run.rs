@@ -384,12 +384,10 @@ fn begin(
     };
     let store = store::spawn(store, Box::new(completion)).map_err(|error| RunError::System("start the store's thread", error))?;
 
-    if program.store.trial().is_none() {
-        // An administrator may have replaced the program while the node was not running. In that case, the runner must switch to the new
-        // program, too.
-        let (runner, programs) = (runtime.runner.clone(), program.store.clone());
-        spawner.0.spawn(async move { runner.renew(&programs).await }).detach();
-    }
+    // An administrator may have replaced the program while the node was not running, or an earlier daemon may have left a renewal undone.
+    let replica_handle = handle.clone();
+    let report = move |old| replica_handle.report(Input::OldProcesses(old));
+    spawner.0.spawn(api.renewals.clone().run(runtime.runner.clone(), program.store.clone(), report)).detach();
     handle.report(Input::CertificateStatus(keys.trust.certificate_status()));
     let lists = config.seeds.iter().filter(|seed| seeds::is_list(seed)).cloned().collect();
     let background = [

@@ -222,7 +222,7 @@ impl ProgramStore {
     /// # Errors
     /// `NotFound`: this node does not have the program. `InvalidInput`: it does not run on this machine, or cannot read the
     /// log. Other errors: a file cannot be read or written.
-    pub fn try_next(&self, wanted: &Digest, within_s: u32, commands_needed: u32, returns: bool) -> io::Result<()> {
+    pub fn try_next(&self, wanted: &Digest, within_s: u32, commands_needed: u32, returns: bool) -> io::Result<About> {
         if std::process::id() == 1 {
             // Process 1 receives only signals for which it has a handler (signal(7), pid_namespaces(7)), so the trial's alarm could not
             // kill it.
@@ -247,7 +247,7 @@ impl ProgramStore {
             record.try_next(wanted.as_str(), within_s, self.0.commands_known, returns);
         })?;
         self.0.restarts.store(true, Ordering::Relaxed);
-        Ok(())
+        Ok(about)
     }
 
     /// Confirms that the running program works, which ends its trial.

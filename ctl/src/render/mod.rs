@@ -3,6 +3,7 @@
 
 pub mod json;
 pub mod metrics;
+pub mod old_processes;
 pub mod plan;
 pub mod projects;
 pub mod public;

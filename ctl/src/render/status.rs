@@ -32,7 +32,8 @@ pub fn blocks(status: &v1::Status, now_ms: u64, paint: Paint) -> Vec<String> {
         let lines = newest.map(|event| format!("  {}\n", event_line(event, now_ms, paint)));
         format!("{}\n{}", paint.bold("last events"), lines.collect::<String>())
     };
-    let notes: String = status.notes.iter().map(|note| format!("\n{}\n", plain(note))).collect();
+    let old = super::old_processes::lines(status.nodes.iter().map(|node| (node.name.as_str(), &node.old_processes[..])));
+    let notes: String = status.notes.iter().chain(&old).map(|note| format!("\n{}\n", plain(note))).collect();
     vec![
         headline(status, paint),
         block(true, &|| nodes(status, now_ms, paint)),

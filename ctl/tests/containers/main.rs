@@ -7,6 +7,7 @@ mod https;
 mod killed_node;
 mod linked;
 mod pushed;
+mod renewed;
 mod stacks;
 
 const DISCO: &str = env!("CARGO_BIN_EXE_disco");

@@ -19,6 +19,7 @@ use disco_model::{
     limits,
     node::{Role, TaskUsers},
     query::{Op, Peer, Principal, Query, Report},
+    runner::OldProcess,
     settings::{BelowMin, SettingsChange},
     volume::VolumeChange,
 };
@@ -142,7 +143,17 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         applied: request.applied,
         leads: request.leads,
         doubled: request.doubled,
+        old_processes: request.old_processes.iter().take(OLD_PROCESSES_MAX).filter_map(old_process).collect(),
     })
+}
+
+/// The leader keeps what each node reports about its old processes, so that must be small.
+const OLD_PROCESSES_MAX: usize = 16;
+const WHY_OLD_CHARS_MAX: usize = 300;
+
+/// `None`: it is from a newer release.
+pub fn old_process(old: &v1::OldProcess) -> Option<OldProcess> {
+    OldProcess::parse(&old.role, old.pid, &old.code, &old.why.chars().take(WHY_OLD_CHARS_MAX).collect::<String>())
 }
 
 /// Decodes a list of replicated records from the format that nodes exchange. Empty input decodes to an empty list.

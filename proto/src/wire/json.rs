@@ -91,7 +91,12 @@ pub fn node(node: &v1::Node) -> Value {
         "preference": some(&node.preference),
         "clock_ahead_ms": node.clock_ahead_ms,
         "task_users": some(&node.task_users),
+        "old_processes": node.old_processes.iter().map(old_process).collect::<Vec<_>>(),
     })
+}
+
+fn old_process(old: &v1::OldProcess) -> Value {
+    json!({ "role": old.role, "pid": (old.pid != 0).then_some(old.pid), "code": old.code, "why": some(&old.why) })
 }
 
 pub fn instance(instance: &v1::Instance) -> Value {

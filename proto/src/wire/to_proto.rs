@@ -20,6 +20,7 @@ use disco_model::{
     planned::PlannedChange,
     public::PublicName,
     query::{Peer, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
+    runner::{OldProcess, WhyOld},
     schedule::{Run, Schedule},
     service::{Rollout, single_of},
     task::{Exit, Orders, TaskRecord, TaskState},
@@ -110,6 +111,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         applied: report.applied,
         leads: report.leads,
         doubled: report.doubled,
+        old_processes: old_processes(&report.old_processes),
         tasks: codec::encode(&report.tasks),
         round_trip_ms: report.round_trip_ms,
         believes: report.certificate_status.newest_trusted_ca,
@@ -122,6 +124,14 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         labels: report.labels.clone().into_iter().collect(),
         unreached: report.unreached.clone(),
     }
+}
+
+pub fn old_processes(all: &[OldProcess]) -> Vec<v1::OldProcess> {
+    let out = |old: &OldProcess| {
+        let why = if let WhyOld::Failed(why) = &old.why { why.clone() } else { String::new() };
+        v1::OldProcess { role: old.role.name().into(), pid: old.pid, code: old.why.code().into(), why }
+    };
+    all.iter().map(out).collect()
 }
 
 pub fn peers(peers: Vec<Peer>) -> Vec<v1::PeerAddress> {
@@ -140,8 +150,9 @@ pub fn status(view: StatusView) -> v1::Status {
     let places: BTreeMap<_, _> = view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
     let shown = |record: NodeRecord| {
         let why = view.unreachable.get(&record.id);
+        let old_processes = view.old_processes.get(&record.id).map(|all| old_processes(all)).unwrap_or_default();
         let node = node(record, leader, &voters, &view.wrong_clocks, &view.task_users);
-        with_reach(node, why)
+        with_reach(v1::Node { old_processes, ..node }, why)
     };
     v1::Status {
         cluster: view.cluster_name,
@@ -357,6 +368,7 @@ fn node(
     let role = if votes { Role::Manager } else { Role::Worker };
     v1::Node {
         clock_ahead_ms: wrong_clocks.iter().find(|clock| clock.node == record.id).map_or(0, |clock| clock.ahead_ms),
+        old_processes: Vec::new(),
         task_users: task_users.get(&record.id).copied().unwrap_or_default().as_str().into(),
         id: record.id.to_string(),
         name: record.name,

@@ -54,7 +54,7 @@ pub fn tls(shared: &Shared) -> io::Result<TlsAcceptor> {
 }
 
 /// Accepts and serves connections on `listener`. `tls` is `None` for plain HTTP.
-pub async fn accept(shared: Arc<Shared>, listener: Async<TcpListener>, tls: Option<TlsAcceptor>) {
+pub async fn accept(shared: Arc<Shared>, listener: Arc<Async<TcpListener>>, tls: Option<TlsAcceptor>) {
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             async_io::Timer::after(ACCEPT_AGAIN).await;
@@ -104,9 +104,9 @@ async fn serve_http1(stream: Box<dyn Stream>, front: Front, leave: Receiver<()>)
 
 async fn serve_http2(stream: Box<dyn Stream>, front: Front, leave: Receiver<()>) {
     let visitor = front.visitor.clone();
-    let spawner = front.shared.spawner.clone();
+    let shared = front.shared.clone();
     let service = service_fn(move |request| Box::pin(front.clone().answer(request)));
-    let connection = http2::Builder::new(spawner)
+    let connection = http2::Builder::new(shared.spawner.clone())
         .timer(SmolTimer)
         .max_concurrent_streams(REQUESTS_PER_VISITOR_MAX)
         .max_header_list_size(REQUEST_HEAD_BYTES_MAX as u32)
@@ -117,7 +117,12 @@ async fn serve_http2(stream: Box<dyn Stream>, front: Front, leave: Receiver<()>)
         .keep_alive_timeout(HANDSHAKE)
         .serve_connection(HyperIo(stream), service);
     let mut connection = pin!(connection);
-    if must_leave(async { drop(connection.as_mut().await) }, &leave).await {
+    // GOAWAY tells the visitor which requests were taken, so it can send the others to the successor.
+    let retired = async {
+        shared.until_retired().await;
+        true
+    };
+    if or(must_leave(async { drop(connection.as_mut().await) }, &leave), retired).await {
         connection.as_mut().graceful_shutdown();
         or(async { drop(connection.await) }, visitor.until_idle()).await;
     }

@@ -1,6 +1,5 @@
-//! The daemon's supervisor for the process `discod ingress`, the HTTP proxy for visitors. The supervisor keeps the process running while
-//! the node serves public names. It sends the process the table of routes and certificates, the listening sockets, and a connection to the
-//! process `discod links`.
+//! The daemon's handle for the process `discod ingress`, the HTTP proxy for visitors. It sends the process the table of routes and
+//! certificates, the listening sockets, and a connection to the process `discod links`.
 
 use super::{
     messages::{Message, Seen},
@@ -8,30 +7,24 @@ use super::{
     requests::{Batch, Count, Wanted},
 };
 use crate::{
-    links,
-    links::{Links, Place},
+    life::{
+        self, Place,
+        keeper::{Charge, Keeper},
+    },
+    links::{self, Links},
 };
-use async_channel::{Receiver, Sender};
-use disco_model::{ingress::IngressTable, runner::LinkRequest};
-use disco_os::{
-    descriptor, frame, helpers,
-    resident::{SOCKET, start},
-    socket_path::SocketPath,
-};
-use futures_lite::{AsyncReadExt, FutureExt};
+use disco_model::{ingress::IngressTable, runner::Resident};
+use disco_os::{descriptor, frame};
 use minicbor::Decode;
 use proto::Spawner;
 use smol::Async;
 use std::{
-    future::pending,
-    io::{self, ErrorKind},
-    os::unix::net::UnixStream,
+    io,
+    os::{fd::AsFd, unix::net::UnixStream},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-/// How long to wait before restarting the process.
-const AGAIN: Duration = Duration::from_millis(500);
 /// How long to wait before trying again to reach the process `discod links`, which may still be starting.
 const LINKS_AGAIN: Duration = Duration::from_millis(100);
 /// How long to wait before trying again to open a port that is in use by another program.
@@ -48,38 +41,21 @@ pub struct Facts {
 
 #[derive(Clone)]
 pub struct Ingress {
-    place: Arc<Place>,
-    tables: Sender<IngressTable>,
-    facts: Arc<Mutex<Facts>>,
-}
-
-struct Supervisor {
-    place: Arc<Place>,
-    links: Links,
-    tables: Receiver<IngressTable>,
-    table: IngressTable,
-    facts: Arc<Mutex<Facts>>,
+    pub(crate) keeper: Arc<Keeper<Supplies>>,
 }
 
 impl Ingress {
     pub fn new(links: Links, spawner: &Spawner) -> Ingress {
-        let (tables, received) = async_channel::unbounded();
-        let facts = Arc::default();
-        let place = links.place();
-        let supervisor =
-            Supervisor { place: place.clone(), links, tables: received, table: IngressTable::default(), facts: Arc::clone(&facts) };
-        spawner.0.spawn(supervisor.run()).detach();
-        Ingress { place, tables, facts }
+        Ingress { keeper: Keeper::spawn(links.keeper.place.clone(), Supplies::default(), spawner) }
     }
 
     /// Replaces the table.
     pub fn set(&self, table: IngressTable) {
-        // Sending cannot fail, because the receiver lives as long as the executor.
-        let _ = self.tables.try_send(table);
+        self.keeper.set(table);
     }
 
     pub fn facts(&self) -> Facts {
-        lock(&self.facts).clone()
+        self.keeper.charge.facts().clone()
     }
 
     /// Returns recent visitor requests, which the process keeps in memory. The batch is empty if the process is not running, or is from an
@@ -94,135 +70,81 @@ impl Ingress {
     }
 
     async fn ask<T: for<'b> Decode<'b, ()>>(&self, question: Message) -> Option<T> {
-        let stream = connect(&self.place).await.ok()?;
-        frame::send(&mut &stream, &question).await.ok()?;
-        frame::receive(&mut &stream).await.ok()?
+        life::ask(&self.keeper.place.connect(Resident::Ingress).await.ok()?, &question).await.ok()
     }
 }
 
-fn lock(facts: &Mutex<Facts>) -> MutexGuard<'_, Facts> {
-    facts.lock().unwrap_or_else(PoisonError::into_inner)
-}
+#[derive(Default)]
+pub(crate) struct Supplies(Mutex<Facts>);
 
-async fn connect(place: &Place) -> io::Result<Async<UnixStream>> {
-    Async::<UnixStream>::connect(SocketPath::of(&place.folder.join(SOCKET))?.as_path()).await
-}
-
-impl Supervisor {
-    async fn run(mut self) {
-        loop {
-            while self.table.routes.is_empty() {
-                *lock(&self.facts) = Facts::default();
-                match self.tables.recv().await {
-                    Ok(next) => self.table = next,
-                    Err(_) => return,
-                }
-                // A process that was started before the daemon restarted may still use an older table. Send it the empty table, so that it
-                // exits.
-                if self.table.routes.is_empty()
-                    && let Ok(stream) = connect(&self.place).await
-                {
-                    let _ = frame::send(&mut &stream, &Message::Table(IngressTable::default())).await;
-                }
-            }
-            if let Err(error) = self.talk().await {
-                self.learn(Facts { problem: Some(format!("cannot run the process for visitors: {error}")), ..Facts::default() });
-            }
-            async_io::Timer::after(AGAIN).await;
-        }
+impl Supplies {
+    fn facts(&self) -> MutexGuard<'_, Facts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stores the facts, so that they can be shown to users. Logs each problem once, when it begins.
     fn learn(&self, facts: Facts) {
-        let mut known = lock(&self.facts);
+        let mut known = self.facts();
         if let Some(problem) = facts.problem.as_ref().filter(|_| known.problem != facts.problem) {
             log::error!("{problem}");
         }
         *known = facts;
     }
+}
 
-    async fn start(&self) -> io::Result<()> {
-        let folder = self.place.folder.clone();
-        if self.place.is_service {
-            let begin = LinkRequest::BeginIngress { folder: folder.to_string_lossy().into_owned() };
-            return links::ask(&self.place.runner, begin).await.map(drop);
-        }
-        // Use /proc/self/exe, not the program's path: the file at that path may have been replaced.
-        helpers::unblock(move || start("/proc/self/exe".as_ref(), &folder)).await
+impl Charge for Supplies {
+    const ROLE: Resident = Resident::Ingress;
+    type Table = IngressTable;
+
+    fn is_empty(table: &IngressTable) -> bool {
+        table.routes.is_empty()
     }
 
-    /// Sends the process each new table and any sockets that it lacks. Returns when the process ends or when there are no public services
-    /// left.
-    async fn talk(&mut self) -> io::Result<()> {
-        let stream = match connect(&self.place).await {
-            Ok(stream) => stream,
-            Err(_) => {
-                self.start().await?;
-                connect(&self.place).await?
-            }
-        };
-        loop {
-            while let Ok(newer) = self.tables.try_recv() {
-                self.table = newer;
-            }
-            frame::send(&mut &stream, &Message::Table(self.table.clone())).await?;
-            if self.table.routes.is_empty() {
-                return Ok(());
-            }
-            let again = self.provide(&stream).await?;
-            let next = async { self.tables.recv().await.ok().map(Some) };
-            // The process sends nothing at this point, so the read returns only when the connection closes. That happens when the process
-            // exits, or when it has lost its connection to `discod links`.
-            let ended = async {
-                let _ = (&stream).read(&mut [0]).await;
-                None
-            };
-            let timer = async {
-                match again {
-                    Some(pause) => drop(async_io::Timer::after(pause).await),
-                    None => pending().await,
-                }
-                Some(None)
-            };
-            match next.or(ended).or(timer).await {
-                Some(Some(next)) => self.table = next,
-                Some(None) => {}
-                None => return Ok(()),
-            }
-        }
+    fn lacks_process(&self, error: Option<io::Error>) {
+        self.learn(Facts { problem: error.map(|error| format!("cannot run the process for visitors: {error}")), ..Facts::default() });
     }
 
-    /// Sends the process the sockets that it does not have yet. If a socket cannot be opened now, returns how long to wait before the next
-    /// try.
-    async fn provide(&self, stream: &Async<UnixStream>) -> io::Result<Option<Duration>> {
-        frame::send(&mut &*stream, &Message::Look).await?;
-        let seen: Seen = frame::receive(&mut &*stream).await?.ok_or(ErrorKind::UnexpectedEof)?;
+    /// Also sends the sockets that the process does not have yet. It closes the connection when it has lost the one to `discod links`, and so
+    /// gets a new one.
+    async fn feed(&self, place: &Place, table: &IngressTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
+        frame::send(&mut &*to, &Message::Table(table.clone())).await?;
+        if table.routes.is_empty() {
+            self.learn(Facts::default());
+            return Ok(None);
+        }
+        let seen: Seen = life::ask(to, &Message::Look).await?;
         let (mut again, mut facts) = (None, Facts { http: seen.http, https: seen.https, problem: None });
         // Open the HTTPS port only if there is a certificate. Without one, every handshake would fail.
-        for (secure, is_wanted) in [(false, true), (true, !self.table.certificates.is_empty())] {
+        for (secure, is_wanted) in [(false, true), (true, !table.certificates.is_empty())] {
             let known = if secure { &mut facts.https } else { &mut facts.http };
             if known.is_some() || !is_wanted {
                 continue;
             }
-            match ports::open(&self.place, secure).await {
+            match ports::open(place, secure).await {
                 Ok(socket) => {
                     *known = Some(socket.local_addr()?.to_string());
-                    frame::send(&mut &*stream, &Message::Listener { secure }).await?;
-                    descriptor::send(stream, socket).await?;
+                    give_listener(to, secure, socket).await?;
                 }
                 Err(error) => (again, facts.problem) = (Some(PORT_AGAIN), Some(error.to_string())),
             }
         }
         self.learn(facts);
         if !seen.has_links {
-            match self.links.for_visitors().await {
-                Ok(links) => {
-                    frame::send(&mut &*stream, &Message::Links).await?;
-                    descriptor::send(stream, links).await?;
-                }
+            match links::for_visitors(place).await {
+                Ok(links) => give_links(to, links).await?,
                 Err(_) => again = Some(LINKS_AGAIN),
             }
         }
         Ok(again)
     }
+}
+
+pub(crate) async fn give_listener(to: &Async<UnixStream>, secure: bool, socket: impl AsFd) -> io::Result<()> {
+    frame::send(&mut &*to, &Message::Listener { secure }).await?;
+    descriptor::send(to, socket).await
+}
+
+pub(crate) async fn give_links(to: &Async<UnixStream>, links: UnixStream) -> io::Result<()> {
+    frame::send(&mut &*to, &Message::Links).await?;
+    descriptor::send(to, links).await
 }

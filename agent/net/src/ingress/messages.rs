@@ -27,6 +27,15 @@ pub enum Message {
     /// Asks how many requests there were. The process answers with a list of [`super::Count`] and closes the connection.
     #[n(5)]
     Counts,
+    /// A successor has the listening sockets. The process closes them, and exits when its last visitor has left.
+    #[n(6)]
+    Retire,
+    /// The answer is [`crate::life::About`].
+    #[n(16)]
+    About,
+    /// Asks for duplicates of the listening sockets.
+    #[n(17)]
+    Listeners,
 }
 
 /// The sockets that the process has received from the daemon. The daemon has to ask, because it may have restarted since it sent them.

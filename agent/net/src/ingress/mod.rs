@@ -29,5 +29,7 @@ mod upload;
 mod visitors;
 
 pub use handle::{Facts, Ingress};
+pub(crate) use handle::{give_links, give_listener};
 pub use messages::{Message, Seen};
+pub(crate) use ports::listen;
 pub use requests::{Answered, Batch, Count, Wanted};

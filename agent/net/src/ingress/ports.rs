@@ -23,14 +23,14 @@ const HTTPS: Ports = (443, 8843..8863);
 pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
     let (usual, others) = if secure { HTTPS } else { HTTP };
     let addresses = addresses(&place.host);
-    let failure = match listen(place, &addresses, usual).await {
+    let failure = match listen(place, &addresses, usual, port_holder::explain).await {
         Ok(socket) => return Ok(socket),
         Err(error) => error,
     };
     let is_local = addresses.iter().any(IpAddr::is_loopback);
     if is_local || !place.is_service && failure.kind() == ErrorKind::PermissionDenied {
         for port in others {
-            if let Ok(socket) = listen(place, &addresses, port).await {
+            if let Ok(socket) = listen(place, &addresses, port, |error, _| error).await {
                 return Ok(socket);
             }
         }
@@ -48,7 +48,13 @@ fn addresses(host: &str) -> Vec<IpAddr> {
     }
 }
 
-async fn listen(place: &Place, addresses: &[IpAddr], port: u16) -> io::Result<TcpListener> {
+/// Opens the port at the first of the addresses that works. `explain` makes the error of one from bind(2) and the port.
+pub(crate) async fn listen(
+    place: &Place,
+    addresses: &[IpAddr],
+    port: u16,
+    explain: fn(io::Error, u16) -> io::Error,
+) -> io::Result<TcpListener> {
     let mut last = io::Error::from(ErrorKind::AddrNotAvailable);
     for address in addresses {
         let address = SocketAddr::new(*address, port);
@@ -62,7 +68,7 @@ async fn listen(place: &Place, addresses: &[IpAddr], port: u16) -> io::Result<Tc
                     Err(refused) => refused,
                 }
             }
-            Err(error) => port_holder::explain(error, port),
+            Err(error) => explain(error, port),
         };
         // Do not try the remaining addresses. A program that occupies the port usually occupies it at all addresses.
         if last.kind() == ErrorKind::AddrInUse {

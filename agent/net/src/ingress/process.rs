@@ -6,24 +6,18 @@ use super::{
     shared::Shared,
     table::Table,
 };
+use crate::life::{self, About};
 use disco_model::service::USER_INGRESS;
-use disco_os::{descriptor, frame, syscall};
+use disco_os::{descriptor, frame, resident::Life, syscall};
 use futures_lite::{FutureExt, future::block_on};
 use futures_rustls::TlsAcceptor;
 use proto::Spawner;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use smol::{Async, Task};
 use std::{
-    fs::File,
     io::{self, ErrorKind},
-    net::{SocketAddr, TcpListener},
-    os::{
-        fd::AsFd,
-        unix::{
-            fs::MetadataExt,
-            net::{UnixListener, UnixStream},
-        },
-    },
+    net::TcpListener,
+    os::unix::net::{UnixListener, UnixStream},
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
@@ -40,56 +34,40 @@ const DATA_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// If memory runs out, the kernel ends this process before the tasks and the daemon.
 const OOM_SCORE: i32 = 500;
 
-/// The state of the process after its setup. The process has no threads yet at this point, so it can still fork.
-pub struct Prepared {
-    /// The socket to which the daemon connects.
-    listener: UnixListener,
-    /// This process exits when this file is deleted.
-    life: File,
+/// Call this before the first thread starts.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn drop_privileges() -> io::Result<()> {
+    // Set the OOM score before changing the user, because afterwards only root may write the score.
+    if let Err(error) = syscall::set_oom_score(OOM_SCORE) {
+        eprintln!("warning: the kernel may end other processes before this one if memory runs out: {error}");
+    }
+    if syscall::effective_uid() == 0 {
+        match syscall::become_user(USER_INGRESS) {
+            // In a user namespace, that user may not exist. This is harmless: root there is an ordinary user of the machine.
+            Err(error) if error.kind() == ErrorKind::InvalidInput => {}
+            done => done?,
+        }
+    }
+    Ok(rustix::thread::set_no_new_privs(true)?)
 }
 
-impl Prepared {
-    /// Takes the descriptors that `runner::ingress::start` has passed to this process, and drops root privileges.
-    ///
-    /// # Errors
-    /// The process was not started by that function, or cannot drop its privileges.
-    pub fn take() -> io::Result<Prepared> {
-        let socket = syscall::take_descriptor_3().ok_or_else(|| io::Error::other("this process must be started by the daemon"))?;
-        let life = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-        // Set the OOM score before changing the user, because afterwards only root may write the score.
-        if let Err(error) = syscall::set_oom_score(OOM_SCORE) {
-            eprintln!("warning: the kernel may end other processes before this one if memory runs out: {error}");
-        }
-        if syscall::effective_uid() == 0 {
-            match syscall::become_user(USER_INGRESS) {
-                // In a user namespace, that user may not exist. This is harmless: root there is an ordinary user of the machine.
-                Err(error) if error.kind() == ErrorKind::InvalidInput => {}
-                done => done?,
-            }
-        }
-        rustix::thread::set_no_new_privs(true)?;
-        Ok(Prepared { listener: socket.into(), life })
+/// Runs until the node no longer serves any public names, or a successor serves them.
+///
+/// # Errors
+/// The socket fails.
+pub fn run(Life { listener, permit, program }: Life) -> io::Result<()> {
+    if let Err(error) = setrlimit(Resource::Data, Rlimit { current: Some(DATA_BYTES_MAX), maximum: Some(DATA_BYTES_MAX) }) {
+        log::warn!("cannot limit the memory of this process: {error}");
     }
-
-    /// Runs until the node no longer serves any public names.
-    ///
-    /// # Errors
-    /// The socket fails.
-    pub fn run(self) -> io::Result<()> {
-        if let Err(error) = setrlimit(Resource::Data, Rlimit { current: Some(DATA_BYTES_MAX), maximum: Some(DATA_BYTES_MAX) }) {
-            log::warn!("cannot limit the memory of this process: {error}");
-        }
-        self.listener.set_nonblocking(true)?;
-        let daemon = Async::new_nonblocking(self.listener)?;
-        let executor = Arc::new(smol::Executor::new());
-        let shared = Arc::new(Shared::new(Spawner(executor.clone())));
-        let sockets = Arc::new(VisitorSockets { tls: tls(&shared)?, open: Mutex::default() });
-        let serving = executor.spawn(accept_daemon(shared.clone(), sockets.clone(), daemon));
-        let is_ours = || self.life.metadata().is_ok_and(|about| about.nlink() > 0);
-        block_on(executor.run(until_unneeded(&shared, is_ours)));
-        drop(serving);
-        Ok(())
-    }
+    let executor = Arc::new(smol::Executor::new());
+    let shared = Arc::new(Shared::new(Spawner(executor.clone()), program));
+    let sockets = Arc::new(VisitorSockets { tls: tls(&shared)?, open: Mutex::default() });
+    let serving = executor.spawn(accept_daemon(shared.clone(), sockets, Async::new(listener)?));
+    block_on(executor.run(until_unneeded(&shared, || permit.holds())));
+    drop(serving);
+    Ok(())
 }
 
 /// The sockets at which visitors arrive: for HTTP, and for HTTPS.
@@ -98,7 +76,7 @@ struct VisitorSockets {
     open: Mutex<[Option<VisitorSocket>; 2]>,
 }
 
-type VisitorSocket = (SocketAddr, Task<()>);
+type VisitorSocket = (Arc<Async<TcpListener>>, Task<()>);
 
 impl VisitorSockets {
     fn open(&self) -> MutexGuard<'_, [Option<VisitorSocket>; 2]> {
@@ -106,7 +84,7 @@ impl VisitorSockets {
     }
 
     fn address(&self, secure: bool) -> Option<String> {
-        self.open()[usize::from(secure)].as_ref().map(|(address, _)| address.to_string())
+        self.open()[usize::from(secure)].as_ref().and_then(|(socket, _)| Some(socket.get_ref().local_addr().ok()?.to_string()))
     }
 }
 
@@ -122,7 +100,7 @@ async fn until_unneeded(shared: &Shared, is_ours: impl Fn() -> bool) {
             syscall::give_back_memory();
         }
         (visitors, was_quiet) = (now, is_quiet);
-        let is_needed = !shared.live.now().is_empty() || now > 0 || begun.elapsed() < FIRST_TABLE;
+        let is_needed = now > 0 || !shared.is_retired() && (!shared.live.now().is_empty() || begun.elapsed() < FIRST_TABLE);
         if !is_needed || !is_ours() {
             return;
         }
@@ -169,6 +147,7 @@ async fn serve_daemon(shared: &Arc<Shared>, sockets: &VisitorSockets, stream: As
             Message::Links => {
                 let links = UnixStream::from(descriptor::receive(&stream).await?);
                 shared.links.set(Async::new(links)?, &shared.spawner);
+                shared.tasks.forget_connections();
             }
             Message::Listener { secure } => {
                 let socket = TcpListener::from(descriptor::receive(&stream).await?);
@@ -176,8 +155,21 @@ async fn serve_daemon(shared: &Arc<Shared>, sockets: &VisitorSockets, stream: As
                 if secure {
                     shared.secure_port.store(address.port(), Relaxed);
                 }
-                let accepting = accept(shared.clone(), Async::new(socket)?, secure.then(|| sockets.tls.clone()));
-                sockets.open()[usize::from(secure)] = Some((address, shared.spawner.0.spawn(accepting)));
+                let socket = Arc::new(Async::new(socket)?);
+                let accepting = accept(shared.clone(), socket.clone(), secure.then(|| sockets.tls.clone()));
+                sockets.open()[usize::from(secure)] = Some((socket, shared.spawner.0.spawn(accepting)));
+            }
+            Message::Retire => {
+                *sockets.open() = [None, None];
+                shared.retire();
+            }
+            Message::About => {
+                let about = About { pid: std::process::id(), program: shared.program.clone(), is_ready: !shared.live.now().is_empty() };
+                return frame::send(&mut &stream, &about).await;
+            }
+            Message::Listeners => {
+                let open: Vec<_> = sockets.open().iter().flatten().map(|(socket, _)| socket.clone()).collect();
+                life::send_listeners(&stream, &open).await?;
             }
             Message::Look => {
                 let seen = Seen { has_links: shared.links.is_there(), http: sockets.address(false), https: sockets.address(true) };

@@ -54,7 +54,12 @@ impl Front {
     /// This function never fails. Errors become HTTP responses.
     pub async fn answer(self, request: Request<Incoming>) -> Result<Response<Reply>, Infallible> {
         let mut running = None;
-        let answer = self.pass(request, &mut running).await.unwrap_or_else(|refusal| *refusal);
+        let is_http1 = request.version() < Version::HTTP_2;
+        let mut answer = self.pass(request, &mut running).await.unwrap_or_else(|refusal| *refusal);
+        // Send the visitor to the successor. Closing an idle connection instead would break a request that is on its way.
+        if is_http1 && self.shared.is_retired() && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+            answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
         if let Some(running) = running {
             running.answer(answer.status());
         }

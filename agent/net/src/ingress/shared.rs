@@ -1,6 +1,7 @@
 //! What all connections of the process `discod ingress` share.
 
 use super::{links::Links, logins::Logins, requests::Requests, table::Live, tasks::Tasks, visitors::Visitors};
+use async_channel::{Receiver, Sender};
 use proto::Spawner;
 use std::sync::{
     Arc,
@@ -17,14 +18,41 @@ pub struct Shared {
     pub spawner: Spawner,
     /// The port for HTTPS. 0: none is open yet.
     pub secure_port: AtomicU16,
+    /// The SHA-256 of this process's program.
+    pub program: String,
+    /// Carries no message. It is closed when a successor has taken over.
+    serving: (Sender<()>, Receiver<()>),
 }
 
 impl Shared {
-    pub fn new(spawner: Spawner) -> Shared {
+    pub fn new(spawner: Spawner, program: String) -> Shared {
         let links = Arc::new(Links::default());
         let tasks = Tasks::new(links.clone(), spawner.clone());
         let (live, visitors, logins) = (Arc::default(), Visitors::new(), Logins::default());
-        Shared { live, visitors, links, tasks, logins, requests: Arc::default(), spawner, secure_port: AtomicU16::new(0) }
+        Shared {
+            live,
+            visitors,
+            links,
+            tasks,
+            logins,
+            requests: Arc::default(),
+            spawner,
+            secure_port: AtomicU16::new(0),
+            program,
+            serving: async_channel::bounded(1),
+        }
+    }
+
+    pub fn retire(&self) {
+        self.serving.0.close();
+    }
+
+    pub fn is_retired(&self) -> bool {
+        self.serving.0.is_closed()
+    }
+
+    pub async fn until_retired(&self) {
+        let _ = self.serving.1.recv().await;
     }
 
     /// The base URL at which visitors reach `host` over HTTPS.

@@ -52,6 +52,8 @@ struct Known {
     /// The number of requests in progress at each task.
     busy: BTreeMap<TaskNumber, usize>,
     kept: BTreeMap<Target, Vec<(Instant, SendRequest<Outgoing>)>>,
+    /// Counts the calls of `forget_connections`.
+    epoch: u64,
 }
 
 /// Represents a request in progress at a task. It is counted in `Known::busy`, and holds the connection to the task.
@@ -59,6 +61,8 @@ pub struct Lease {
     tasks: Arc<Tasks>,
     target: Target,
     sender: Option<SendRequest<Outgoing>>,
+    /// `Known::epoch` before the connection was chosen.
+    epoch: u64,
 }
 
 /// Why there is no answer.
@@ -94,6 +98,13 @@ impl Tasks {
             !kept.is_empty()
         });
         !known.kept.is_empty()
+    }
+
+    /// Uses none of today's connections for a further request. They may lead through a `discod links` that waits for their end.
+    pub fn forget_connections(&self) {
+        let mut known = self.known();
+        known.kept.clear();
+        known.epoch += 1;
     }
 
     /// Sends the request to a task of the route's service.
@@ -144,10 +155,11 @@ impl Tasks {
 
     async fn connect(self: &Arc<Tasks>, route: &Route) -> io::Result<(SendRequest<Outgoing>, Lease)> {
         let wanted = self.choose(&route.tasks);
+        let epoch = self.known().epoch;
         let target = (route.service.clone(), route.port, wanted);
         while let Some((since, mut sender)) = self.take_kept(&target) {
             if since.elapsed() < KEPT_FOR && matches!(with_timeout(SETTLE, sender.ready()).await, Some(Ok(()))) {
-                return Ok((sender, Lease::new(self, target)));
+                return Ok((sender, Lease::new(self, target, epoch)));
             }
         }
         let (visited, stream) = self.find(&Visit { target: route.service.clone(), port: route.port, wanted }).await?;
@@ -165,7 +177,7 @@ impl Tasks {
             }
         };
         self.spawner.0.spawn(running).detach();
-        Ok((sender, Lease::new(self, (route.service.clone(), route.port, task))))
+        Ok((sender, Lease::new(self, (route.service.clone(), route.port, task), epoch)))
     }
 
     async fn find(&self, visit: &Visit) -> io::Result<(Visited, Box<dyn Stream>)> {
@@ -197,11 +209,11 @@ impl Tasks {
 }
 
 impl Lease {
-    fn new(tasks: &Arc<Tasks>, target: Target) -> Lease {
+    fn new(tasks: &Arc<Tasks>, target: Target, epoch: u64) -> Lease {
         if let Some(task) = target.2 {
             *tasks.known().busy.entry(task).or_default() += 1;
         }
-        Lease { tasks: tasks.clone(), target, sender: None }
+        Lease { tasks: tasks.clone(), target, sender: None, epoch }
     }
 
     fn with(mut self, sender: SendRequest<Outgoing>) -> Lease {
@@ -218,6 +230,9 @@ impl Lease {
     pub fn give_back(mut self) {
         let Some(sender) = self.sender.take().filter(|sender| !sender.is_closed()) else { return };
         let mut known = self.tasks.known();
+        if known.epoch != self.epoch {
+            return;
+        }
         let kept = known.kept.entry(self.target.clone()).or_default();
         if kept.len() < TASK_CONNECTIONS_KEPT {
             kept.push((Instant::now(), sender));

@@ -126,7 +126,9 @@ pub async fn connect_upstream(
         }
         // If the calling task has only just started, the other node may not know about it yet and may refuse its connections. So retry
         // after a refusal, for up to `TABLES_DIFFER`.
-        if !has_task || last.kind() != ErrorKind::ConnectionRefused || begun.elapsed() >= TABLES_DIFFER {
+        let was_refused = last.kind() == ErrorKind::ConnectionRefused && begun.elapsed() < TABLES_DIFFER;
+        let awaits_offer = shared.succession.is_young() && begun.elapsed() < PATIENCE;
+        if !has_task || !(was_refused || awaits_offer) {
             failed(&last.to_string(), true);
             return Err(last);
         }

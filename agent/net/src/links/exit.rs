@@ -104,7 +104,15 @@ pub async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
     let endpoint = endpoint.ok_or_else(missing)?;
     let port = *endpoint.ports.get(&open.port).ok_or_else(missing)?;
     let port = if endpoint.own_network {
-        match runner::ask(&shared.runner, LinkRequest::Find { task: open.task }).await? {
+        let find = || runner::ask(&shared.runner, LinkRequest::Find { task: open.task });
+        let found = match find().await {
+            // The runner drops its connections when it changes its program.
+            Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
+                find().await
+            }
+            found => found,
+        };
+        match found? {
             (LinkAnswer::Address(address), _) => {
                 let address: IpAddr = address.parse().map_err(io::Error::other)?;
                 return within(CONNECT, dial_container(SocketAddr::new(address, port))).await;

@@ -8,7 +8,7 @@ use disco_model::{
     runner::{LinkAnswer, LinkRequest},
     task::TaskNumber,
 };
-use disco_os::syscall::ProcessHandle;
+use disco_os::syscall::{self, ProcessHandle};
 use futures_lite::FutureExt;
 use rustix::net::sockopt;
 use smol::{Async, Task};
@@ -102,6 +102,12 @@ impl Listeners {
                 opened
             }
             (LinkAnswer::Socket { pid, started }, Some(socket)) => {
+                // The predecessor has a socket of its own here. The connections that wait there would be reset when it closes that.
+                if shared.succession.is_young()
+                    && let Err(error) = syscall::prefer_second_listener(&socket)
+                {
+                    log::warn!("connections of task {} may break while this process takes over: {error}", task.0);
+                }
                 let accepting = accept_redirected(shared.clone(), socket, task, process(pid, started)?);
                 let accepting = shared.executor.spawn(accepting);
                 self.tasks.insert(task, Opened::OwnNetwork { ports: wanted, accepting });
@@ -174,8 +180,16 @@ fn public_address(host: &str) -> IpAddr {
     }
 }
 
+async fn listen(shared: &Shared, address: SocketAddr) -> io::Result<Rc<Async<TcpListener>>> {
+    let listener = match shared.succession.take_inherited(address) {
+        Some(inherited) => Async::new(inherited)?,
+        None => bind(shared, address).await?,
+    };
+    Ok(shared.succession.keep(listener))
+}
+
 /// Opens a port. If this process lacks the permission, as it may for ports below 1024, it asks the runner to open the port.
-async fn listen(shared: &Shared, address: SocketAddr) -> io::Result<Async<TcpListener>> {
+async fn bind(shared: &Shared, address: SocketAddr) -> io::Result<Async<TcpListener>> {
     match Async::<TcpListener>::bind(address) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
         bound => return bound,
@@ -207,7 +221,7 @@ async fn accept_redirected(shared: Rc<Shared>, socket: OwnedFd, task: TaskNumber
     accept.or(until_ended(shared.clone(), process)).await;
 }
 
-async fn accept_all(shared: Rc<Shared>, listener: Async<TcpListener>, service: String, target: String, port: u16) {
+async fn accept_all(shared: Rc<Shared>, listener: Rc<Async<TcpListener>>, service: String, target: String, port: u16) {
     loop {
         let caller = accept_one(&listener).await;
         let (serving, service, target) = (shared.clone(), service.clone(), target.clone());

@@ -19,6 +19,18 @@ pub enum Message {
     /// From now on, the process `discod ingress` sends [`Visit`] messages on this connection to request connections to tasks.
     #[n(3)]
     Visits,
+    /// This process is a successor. The daemon sends this before the first table.
+    #[n(4)]
+    Succeed,
+    /// A listening socket of the predecessor follows. The process uses it if its first table asks for that address.
+    #[n(5)]
+    Listener,
+    /// The answer is [`crate::life::About`].
+    #[n(16)]
+    About,
+    /// Asks for duplicates of the sockets that listen at addresses of the node.
+    #[n(17)]
+    Listeners,
 }
 
 /// Asks for a connection to a task of a public service. The socket for the answer is sent just before this message

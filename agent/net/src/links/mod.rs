@@ -27,12 +27,15 @@ pub mod process;
 mod relay;
 mod runner;
 mod shared;
+mod succession;
 mod visits;
 
+pub use crate::life::Place;
 pub use facts::LinkFacts;
-pub use handle::{Links, Place};
+pub use handle::Links;
 pub use messages::{Visit, Visited};
-pub use runner::ask;
 
-/// The process's socket in the daemon's data dir.
-const SOCKET: &str = "links.sock";
+pub(crate) use carrier::within;
+pub(crate) use handle::{for_visitors, give_table, without_duties};
+pub(crate) use messages::Message;
+pub(crate) use runner::{ask, begin};

@@ -1,27 +1,24 @@
 //! The main loop of the process `discod links`, which forwards connections between services.
 
 use super::{
-    SOCKET, exit,
+    exit,
     listeners::Listeners,
     messages::{Message, Setting},
     offers::Offers,
     shared::Shared,
     visits,
 };
+use crate::life::{self, About};
 use async_channel::Receiver;
 use disco_model::{ids::NodeId, link::LinkTable};
-use disco_os::{descriptor, frame, socket_path::SocketPath, syscall};
+use disco_os::{descriptor, frame, resident::Life, syscall};
 use futures_lite::{FutureExt, future::block_on};
 use smol::Async;
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
-    io::{self, ErrorKind},
+    io,
     net::TcpStream,
-    os::unix::{
-        fs::{MetadataExt, OpenOptionsExt, PermissionsExt},
-        net::{UnixListener, UnixStream},
-    },
-    path::PathBuf,
+    os::unix::net::{UnixListener, UnixStream},
+    path::{Path, PathBuf},
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -34,64 +31,30 @@ const LOOK: Duration = Duration::from_secs(5);
 /// How long the process waits after its start for the daemon's first table of links. If no table arrives, the process exits.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
 
-/// The state of the process after it has created its socket. The process has no threads yet at this point, so it can still fork.
-pub struct Prepared {
-    folder: PathBuf,
-    runner: PathBuf,
-    listener: UnixListener,
-    /// As long as this process keeps the lock, no other `discod links` process serves the same node.
-    _lock: File,
+/// Runs until the node has neither links nor open connections. `folder` is the daemon's data dir, and `runner` is the runner's socket.
+///
+/// # Errors
+/// The socket fails.
+pub fn run(Life { listener, permit, program }: Life, folder: &Path, runner: PathBuf) -> io::Result<()> {
+    let nothing = Setting { node: NodeId(0), host: String::new(), table: LinkTable::default() };
+    let (changed, changes) = async_channel::bounded(1);
+    let shared = Rc::new(Shared::new(nothing, folder, runner, changed));
+    let serving = shared.executor.spawn(accept(shared.clone(), program.into(), Async::new(listener)?));
+    block_on(shared.executor.run(follow(&shared, &changes, || permit.holds())));
+    drop(serving);
+    Ok(())
 }
 
-impl Prepared {
-    /// `folder` is the daemon's data dir, and `runner` is the runner's socket. Returns `None` if another process already serves this node.
-    ///
-    /// # Errors
-    /// The folder cannot be used.
-    pub fn new(folder: PathBuf, runner: PathBuf) -> io::Result<Option<Prepared>> {
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(folder.join("links.lock"))?;
-        match lock.try_lock() {
-            Err(TryLockError::WouldBlock) => return Ok(None),
-            Err(TryLockError::Error(error)) => return Err(error),
-            Ok(()) => {}
-        }
-        let path = folder.join(SOCKET);
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let listener = UnixListener::bind(SocketPath::of(&path)?.as_path())?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
-        Ok(Some(Prepared { folder, runner, listener, _lock: lock }))
-    }
-
-    /// Runs until the node has neither links nor open connections.
-    ///
-    /// # Errors
-    /// The socket fails.
-    pub fn run(self) -> io::Result<()> {
-        let path = self.folder.join(SOCKET);
-        let inode = fs::metadata(&path)?.ino();
-        let nothing = Setting { node: NodeId(0), host: String::new(), table: LinkTable::default() };
-        let (changed, changes) = async_channel::bounded(1);
-        let shared = Rc::new(Shared::new(nothing, &self.folder, self.runner, changed));
-        self.listener.set_nonblocking(true)?;
-        let listener = Async::new_nonblocking(self.listener)?;
-        let serving = shared.executor.spawn(accept(shared.clone(), listener));
-        let is_ours = || fs::metadata(&path).is_ok_and(|about| about.ino() == inode);
-        block_on(shared.executor.run(follow(&shared, &changes, is_ours)));
-        drop(serving);
-        Ok(())
-    }
-}
-
-/// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or when another process has
-/// deleted or replaced this process's socket file.
+/// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or no longer permitted.
 async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
     let (begun, mut listeners, mut offers, mut pause) = (Instant::now(), Listeners::default(), Offers::default(), AGAIN_FIRST);
     loop {
         offers.follow(shared);
+        let has_table = !shared.setting().table.is_empty();
         let again = listeners.follow(shared).await;
+        if has_table {
+            shared.succession.has_followed_table(again);
+        }
         let wait = if again { pause } else { LOOK };
         pause = if again { (pause * 2).min(AGAIN_MAX) } else { AGAIN_FIRST };
         let timer = async {
@@ -114,11 +77,11 @@ async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() 
     }
 }
 
-async fn accept(shared: Rc<Shared>, listener: Async<UnixListener>) {
+async fn accept(shared: Rc<Shared>, program: Rc<str>, listener: Async<UnixListener>) {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let serving = serve(shared.clone(), stream);
+                let serving = serve(shared.clone(), program.clone(), stream);
                 shared.executor.spawn(async move { drop(serving.await) }).detach();
             }
             Err(_) => drop(async_io::Timer::after(AGAIN_MAX).await),
@@ -127,7 +90,7 @@ async fn accept(shared: Rc<Shared>, listener: Async<UnixListener>) {
 }
 
 /// Serves one connection from the daemon.
-async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> {
+async fn serve(shared: Rc<Shared>, program: Rc<str>, stream: Async<UnixStream>) -> io::Result<()> {
     while let Some(message) = frame::receive(&mut &stream).await? {
         match message {
             Message::Table(setting) => {
@@ -148,6 +111,13 @@ async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> 
                 }
                 return Ok(());
             }
+            Message::Succeed => shared.succession.begin(),
+            Message::Listener => shared.succession.inherit(descriptor::receive(&stream).await?.into()),
+            Message::About => {
+                let about = About { pid: std::process::id(), program: (*program).to_owned(), is_ready: shared.succession.is_ready() };
+                frame::send(&mut &stream, &about).await?;
+            }
+            Message::Listeners => life::send_listeners(&stream, &shared.succession.listeners()).await?,
             Message::Visits => return Box::pin(visits::serve(shared, stream)).await,
             Message::Facts => {
                 let facts = shared.facts.borrow_mut().list(&shared.setting().table);

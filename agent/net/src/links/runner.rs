@@ -1,7 +1,7 @@
 //! Asks the runner to perform operations that need more privileges than this process has.
 
 use disco_model::runner::{LinkAnswer, LinkRequest, Request};
-use disco_os::{descriptor, frame, socket_path::SocketPath};
+use disco_os::{descriptor, frame, resident};
 use smol::Async;
 use std::{
     io::{self, ErrorKind},
@@ -22,7 +22,7 @@ pub async fn ask(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer,
 /// # Errors
 /// As [`ask`].
 pub async fn begin(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>, Async<UnixStream>)> {
-    let stream = Async::<UnixStream>::connect(SocketPath::of(runner)?.as_path()).await?;
+    let stream = resident::connect(runner).await?;
     frame::send(&mut &stream, &Request::Link(request)).await?;
     match frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)? {
         LinkAnswer::Refused(why) => Err(io::Error::other(why)),

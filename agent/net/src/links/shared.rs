@@ -1,6 +1,6 @@
 //! The state that all connections of the process `discod links` share. A single thread serves all connections.
 
-use super::{buffers::Buffers, carrier::Carrier, facts::Facts, keys::Keys, messages::Setting};
+use super::{buffers::Buffers, carrier::Carrier, facts::Facts, keys::Keys, messages::Setting, succession::Succession};
 use async_channel::Sender;
 use disco_model::{ids::NodeId, limits::LINK_CONNECTIONS_MAX, link::PublishedPort};
 use smol::{LocalExecutor, Task};
@@ -35,6 +35,7 @@ pub struct Shared {
     changed: Sender<()>,
     pub buffers: RefCell<Buffers>,
     pub keys: Keys,
+    pub succession: Succession,
     pub executor: LocalExecutor<'static>,
     pub facts: RefCell<Facts>,
     /// The public ports that are open, each with the async task that accepts its connections.
@@ -60,6 +61,7 @@ impl Shared {
             changed,
             buffers: RefCell::default(),
             keys: Keys::new(folder),
+            succession: Succession::default(),
             executor: LocalExecutor::new(),
             facts: RefCell::default(),
             published: RefCell::default(),
@@ -83,6 +85,10 @@ impl Shared {
     /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
     pub fn follow(&self, setting: Setting) {
         self.published.borrow_mut().retain(|port, _| setting.table.published.contains(port));
+        if setting.table.is_empty() {
+            // A node whose offered carrier is closed offers a new one, which a successor gets.
+            self.kept.take();
+        }
         *self.setting.borrow_mut() = Rc::new(setting);
         self.has_changed();
     }

@@ -1,6 +1,7 @@
 //! The same messages, for processes without async code.
 
-use disco_model::{codec, runner::MESSAGE_BYTES_MAX};
+use super::{decode, framed, length};
+use disco_model::runner::MESSAGE_BYTES_MAX;
 use minicbor::{Decode, Encode};
 use std::io::{self, ErrorKind, Read, Write};
 
@@ -9,9 +10,7 @@ use std::io::{self, ErrorKind, Read, Write};
 /// # Errors
 /// The connection broke.
 pub fn send<T: Encode<()>>(stream: &mut impl Write, message: &T) -> io::Result<()> {
-    let bytes = codec::encode(message);
-    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes();
-    stream.write_all(&[&length[..], &bytes].concat())
+    stream.write_all(&framed(message)?)
 }
 
 /// Receives one message. `None`: the connection has ended.
@@ -19,16 +18,28 @@ pub fn send<T: Encode<()>>(stream: &mut impl Write, message: &T) -> io::Result<(
 /// # Errors
 /// The connection broke, or the message is too long or malformed.
 pub fn receive<T: for<'b> Decode<'b, ()>>(stream: &mut impl Read) -> io::Result<Option<T>> {
-    let mut length = [0; 4];
-    match stream.read_exact(&mut length) {
+    receive_up_to(stream, MESSAGE_BYTES_MAX)
+}
+
+/// Like `receive`, with another limit for the length.
+///
+/// # Errors
+/// As [`receive`].
+pub fn receive_up_to<T: for<'b> Decode<'b, ()>>(stream: &mut impl Read, bytes_max: usize) -> io::Result<Option<T>> {
+    receive_bytes(stream, bytes_max)?.as_deref().map(decode).transpose()
+}
+
+/// Like `receive_up_to`, without decoding the message.
+///
+/// # Errors
+/// The connection broke, or the message is too long.
+pub fn receive_bytes(stream: &mut impl Read, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
+    let mut head = [0; 4];
+    match stream.read_exact(&mut head) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    let length = u32::from_le_bytes(length) as usize;
-    if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long")));
-    }
-    let mut bytes = vec![0; length];
+    let mut bytes = vec![0; length(head, bytes_max)?];
     stream.read_exact(&mut bytes)?;
-    codec::decode(&bytes).map(Some).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
+    Ok(Some(bytes))
 }

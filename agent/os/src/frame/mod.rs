@@ -1,4 +1,4 @@
-//! Messages between the processes of a node: CBOR, preceded by a four-byte length.
+//! Messages between the processes of a node. Each is preceded by its length: four bytes, little endian. It is CBOR, except for scripts.
 
 pub mod blocking;
 
@@ -21,8 +21,30 @@ pub async fn send<T: Encode<()>>(stream: &mut (impl AsyncWrite + Unpin), message
 /// The message is 4 GiB or larger.
 pub fn framed(message: &impl Encode<()>) -> io::Result<Vec<u8>> {
     let bytes = codec::encode(message);
-    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes();
-    Ok([&length[..], &bytes].concat())
+    Ok([&head(bytes.len())?[..], &bytes].concat())
+}
+
+/// The bytes that precede a message of this length.
+///
+/// # Errors
+/// The message is 4 GiB or larger.
+pub fn head(length: usize) -> io::Result<[u8; 4]> {
+    Ok(u32::try_from(length).map_err(io::Error::other)?.to_le_bytes())
+}
+
+/// The length of the message that follows `head`.
+///
+/// # Errors
+/// It is above `bytes_max`.
+pub fn length(head: [u8; 4], bytes_max: usize) -> io::Result<usize> {
+    match u32::from_le_bytes(head) as usize {
+        length if length > bytes_max => Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long"))),
+        length => Ok(length),
+    }
+}
+
+fn decode<T: for<'b> Decode<'b, ()>>(bytes: &[u8]) -> io::Result<T> {
+    codec::decode(bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
 }
 
 /// Receives one message; `None` at the end of the connection. Do not drop the future before it is done: the part of the message that it has
@@ -31,8 +53,7 @@ pub fn framed(message: &impl Encode<()>) -> io::Result<Vec<u8>> {
 /// # Errors
 /// The connection broke, or the message is too long or malformed.
 pub async fn receive<T: for<'b> Decode<'b, ()>>(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<T>> {
-    let Some(bytes) = receive_bytes(stream).await? else { return Ok(None) };
-    codec::decode(&bytes).map(Some).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
+    receive_bytes(stream).await?.as_deref().map(decode).transpose()
 }
 
 /// Like `receive`, without decoding the message.
@@ -40,16 +61,12 @@ pub async fn receive<T: for<'b> Decode<'b, ()>>(stream: &mut (impl AsyncRead + U
 /// # Errors
 /// The connection broke, or the message is too long.
 pub async fn receive_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
-    let mut length = [0; 4];
-    match stream.read_exact(&mut length).await {
+    let mut head = [0; 4];
+    match stream.read_exact(&mut head).await {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    let length = u32::from_le_bytes(length) as usize;
-    if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long")));
-    }
-    let mut bytes = vec![0; length];
+    let mut bytes = vec![0; length(head, MESSAGE_BYTES_MAX)?];
     stream.read_exact(&mut bytes).await?;
     Ok(Some(bytes))
 }

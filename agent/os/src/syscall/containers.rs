@@ -98,6 +98,20 @@ pub fn avoid_gateways(socket: impl AsFd) -> io::Result<()> {
         .map(drop)
 }
 
+/// Gives all new connections of a port that two sockets share (`SO_REUSEPORT`) to the one that began to listen later. When only one socket
+/// is left, that one gets them (`SO_ATTACH_REUSEPORT_CBPF` in socket(7)).
+///
+/// # Errors
+/// As setsockopt(2).
+pub fn prefer_second_listener(socket: impl AsFd) -> io::Result<()> {
+    const SO_ATTACH_REUSEPORT_CBPF: libc::c_int = 51;
+    let mut second = [Instruction { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k: 1 }];
+    let program = libc::sock_fprog { len: 1, filter: second.as_mut_ptr() };
+    let (socket, length) = (socket.as_fd().as_raw_fd(), size_of::<libc::sock_fprog>() as libc::socklen_t);
+    // SAFETY: the kernel reads `program` and its one instruction, and copies them.
+    check(unsafe { libc::setsockopt(socket, libc::SOL_SOCKET, SO_ATTACH_REUSEPORT_CBPF, (&raw const program).cast(), length) }).map(drop)
+}
+
 /// Resets inherited settings that a new program does not expect: ignored signals, blocked signals and the umask.
 pub fn set_defaults() {
     reset_signals();

@@ -1,4 +1,4 @@
-//! The messages from the runner to `discod __container`: four bytes with the length, then the message.
+//! The messages from the runner to `discod __container`.
 //!
 //! `discod __container` is the runner's child process that builds or enters a container. The runner sends it one [`Errand`]. For a new
 //! container, the runner later sends one more byte, which lets the program start. It sends this byte once the task's record is on the disk
@@ -7,12 +7,12 @@
 
 use super::plan::{Plan, Process};
 use async_io::Timer;
-use disco_model::codec;
+use disco_os::frame;
 use futures_lite::{AsyncReadExt, FutureExt};
 use minicbor::{Decode, Encode};
 use smol::Async;
 use std::{
-    io::{self, ErrorKind, Read, Write},
+    io::{self, ErrorKind},
     os::unix::net::UnixStream,
     time::Duration,
 };
@@ -83,23 +83,13 @@ pub struct RelayPort {
 }
 
 pub fn send(mut to: &UnixStream, errand: &Errand) -> io::Result<()> {
-    let bytes = codec::encode(errand);
-    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-    to.write_all(&[&length.to_ne_bytes()[..], &bytes].concat())
+    frame::blocking::send(&mut to, errand)
 }
 
 /// # Errors
 /// The runner is gone.
 pub fn receive(mut from: &UnixStream) -> io::Result<Errand> {
-    let mut length = [0; 4];
-    from.read_exact(&mut length)?;
-    let length = u32::from_ne_bytes(length) as usize;
-    if length > ERRAND_BYTES_MAX {
-        return Err(ErrorKind::InvalidData.into());
-    }
-    let mut bytes = vec![0; length];
-    from.read_exact(&mut bytes)?;
-    codec::decode(&bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
+    frame::blocking::receive_up_to(&mut from, ERRAND_BYTES_MAX)?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }
 
 /// The child sends this byte when the container's files are complete. No error message begins with it.

@@ -30,12 +30,18 @@ use self::{
     throttle::Throttle,
 };
 use crate::drivers::{
-    artifacts::Artifacts, images::Images, inbox::ReplicaHandle, peers::Peers, programs::ProgramStore, runtime::exec::RunnerHandle,
+    artifacts::Artifacts,
+    images::Images,
+    inbox::ReplicaHandle,
+    peers::Peers,
+    programs::ProgramStore,
+    runtime::{exec::RunnerHandle, residents::Renewals},
 };
 use disco_model::{
     ids::NodeId,
     limits::{ARTIFACT_FETCHES_MAX, IMAGE_FILES_SENT_MAX, TUNNELS_MAX},
 };
+use disco_net::life::Residents;
 use disco_net::{ingress::Ingress, links::Links};
 use disco_pki::{CallerVerifier, PkiError, Trust};
 use disco_runner::task_logs::Logs;
@@ -59,6 +65,7 @@ pub struct Api {
     images: Arc<Images>,
     links: Links,
     ingress: Ingress,
+    pub renewals: Arc<Renewals>,
     /// Limits the number of `disco forward` connections.
     tunnels: Arc<smol::lock::Semaphore>,
     /// Limits how many image files are sent at once.
@@ -95,6 +102,7 @@ impl Api {
             logs,
             runner,
             images,
+            renewals: Arc::new(Renewals::new(Residents::new(links.clone(), ingress.clone()))),
             links,
             ingress,
             tunnels: Arc::new(smol::lock::Semaphore::new(TUNNELS_MAX)),

@@ -11,6 +11,7 @@ use disco_model::{
     io::Input,
     limits::PROGRAM_BYTES_MAX,
     query::{Answer, MemberView, Principal, Query, Request as Ask, StatusView, View},
+    runner::{OldProcess, WhyOld},
 };
 use disco_os::{digest::Digest, helpers};
 use futures_lite::future::or;
@@ -19,6 +20,7 @@ use proto::{
     wire::{
         from_proto,
         refusal::{code_of, into_status, invalid, refuse, wrong_reply},
+        to_proto,
     },
 };
 use std::{io, time::Duration};
@@ -116,7 +118,11 @@ impl Api {
     /// program is not on trial. `busy_upgrading`: another program is on trial. `internal`: the disk failed.
     pub(super) async fn program_here(&self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
         let follows = match asked.step.as_str() {
-            "look" => None,
+            "look" => {
+                // Root may just have renewed the runner.
+                self.renewals.wake();
+                None
+            }
             "try" => self.try_program(asked).await?,
             // The node has already confirmed this program. The client must be repeating the request because it did not get the first
             // answer.
@@ -138,7 +144,7 @@ impl Api {
         let is_confirmed = matches!(follows, Some(Input::Confirmed));
         follows.into_iter().for_each(|input| self.replica.report(input));
         if is_confirmed {
-            self.runner.renew(&self.programs).await;
+            self.renewals.wake();
         }
         reply
     }
@@ -161,7 +167,9 @@ impl Api {
             let program = crate::drivers::programs::short(&trial.program).to_owned();
             return Err(refuse("busy_upgrading", format!("program {program} is on trial on this node; one upgrade at a time")));
         }
-        self.change_programs(move |programs| programs.try_next(&wanted, asked.within_s, asked.commands_needed, asked.returns)).await?;
+        let next =
+            self.change_programs(move |programs| programs.try_next(&wanted, asked.within_s, asked.commands_needed, asked.returns)).await?;
+        self.renewals.prepare_for(next.commands_known).await;
         Ok(Some(Input::Restart))
     }
 
@@ -172,7 +180,10 @@ impl Api {
         }
     }
 
-    async fn change_programs(&self, act: impl FnOnce(&ProgramStore) -> io::Result<()> + Send + 'static) -> Result<(), Status> {
+    async fn change_programs<T: Send + 'static>(
+        &self,
+        act: impl FnOnce(&ProgramStore) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Status> {
         let programs = self.programs.clone();
         helpers::unblock(move || act(&programs)).await.map_err(refused)
     }
@@ -183,7 +194,14 @@ impl Api {
         let record = self.programs.record();
         let returned = record.returned.unwrap_or_default();
         let (checked_index, checked_digest) = member.checked.unwrap_or_default();
+        let (old, runner) = (self.renewals.old(), self.runner.program_of_service().await.unwrap_or_default());
+        let is_next = |old: &OldProcess| match old.why {
+            WhyOld::NeedsRoot | WhyOld::FollowsRunner => runner == own.as_str(),
+            _ => old.why == WhyOld::Pending,
+        };
         Ok(v1::ProgramReply {
+            is_renewing: Some(old.as_ref().is_none_or(|old| old.iter().any(is_next))),
+            old_processes: to_proto::old_processes(&old.unwrap_or_default()),
             on_trial: self.programs.trial().is_some(),
             sha256: own.as_str().to_owned(),
             version: VERSION.to_owned(),
@@ -195,7 +213,7 @@ impl Api {
             checked_index,
             checked_digest,
             manager_has: false,
-            runner: self.runner.program_of_service().await.unwrap_or_default(),
+            runner,
         })
     }
 

@@ -1,18 +1,10 @@
 //! Connects to the runner, and starts it if it is not running.
 
 use super::Place;
-use disco_model::ids::NodeId;
-use disco_os::{
-    helpers,
-    socket_path::SocketPath,
-    syscall::{ChildSetup, prepare_child},
-};
+use disco_model::{ids::NodeId, runner::Resident};
+use disco_os::{helpers, resident, syscall::ChildSetup};
 use smol::Async;
-use std::{
-    io,
-    os::unix::{net::UnixStream, process::CommandExt},
-    process::{Command, Stdio},
-};
+use std::{io, os::unix::net::UnixStream};
 
 /// Connects to the runner. If the runner is not running, starts it first, unless the service manager is responsible for starting it.
 ///
@@ -20,37 +12,13 @@ use std::{
 /// The runner cannot be started, or does not listen.
 pub async fn connect(place: &Place, node: NodeId) -> io::Result<Async<UnixStream>> {
     let socket = place.socket();
-    if place.service.is_some() {
-        return Async::<UnixStream>::connect(SocketPath::of(&socket)?.as_path()).await;
+    match resident::connect(&socket).await {
+        Err(_) if place.service.is_none() => {}
+        connected => return connected,
     }
-    if let Ok(path) = SocketPath::of(&socket)
-        && let Ok(stream) = Async::<UnixStream>::connect(path.as_path()).await
-    {
-        return Ok(stream);
-    }
-    let place = place.clone();
-    let started = helpers::unblock(move || {
-        let mut command = Command::new(&place.program);
-        // The name that `ps` shows.
-        command.arg0("discod");
-        prepare_child(&mut command, ChildSetup::default());
-        // The runner continues in the background. The command itself exits as soon as the new runner listens on its socket, or when it
-        // finds that another runner is already listening.
-        command
-            .arg("runner")
-            .arg("--folder")
-            .arg(&place.tasks)
-            .arg("--logs")
-            .arg(&place.logs)
-            .arg("--node")
-            .arg(node.to_string())
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .status()
-    });
-    let status = started.await?;
-    if !status.success() {
-        return Err(io::Error::other(format!("`discod runner` ended with {status}")));
-    }
-    Async::<UnixStream>::connect(SocketPath::of(&socket)?.as_path()).await
+    let mut command = resident::command(&place.program, Resident::Runner, ChildSetup::default());
+    command.arg("--folder").arg(&place.tasks).arg("--logs").arg(&place.logs).arg("--node").arg(node.to_string());
+    // The command exits as soon as the new runner listens on its socket, or when it finds that another runner is already listening.
+    helpers::unblock(move || resident::launch(command, Resident::Runner)).await?;
+    resident::connect(&socket).await
 }

@@ -1,13 +1,12 @@
 //! Opens a separate connection to the runner for a single request. The requests are: run a program in a task's environment (`disco exec`),
-//! get the memory and processor time of tasks (`disco top`), work on a volume, and replace the runner's program (`disco upgrade`).
+//! get the memory and processor time of tasks (`disco top`), work on a volume, and name the runner's program (`disco upgrade`).
 
 use super::{Place, connect::connect, renew};
-use crate::drivers::programs::ProgramStore;
 use disco_model::{
     limits::EXECS_MAX,
     runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, Request, Usage, VolumeAnswer, VolumeWork},
 };
-use disco_os::{frame, socket_path::SocketPath};
+use disco_os::{frame, resident};
 use futures_lite::AsyncWriteExt;
 use smol::{
     Async,
@@ -57,7 +56,7 @@ impl RunnerHandle {
     /// `InvalidInput`: the program cannot run, and the message tells the user why. Other errors: the runner does not answer.
     pub async fn start(&self, order: ExecOrder, user: Option<String>) -> io::Result<Option<ExecConnection>> {
         let Some(place) = self.places.try_acquire_arc() else { return Ok(None) };
-        let stream = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await?;
+        let stream = resident::connect(&self.runner).await?;
         let has_user = user.is_some();
         let request = match user {
             Some(user) => Request::ExecAs { order, user },
@@ -79,7 +78,7 @@ impl RunnerHandle {
     /// # Errors
     /// The runner does not answer.
     pub async fn usage(&self) -> io::Result<Usage> {
-        let Ok(stream) = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await else {
+        let Ok(stream) = resident::connect(&self.runner).await else {
             return Ok(Usage { tasks: Vec::new() });
         };
         frame::send(&mut &stream, &Request::Usage).await?;
@@ -96,7 +95,7 @@ impl RunnerHandle {
     pub async fn volume(&self, name: String, number: u64, work: VolumeWork, size: Option<u64>) -> io::Result<VolumeConnection> {
         // A runner without tasks may have exited, so start it if necessary.
         let _runner = connect(&self.place, self.node.node).await?;
-        let stream = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await?;
+        let stream = resident::connect(&self.runner).await?;
         let device = self.node.volumes_device.clone();
         frame::send(&mut &stream, &Request::Volume { cluster: self.node.cluster, name, number, work, size, device }).await?;
         Ok(VolumeConnection(stream))
@@ -120,8 +119,7 @@ impl VolumeConnection {
     /// # Errors
     /// The runner or its child is gone.
     pub async fn write_message(&self, message: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(message.len()).map_err(io::Error::other)?.to_le_bytes();
-        (&self.0).write_all(&length).await?;
+        (&self.0).write_all(&frame::head(message.len())?).await?;
         (&self.0).write_all(message).await
     }
 
@@ -150,16 +148,9 @@ impl VolumeConnection {
 }
 
 impl RunnerHandle {
-    /// Asks the runner to switch to the program that this process runs. Does nothing if the service manager started the runner, because
-    /// then only root may replace its program. After a failure, the runner keeps its old program, and this process can still work with it.
-    pub async fn renew(&self, programs: &ProgramStore) {
-        if self.is_service {
-            return;
-        }
-        let programs = programs.clone();
-        if let Err(error) = renew::renew(&self.runner, move || programs.own()).await {
-            log::warn!("the process that runs the tasks keeps its program: {error}");
-        }
+    /// Whether the service manager started the runner. Then only root may replace its program.
+    pub fn is_service(&self) -> bool {
+        self.is_service
     }
 
     /// If the service manager started the runner, returns the SHA-256 of the runner's program, in hex. Only root may replace the program of

@@ -6,6 +6,7 @@ pub mod exec;
 mod fetches;
 mod old_logs;
 pub mod renew;
+pub mod residents;
 
 use self::{client::Client, exec::RunnerHandle, fetches::Fetches};
 use crate::drivers::images::Images;

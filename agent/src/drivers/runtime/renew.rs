@@ -1,7 +1,7 @@
 //! Asks the runner to replace its own program while the tasks keep running. See `runner::renewal`.
 
 use disco_model::runner::{Renewal, Request};
-use disco_os::{digest::Digest, frame, helpers, socket_path::SocketPath};
+use disco_os::{digest::Digest, frame, helpers, resident};
 use futures_lite::FutureExt;
 use smol::Async;
 use std::{
@@ -59,8 +59,8 @@ pub async fn program_of(socket: &Path) -> io::Result<Option<String>> {
 }
 
 async fn connect(socket: &Path) -> io::Result<Option<Async<UnixStream>>> {
-    match Async::<UnixStream>::connect(SocketPath::of(socket)?.as_path()).await {
-        Err(error) if [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind()) => Ok(None),
+    match resident::connect(socket).await {
+        Err(error) if resident::is_absent(&error) => Ok(None),
         connected => connected.map(Some),
     }
 }

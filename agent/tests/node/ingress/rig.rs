@@ -5,6 +5,7 @@ use super::task::Task;
 use disco_model::{
     ingress::{IngressTable, Route, ServedCertificate},
     public::PublicName,
+    runner::Resident,
     secret::SecretValue,
     task::TaskNumber,
 };
@@ -14,7 +15,7 @@ use disco_net::{
 };
 use disco_os::{
     descriptor, frame,
-    resident::{SOCKET, start},
+    resident::{Home, Rank},
 };
 use futures_lite::future::block_on;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, pki_types::ServerName};
@@ -50,8 +51,9 @@ impl<S: Read + Write> Stream for S {}
 impl Rig {
     pub fn new() -> Rig {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        start(Path::new(env!("CARGO_BIN_EXE_discod")), folder.path()).expect("the process starts");
-        let daemon = UnixStream::connect(folder.path().join(SOCKET)).expect("the process listens");
+        let home = Home { folder: folder.path(), role: Resident::Ingress };
+        home.start(Rank::Current, Path::new(env!("CARGO_BIN_EXE_discod")), "program", Path::new("")).expect("the process starts");
+        let daemon = UnixStream::connect(home.current()).expect("the process listens");
         let names = ["example.org", "www.example.org", "closed.example.org"].map(str::to_owned);
         let key = rcgen::KeyPair::generate().expect("ring makes keys");
         let signed =
@@ -95,7 +97,7 @@ impl Rig {
 
     /// Sends a query on a separate connection, as the daemon does, and returns the answer.
     fn ask<T: for<'b> minicbor::Decode<'b, ()>>(&self, question: &Message) -> T {
-        let stream = UnixStream::connect(self.folder.path().join(SOCKET)).expect("the process listens");
+        let stream = UnixStream::connect(self.folder.path().join("ingress.sock")).expect("the process listens");
         let stream = Async::new(stream).expect("a socket can be asynchronous");
         block_on(frame::send(&mut &stream, question)).expect("the process listens");
         block_on(frame::receive(&mut &stream)).expect("the process answers").expect("the process runs")

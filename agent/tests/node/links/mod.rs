@@ -254,6 +254,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         certificate_status: Default::default(),
         wall_ms: 0,
         task_users: Default::default(),
+        old_processes: Vec::new(),
         time_zone: String::new(),
         name: String::new(),
         labels: Default::default(),

@@ -94,6 +94,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         volume_sizes: Default::default(),
         disks: Default::default(),
         task_users: Default::default(),
+        old_processes: Default::default(),
         unreachable: Default::default(),
         images: vec![],
         certificates: vec![],

@@ -5,9 +5,10 @@
 //! nodes keep their current program. After an interruption, run the command again to resume.
 //!
 //! On machines where Disco is installed as a system service, the runner (the process that runs the tasks) belongs to root. The runner's
-//! program is replaced at the end (`runner.rs`).
+//! program is replaced at the end (`runner.rs`). The nodes renew their other processes themselves (`residents.rs`).
 
 mod node;
+mod residents;
 mod runner;
 
 use super::session::ClusterSession;
@@ -67,6 +68,7 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     // node down at that time.
     seen.sort_by_key(|(_, runs)| !runs.on_trial);
     let mut ended = 0;
+    let mut reached: Vec<(&v1::Node, bool)> = seen.iter().map(|(node, runs)| (*node, runs.is_renewing.is_some())).collect();
     let mut wanted = Vec::new();
     let befores: Vec<String> = seen.iter().map(|(_, runs)| runs.before.clone()).collect();
     for (node, runs) in seen {
@@ -124,6 +126,8 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
         programs.tell_launches(&mut session).await?;
     }
     runner::renew(&mut session, &progress, wanted).await?;
+    reached.retain(|(node, _)| !skipped.contains(&node.name));
+    residents::await_renewal(&mut session.client, &progress, &reached).await;
     let lost: Vec<&str> = status.nodes.iter().filter(|node| node.state == "lost").map(|node| node.name.as_str()).collect();
     if !lost.is_empty() {
         progress.line(format!("not upgraded, because they do not answer: {}; run the same command later", lost.join(", ")));

@@ -4,6 +4,7 @@
 //! Raft members get messages from the leader, so they normally send no reports. All other nodes, and members without contact to a leader,
 //! send a report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
 
+use super::old_processes::OldProcesses;
 use super::{
     Config, Replica,
     moved::Moved,
@@ -62,6 +63,7 @@ pub(super) struct Contact {
     round_trip_ms: Option<u32>,
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
+    pub(super) old_processes: OldProcesses,
 }
 
 /// A node counts as unreachable for this long after a failure to reach it.
@@ -249,6 +251,7 @@ impl Replica {
             self.contact.leader = leader;
             // An answer that lists no managers contains no orders: it only names the leader.
             if !managers.is_empty() {
+                self.contact.old_processes.handle_answer();
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
                     self.monitors.moved.hear_leaders_address(leader, &address, &self.state, &self.seat);
@@ -287,6 +290,7 @@ impl Replica {
                     && self.leader_address().is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
                 let has_news = has_no_state
                     || must_warn
+                    || self.contact.old_processes.is_news(consensus.term())
                     || own_update(&self.state, &self.config).is_some()
                     || own_description(&self.state, &self.config) != Description::default()
                     || self.trust.certificate_status_update(&self.state, &self.config).is_some();
@@ -322,6 +326,7 @@ impl Replica {
             applied: self.tasks.newest_index(self.applied.index()),
             leads: self.leading.is_some(),
             doubled: false,
+            old_processes: self.contact.old_processes.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
         };
         let try_in_order = if report.leads {
             Vec::new()

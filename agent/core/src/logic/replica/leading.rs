@@ -27,6 +27,7 @@ use disco_model::{
     instance::{InstanceDesired, InstanceState},
     io::{Effect, Level, Provided, ProviderCall},
     node::{NodeRecord, NodeState, TaskUsers},
+    runner::OldProcess,
     volume::VolumeChange,
 };
 use std::collections::BTreeMap;
@@ -56,6 +57,8 @@ pub(super) struct Leading {
     pub(super) allowances: Allowances,
     /// Nodes that are configured with labels that their token does not allow, each with the reason as text.
     pub(super) refused_labels: BTreeMap<NodeId, String>,
+    /// What the other nodes have reported; no list is empty.
+    pub(super) old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
     /// Commands that other modules asked for. The next plan proposes them.
     queued: Vec<Command>,
     pub(super) notices: Notices,
@@ -79,6 +82,7 @@ impl Leading {
             set_back_at,
             allowances: Allowances::default(),
             refused_labels: BTreeMap::new(),
+            old_processes: BTreeMap::new(),
             queued: Vec::new(),
             notices: Notices::new(config.timings.notice_after_ms),
         }

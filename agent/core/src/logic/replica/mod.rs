@@ -47,6 +47,7 @@ mod leases;
 mod moved;
 mod notify;
 mod old_data;
+mod old_processes;
 mod outbox;
 mod propose;
 mod reads;
@@ -267,6 +268,7 @@ impl Replica {
             Input::Doubled(by) => self.handle_doubled(by),
             Input::Seeds(more) => self.config.seeds.extend(more),
             Input::CertificateStatus(certificate_status) => self.handle_certificate_status(certificate_status),
+            Input::OldProcesses(list) => self.contact.old_processes.set(list),
             Input::Removed => self.tasks.handle_removed(self.now.mono),
             Input::Shutdown => self.handle_shutdown(),
             Input::Restart => self.stop_within(0),

@@ -106,6 +106,9 @@ impl Replica {
             volume_sizes: self.state.volume_sizes(),
             disks: self.state.volumes.as_ref().map(|volumes| volumes.disks.clone()).unwrap_or_default(),
             task_users: self.with_plan_input(|input| input.observed.task_users().clone()).unwrap_or_default(),
+            old_processes: (self.leading.iter().flat_map(|leading| leading.old_processes.clone()))
+                .chain([(self.config.node, self.contact.old_processes.list().to_vec())])
+                .collect(),
             unreachable: self.with_plan_input(plan::unreachable).unwrap_or_default(),
             images: pushed_images(&self.state),
             certificates: certificates_view(&self.state, &self.config, &self.time, self.now.mono),

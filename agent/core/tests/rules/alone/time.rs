@@ -70,6 +70,7 @@ fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
         certificate_status: Default::default(),
         wall_ms,
         task_users: Default::default(),
+        old_processes: Vec::new(),
         time_zone: String::new(),
         name: String::new(),
         labels: Default::default(),

@@ -1,0 +1,263 @@
+//! Replaces `discod links` and `discod ingress` by processes of another program, without closing a port or cutting a connection.
+//!
+//! 1. A successor starts, and gets the table and duplicates of the listening sockets. Now both processes accept connections.
+//! 2. When the successor is ready, it becomes the current process. If it fails before that, nothing has changed.
+//! 3. The predecessor closes its listening sockets. It exits when its last connection has ended.
+//!
+//! Each step may be repeated, and the sockets in the data dir show how far a renewal has come. So the next daemon completes it.
+
+use super::{About, Place, Question, ask, compat, receive_listeners};
+use crate::{
+    ingress::{self, Ingress, Seen},
+    links::{self, Links, within},
+};
+use disco_model::runner::{OldProcess, Resident, WhyOld};
+use disco_os::{
+    descriptor, frame,
+    resident::{self, Rank},
+};
+use smol::Async;
+use std::{
+    io::{self, ErrorKind},
+    net::TcpListener,
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+/// How long a process may take to answer, and how long a successor may take to get ready.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_AGAIN: Duration = Duration::from_millis(20);
+/// How long a predecessor gets to accept the connections that wait at a socket which only it has.
+const ACCEPTED: Duration = Duration::from_millis(250);
+/// How long to wait after a renewal has failed.
+const AGAIN: Duration = Duration::from_secs(60);
+
+/// The processes `discod links` and `discod ingress` of one node.
+pub struct Residents {
+    pub(super) links: Links,
+    pub(super) ingress: Ingress,
+    /// The predecessors of `discod links` that this daemon has retired.
+    retired: Vec<PathBuf>,
+    /// The last failed renewal of each role.
+    failures: Vec<Failure>,
+}
+
+struct Failure {
+    role: Resident,
+    program: String,
+    why: String,
+    at: Instant,
+}
+
+impl Residents {
+    pub fn new(links: Links, ingress: Ingress) -> Residents {
+        Residents { links, ingress, retired: Vec::new(), failures: Vec::new() }
+    }
+
+    pub(super) fn place(&self) -> &Place {
+        &self.links.keeper.place
+    }
+
+    /// Whether one of the processes runs.
+    pub async fn exist(&self) -> bool {
+        self.place().connect(Resident::Links).await.is_ok() || self.place().connect(Resident::Ingress).await.is_ok()
+    }
+
+    /// Renews what needs it, and looks after the predecessors. Returns those, and the processes that do not run `own`, the daemon's program.
+    /// Call it again every few seconds as long as there are any.
+    ///
+    /// `available`: the program that a successor would get. `None`: renew nothing now.
+    pub async fn tend(&mut self, own: &str, available: Option<&str>) -> Vec<OldProcess> {
+        let mut old = Vec::new();
+        for role in [Resident::Ingress, Resident::Links] {
+            old.extend(self.tend_current(role, own, available).await);
+            for socket in self.place().home(role).predecessors().unwrap_or_default() {
+                let tended = within(ANSWERS_WITHIN, self.retire(role, &socket)).await;
+                if let Err(error) = &tended {
+                    log::debug!("the predecessor at {} does not answer: {error}", socket.display());
+                }
+                if role == Resident::Links && tended.is_ok() && !self.retired.contains(&socket) {
+                    self.retired.push(socket);
+                }
+                old.push(OldProcess { role, pid: tended.unwrap_or_default(), why: WhyOld::HasConnections });
+            }
+        }
+        self.retired.retain(|socket| socket.exists() && *socket != self.links.keeper.place.home(Resident::Links).current());
+        old
+    }
+
+    async fn tend_current(&mut self, role: Resident, own: &str, available: Option<&str>) -> Option<OldProcess> {
+        let home = self.place().home(role);
+        let current = match about(role, &home.current()).await {
+            Ok(current) => current,
+            Err(error) if resident::is_absent(&error) => return None,
+            Err(error) => return Some(OldProcess { role, pid: 0, why: WhyOld::Failed(error.to_string()) }),
+        };
+        // Never go from the daemon's program to another one: the runner may be the one that is behind.
+        let wanted = available.filter(|program| ![own, *program].contains(&current.program.as_str()));
+        if let Ok(next) = about(role, &home.next()).await
+            && wanted != Some(next.program.as_str())
+        {
+            // An earlier daemon has left it.
+            let _ = home.dismiss(next.pid);
+        }
+        let old = |why| (current.program != own).then_some(OldProcess { role, pid: current.pid, why });
+        // A successor must not get a program that is as old, as on a node whose runner is behind.
+        let Some(wanted) = wanted.filter(|program| *program == own) else {
+            return old(if available.is_some() { WhyOld::FollowsRunner } else { WhyOld::Pending });
+        };
+        self.failures.retain(|failure| failure.program == wanted && failure.at.elapsed() < AGAIN);
+        if let Some(failure) = self.failures.iter().find(|failure| failure.role == role) {
+            return old(WhyOld::Failed(failure.why.clone()));
+        }
+        match self.is_needed(role) {
+            None => return old(WhyOld::Pending),
+            Some(false) => return old(WhyOld::HasConnections),
+            Some(true) => {}
+        }
+        let Err(error) = Box::pin(self.renew(role, &current)).await else {
+            log::info!("`discod {}` has a successor; process {} ends with its last connection", role.name(), current.pid);
+            return None;
+        };
+        log::error!("`discod {}` keeps its program: {error}", role.name());
+        let home = self.place().home(role);
+        if let Ok(next) = about(role, &home.next()).await {
+            let _ = home.dismiss(next.pid);
+        }
+        self.failures.push(Failure { role, program: wanted.to_owned(), why: error.to_string(), at: Instant::now() });
+        old(WhyOld::Failed(error.to_string()))
+    }
+
+    /// `None`: the daemon has no table yet.
+    fn is_needed(&self, role: Resident) -> Option<bool> {
+        match role {
+            Resident::Ingress => self.ingress.keeper.table().map(|table| !table.routes.is_empty()),
+            _ => self.links.keeper.table().map(|table| !table.is_empty()),
+        }
+    }
+
+    async fn renew(&self, role: Resident, current: &About) -> io::Result<()> {
+        let (place, home) = (self.place(), self.place().home(role));
+        place.start(role, Rank::Successor).await?;
+        // The successor must show that it works before it gets sockets at which connections wait.
+        about(role, &home.next()).await?;
+        let (from, to) = (place.connect(role).await?, resident::connect(&home.next()).await?);
+        let listeners = match current.program.is_empty() {
+            true => compat::listeners(place, current.pid).await,
+            false => Some(within(ANSWERS_WITHIN, listeners(&from)).await?),
+        };
+        let is_handed_over = listeners.is_some();
+        if role == Resident::Ingress {
+            let seen: Seen = within(ANSWERS_WITHIN, ask(&from, &ingress::Message::Look)).await?;
+            within(ANSWERS_WITHIN, self.prepare_ingress(&to, &seen, listeners.unwrap_or_default())).await?;
+            home.promote(current.pid)?;
+            let moved = if is_handed_over { Ok(()) } else { within(ANSWERS_WITHIN, compat::move_ports(place, &from, &to, &seen)).await };
+            // The keeper opens the ports that are still missing.
+            self.ingress.keeper.follow_successor();
+            return moved;
+        }
+        within(READY_WITHIN, self.prepare_links(&to, listeners.unwrap_or_default())).await?;
+        if current.program.is_empty() {
+            resident::compat::promote_beside(&home)?
+        } else {
+            home.promote(current.pid)?
+        }
+        self.links.keeper.follow_successor();
+        Ok(())
+    }
+
+    async fn prepare_ingress(&self, to: &Async<UnixStream>, seen: &Seen, listeners: Vec<TcpListener>) -> io::Result<()> {
+        self.feed_ingress(to).await?;
+        for listener in listeners {
+            let address = Some(listener.local_addr()?.to_string());
+            if address == seen.http || address == seen.https {
+                ingress::give_listener(to, address == seen.https, listener).await?;
+            }
+        }
+        ask::<Seen>(to, &ingress::Message::Look).await.map(drop)
+    }
+
+    /// Sends the table and a connection to `discod links` to an ingress that its keeper does not talk to.
+    async fn feed_ingress(&self, to: &Async<UnixStream>) -> io::Result<Seen> {
+        if let Some(table) = self.ingress.keeper.table() {
+            frame::send(&mut &*to, &ingress::Message::Table((*table).clone())).await?;
+        }
+        let seen: Seen = ask(to, &ingress::Message::Look).await?;
+        if !seen.has_links {
+            ingress::give_links(to, links::for_visitors(self.place()).await?).await?;
+        }
+        Ok(seen)
+    }
+
+    async fn prepare_links(&self, to: &Async<UnixStream>, listeners: Vec<TcpListener>) -> io::Result<()> {
+        frame::send(&mut &*to, &links::Message::Succeed).await?;
+        for listener in listeners {
+            frame::send(&mut &*to, &links::Message::Listener).await?;
+            descriptor::send(to, listener).await?;
+        }
+        let table = self.links.keeper.table().ok_or(ErrorKind::NotFound)?;
+        links::give_table(self.place(), to, (*table).clone()).await?;
+        while !ask::<About>(to, &Question::About).await?.is_ready {
+            async_io::Timer::after(READY_AGAIN).await;
+        }
+        Ok(())
+    }
+
+    /// Makes a predecessor stop accepting connections, and gives it what it needs for its open ones. Returns its id.
+    async fn retire(&self, role: Resident, socket: &Path) -> io::Result<u32> {
+        let (process, to) = (about(role, socket).await?, resident::connect(socket).await?);
+        let is_unaware = process.program.is_empty();
+        if role == Resident::Ingress {
+            // Requests still arrive on its connections, and they must follow the routes and passwords of today.
+            let seen = self.feed_ingress(&to).await?;
+            match is_unaware {
+                true => compat::retire_ingress(self.place(), &to, &seen, process.pid).await?,
+                false => frame::send(&mut &to, &ingress::Message::Retire).await?,
+            }
+            return Ok(process.pid);
+        }
+        // It checks whether it may exit only after five seconds without a new table, so it must be left alone.
+        if self.retired.iter().any(|retired| retired == socket) {
+            return Ok(process.pid);
+        }
+        let table = self.links.keeper.table().ok_or(ErrorKind::NotFound)?;
+        self.lead_visitors_to_current_links().await;
+        async_io::Timer::after(ACCEPTED).await;
+        links::give_table(self.place(), &to, links::without_duties(&table)).await?;
+        // The answer shows that it has closed its ports. The current process tries at once to open those that it could not take over.
+        ask::<Vec<links::LinkFacts>>(&to, &links::Message::Facts).await?;
+        self.links.keeper.follow_successor();
+        if is_unaware {
+            compat::use_up_carriers(self.place(), socket, &table).await?;
+        }
+        Ok(process.pid)
+    }
+
+    /// Gives every ingress a connection to the current `discod links`, because a predecessor refuses visitors.
+    pub(super) async fn lead_visitors_to_current_links(&self) {
+        let home = self.place().home(Resident::Ingress);
+        for socket in home.predecessors().unwrap_or_default().into_iter().chain([home.current(), home.next()]) {
+            let Ok(to) = resident::connect(&socket).await else { continue };
+            let given = async { ingress::give_links(&to, links::for_visitors(self.place()).await?).await };
+            if let Err(error) = given.await {
+                log::warn!("cannot connect the process for visitors to the one for links: {error}");
+            }
+        }
+    }
+}
+
+pub(super) async fn about(role: Resident, socket: &Path) -> io::Result<About> {
+    let asked = async {
+        match ask(&resident::connect(socket).await?, &Question::About).await {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => compat::about(role, socket).await,
+            answered => answered,
+        }
+    };
+    within(ANSWERS_WITHIN, asked).await
+}
+
+async fn listeners(from: &Async<UnixStream>) -> io::Result<Vec<TcpListener>> {
+    receive_listeners(from, ask(from, &Question::Listeners).await?).await
+}

@@ -1,0 +1,153 @@
+//! For `discod links` and `discod ingress` of the release f15b0fb3, which know nothing of a successor.
+//!
+//! They tell neither their id nor their connections, and hand over no socket, so the kernel is asked for these. That `discod links` also exits
+//! as soon as `links.sock` is another file, which would cut its connections. So it keeps this name, and the current process is at
+//! `links.current` meanwhile.
+
+use super::{Home, listens};
+use crate::syscall::{self, ProcessHandle};
+use disco_model::runner::Resident;
+use rustix::{
+    net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg, sockopt},
+    process::{PidfdGetfdFlags, pidfd_getfd},
+};
+use smol::Async;
+use std::{
+    fs,
+    io::{self, ErrorKind, IoSliceMut},
+    mem::MaybeUninit,
+    os::{
+        fd::{OwnedFd, RawFd},
+        unix::net::UnixStream,
+    },
+    path::PathBuf,
+};
+
+const STAND_IN: &str = "current";
+
+/// The socket of the current process, if a predecessor of that release has the usual name.
+pub fn stand_in(home: &Home<'_>) -> Option<PathBuf> {
+    (home.role == Resident::Links).then(|| home.file(STAND_IN)).filter(|path| path.exists())
+}
+
+/// The socket of such a predecessor. If it has ended, the current process gets the usual name.
+pub(super) fn predecessor(home: &Home<'_>) -> io::Result<Option<PathBuf>> {
+    let (Some(stand_in), usual) = (stand_in(home), home.file("sock")) else { return Ok(None) };
+    if listens(&usual) { Ok(Some(usual)) } else { fs::rename(stand_in, usual).map(|()| None) }
+}
+
+/// Like [`Home::promote`], if the current process is a `discod links` of that release.
+///
+/// # Errors
+/// The folder cannot be used.
+pub fn promote_beside(home: &Home<'_>) -> io::Result<()> {
+    fs::rename(home.next(), home.file(STAND_IN))
+}
+
+/// Undoes [`promote_beside`]. `pid`: the current process, which becomes a predecessor.
+///
+/// # Errors
+/// The folder cannot be used.
+pub fn demote(home: &Home<'_>, pid: u32) -> io::Result<()> {
+    fs::rename(home.file(STAND_IN), home.file(&format!("{pid}.old")))
+}
+
+/// The id of the process that answers `question`. `SO_PEERCRED` would name the process that made the socket, which is another one.
+///
+/// # Errors
+/// The process does not answer.
+pub async fn who_answers(stream: &Async<UnixStream>, question: &impl minicbor::Encode<()>) -> io::Result<u32> {
+    sockopt::set_socket_passcred(stream, true)?;
+    crate::frame::send(&mut &*stream, question).await?;
+    let receive = |stream: &UnixStream| {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        if recvmsg(stream, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?.bytes == 0 {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+        let pid = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmCredentials(sender) => Some(sender.pid.as_raw_nonzero().get().unsigned_abs()),
+            _ => None,
+        });
+        pid.ok_or_else(|| ErrorKind::InvalidData.into())
+    };
+    stream.read_with(receive).await
+}
+
+/// A process whose sockets this process looks at.
+pub struct Inspected {
+    pid: u32,
+    handle: ProcessHandle,
+}
+
+impl Inspected {
+    /// # Errors
+    /// The process has ended, or belongs to none of `users`.
+    pub fn open(pid: u32, users: &[u32]) -> io::Result<Inspected> {
+        let started = syscall::process_started(pid).ok_or(ErrorKind::NotFound)?;
+        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+        // The start time shows that the status was read from this process.
+        let handle = ProcessHandle::open(pid, started)?.ok_or(ErrorKind::NotFound)?;
+        let ids = status.lines().find_map(|line| line.strip_prefix("Uid:")).ok_or(ErrorKind::InvalidData)?;
+        if !ids.split_whitespace().all(|id| id.parse().is_ok_and(|id| users.contains(&id))) {
+            return Err(io::Error::new(ErrorKind::PermissionDenied, format!("process {pid} belongs to another user")));
+        }
+        Ok(Inspected { pid, handle })
+    }
+
+    /// The numbers of its TCP sockets, listening or connected.
+    ///
+    /// # Errors
+    /// The process has ended, or this process may not look at it.
+    pub fn tcp_sockets(&self) -> io::Result<Vec<RawFd>> {
+        let mut numbers = Vec::new();
+        for entry in fs::read_dir(format!("/proc/{}/fd", self.pid))? {
+            let (entry, mut protocol) = (entry?, [0; 32]);
+            match rustix::fs::getxattr(entry.path(), "system.sockprotoname", &mut protocol) {
+                Ok(_) if protocol.starts_with(b"TCP") => {
+                    numbers.extend(entry.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()))
+                }
+                // The link of a socket is open to everybody who may look at the process.
+                Err(rustix::io::Errno::ACCESS) if fs::read_link(entry.path()).is_err() => return Err(ErrorKind::PermissionDenied.into()),
+                _ => {}
+            }
+        }
+        Ok(numbers)
+    }
+
+    /// Duplicates its listening sockets (pidfd_getfd(2)).
+    ///
+    /// # Errors
+    /// `PermissionDenied`: this process may not trace it. Without root, that is so if `kernel.yama.ptrace_scope` is not 0.
+    pub fn listeners(&self) -> io::Result<Vec<OwnedFd>> {
+        let mut listeners = Vec::new();
+        for number in self.tcp_sockets()? {
+            match pidfd_getfd(&self.handle, number, PidfdGetfdFlags::empty()) {
+                Ok(socket) if sockopt::socket_acceptconn(&socket) == Ok(true) && sockopt::tcp_nodelay(&socket).is_ok() => {
+                    listeners.push(socket)
+                }
+                Ok(_) | Err(rustix::io::Errno::BADF) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(listeners)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::TcpListener;
+
+    #[test]
+    fn only_listening_sockets_are_taken_and_only_from_the_named_users() {
+        let (pid, user) = (std::process::id(), syscall::effective_uid());
+        let open = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let address = open.local_addr().expect("it is bound");
+        let _connection = (std::net::TcpStream::connect(address).expect("it listens"), open.accept().expect("a connection waits"));
+        let taken = Inspected::open(pid, &[user]).and_then(|this| this.listeners()).expect("a process may trace itself");
+        let here = taken.into_iter().filter(|socket| rustix::net::getsockname(socket).is_ok_and(|at| at == address.into()));
+        assert_eq!(here.count(), 1);
+        assert!(Inspected::open(pid, &[user + 1]).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied));
+    }
+}

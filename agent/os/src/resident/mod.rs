@@ -1,0 +1,306 @@
+//! The life cycle of the processes that outlive the daemon: the runner, `discod links` and `discod ingress`.
+//!
+//! Each listens on a Unix socket, at which the next daemon finds it again. The runner changes its program in place, because it must stay the
+//! parent of its tasks. The other two hold TLS sessions, which cannot move to another program. So a successor starts beside them, and the
+//! predecessor stays until its connections have ended. The names of the sockets in the data dir say which process is which. They change by
+//! link(2) and rename(2) only, so a daemon that dies leaves a state that the next one can read:
+//!
+//! | name | process |
+//! |---|---|
+//! | `ROLE.sock` | the current one |
+//! | `ROLE.next` | a successor that is being prepared |
+//! | `ROLE.PID.old` | a predecessor |
+
+pub mod compat;
+
+use crate::{
+    digest::Digest,
+    process::ProcessRecord,
+    socket_path::SocketPath,
+    syscall::{self, ChildSetup, prepare_child},
+};
+use disco_model::runner::Resident;
+use rustix::{
+    fs::Mode,
+    net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType},
+};
+use smol::Async;
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, ErrorKind},
+    os::{
+        fd::AsFd,
+        unix::{
+            fs::{MetadataExt, OpenOptionsExt, fchown, lchown},
+            net::{UnixListener, UnixStream},
+            process::CommandExt,
+        },
+    },
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    sync::OnceLock,
+    time::Duration,
+};
+
+/// How long a program may take to go to the background.
+const STARTS_WITHIN: Duration = Duration::from_secs(30);
+/// The listen backlog. The kernel lowers it to its own limit.
+const WAITING_MAX: i32 = 4096;
+
+/// The SHA-256 of the running program, in hex. The first call reads the whole file.
+///
+/// # Errors
+/// The program cannot be read.
+pub fn own_program() -> io::Result<&'static str> {
+    static OWN: OnceLock<Digest> = OnceLock::new();
+    if let Some(own) = OWN.get() {
+        return Ok(own.as_str());
+    }
+    let own = Digest::of_file(Path::new("/proc/self/exe"))?;
+    Ok(OWN.get_or_init(|| own).as_str())
+}
+
+/// Replaces the socket at `path`. Only root and `owner` (a user and a group; `None`: ours) may connect.
+///
+/// # Errors
+/// The folder cannot be used.
+pub fn listen(path: &Path, owner: Option<(u32, u32)>) -> io::Result<UnixListener> {
+    remove(path)?;
+    let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    // The file gets the socket's mode. Root must not use chmod(2) here: the folder's owner could put a symbolic link at `path`.
+    rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
+    net::bind(&socket, &SocketAddrUnix::new(SocketPath::of(path)?.as_path())?)?;
+    net::listen(&socket, WAITING_MAX)?;
+    if let Some((user, group)) = owner {
+        lchown(path, Some(user), Some(group))?;
+    }
+    Ok(socket.into())
+}
+
+/// # Errors
+/// No process listens at `path` ([`is_absent`]), or as connect(2).
+pub async fn connect(path: &Path) -> io::Result<Async<UnixStream>> {
+    Async::<UnixStream>::connect(SocketPath::of(path)?.as_path()).await
+}
+
+/// Whether this error of [`connect`] means that no process listens.
+pub fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
+}
+
+fn listens(path: &Path) -> bool {
+    let connected = SocketPath::of(path).and_then(|path| UnixStream::connect(path.as_path()));
+    !connected.is_err_and(|error| is_absent(&error))
+}
+
+/// The command that starts a resident process. The caller adds its arguments, and passes it to [`launch`].
+pub fn command(program: &Path, role: Resident, setup: ChildSetup) -> Command {
+    let mut command = Command::new(program);
+    // The name that `ps` shows.
+    command.arg0("discod").arg(role.name()).stdin(Stdio::null()).stdout(Stdio::null());
+    prepare_child(&mut command, setup);
+    command
+}
+
+/// Runs the command, which ends as soon as the process continues in the background.
+///
+/// # Errors
+/// The program fails or hangs.
+pub fn launch(mut command: Command, role: Resident) -> io::Result<()> {
+    let mut child = command.spawn()?;
+    let process = ProcessRecord::of(child.id())?.map(|record| record.hold()).transpose()?.flatten();
+    if process.is_some_and(|process| !process.wait(STARTS_WITHIN).unwrap_or(true)) {
+        child.kill()?;
+    }
+    match child.wait()? {
+        status if status.success() => Ok(()),
+        status => Err(io::Error::other(format!("`discod {}` ended with {status}", role.name()))),
+    }
+}
+
+/// The files of `discod links` or `discod ingress` in the daemon's data dir.
+#[derive(Clone, Copy, Debug)]
+pub struct Home<'a> {
+    pub folder: &'a Path,
+    pub role: Resident,
+}
+
+/// What a new process becomes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rank {
+    Current,
+    Successor,
+}
+
+impl Home<'_> {
+    fn file(&self, ending: &str) -> PathBuf {
+        self.folder.join(format!("{}.{ending}", self.role.name()))
+    }
+
+    /// The socket of the current process.
+    pub fn current(&self) -> PathBuf {
+        compat::stand_in(self).unwrap_or_else(|| self.file("sock"))
+    }
+
+    /// The socket of a successor.
+    pub fn next(&self) -> PathBuf {
+        self.file("next")
+    }
+
+    /// The sockets of the predecessors that still run. Deletes those of the others.
+    ///
+    /// # Errors
+    /// The folder cannot be used.
+    pub fn predecessors(&self) -> io::Result<Vec<PathBuf>> {
+        let mut running = Vec::from_iter(compat::predecessor(self)?);
+        let inode = |path: &Path| fs::symlink_metadata(path).ok().map(|about| about.ino());
+        for entry in fs::read_dir(self.folder)? {
+            let path = entry?.path();
+            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+            if !name.starts_with(self.role.name()) || !name.ends_with(".old") {
+                continue;
+            }
+            // The current process has such a name if `promote` was interrupted.
+            if listens(&path) && inode(&path) != inode(&self.current()) { running.push(path) } else { remove(&path)? }
+        }
+        Ok(running)
+    }
+
+    /// Makes the successor the current process, and the current process, whose id is `pid`, a predecessor.
+    ///
+    /// # Errors
+    /// The folder cannot be used.
+    pub fn promote(&self, pid: u32) -> io::Result<()> {
+        let current = self.current();
+        self.name_old(&current, pid)?;
+        fs::rename(self.next(), current)
+    }
+
+    /// Makes the successor, whose id is `pid`, a predecessor.
+    ///
+    /// # Errors
+    /// The folder cannot be used.
+    pub fn dismiss(&self, pid: u32) -> io::Result<()> {
+        fs::rename(self.next(), self.file(&format!("{pid}.old")))
+    }
+
+    fn name_old(&self, socket: &Path, pid: u32) -> io::Result<()> {
+        let old = self.file(&format!("{pid}.old"));
+        remove(&old)?;
+        fs::hard_link(socket, old)
+    }
+
+    /// Starts `program`, whose SHA-256 is `digest`, unless the process runs already. `runner`: the runner's socket. The folder's owner may
+    /// connect to the process as soon as this function returns.
+    ///
+    /// # Errors
+    /// The folder cannot be used, or the process does not start.
+    pub fn start(&self, rank: Rank, program: &Path, digest: &str, runner: &Path) -> io::Result<()> {
+        if self.role == Resident::Runner {
+            return Err(io::Error::new(ErrorKind::InvalidInput, "the runner does not live in the data dir"));
+        }
+        let socket = if rank == Rank::Current { self.current() } else { self.next() };
+        if listens(&socket) {
+            return Ok(());
+        }
+        let about = fs::metadata(self.folder)?;
+        let owner = (about.uid() != syscall::effective_uid()).then(|| (about.uid(), about.gid()));
+        if rank == Rank::Current && self.predecessors()?.is_empty() {
+            // This ends a process whose socket was deleted, and a successor that has nobody to succeed. Either may hold the ports.
+            remove(&self.file("life"))?;
+        }
+        let life = self.life(owner)?;
+        let setup = ChildSetup { descriptor_3: Some(listen(&socket, owner)?.into()), own_session: false };
+        let mut command = command(program, self.role, setup);
+        command.stdin(life).arg("--program").arg(digest);
+        if self.role == Resident::Ingress {
+            // It changes to a user of its own.
+            command.current_dir("/");
+        } else {
+            command.arg("--folder").arg(self.folder).arg("--runner").arg(runner);
+            if let Some((user, group)) = owner {
+                // This also clears the child's supplementary groups.
+                command.uid(user).gid(group);
+            }
+        }
+        launch(command, self.role)
+    }
+
+    /// Opens the file that [`Life`] watches.
+    fn life(&self, owner: Option<(u32, u32)>) -> io::Result<File> {
+        let path = self.file("life");
+        match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
+            Ok(made) => fchown(made, owner.map(|(user, _)| user), owner.map(|(_, group)| group))?,
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
+        }
+        OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
+    }
+}
+
+/// What a process has got from [`Home::start`].
+#[derive(Debug)]
+pub struct Life {
+    /// The socket to which the daemon connects.
+    pub listener: UnixListener,
+    pub permit: Permit,
+    /// The SHA-256 of this process's program, which the process itself may not be allowed to read.
+    pub program: String,
+}
+
+/// The file `ROLE.life`. Its deletion, usually with the data dir, ends all processes of the role. The ingress has no access to the data dir,
+/// so the file stays open.
+#[derive(Debug)]
+pub struct Permit(File);
+
+impl Permit {
+    pub fn holds(&self) -> bool {
+        self.0.metadata().is_ok_and(|about| about.nlink() > 0)
+    }
+}
+
+impl Life {
+    /// Takes the inherited descriptors. Call it at the very start.
+    ///
+    /// # Errors
+    /// The process was started in another way.
+    pub fn take(program: String) -> io::Result<Life> {
+        // This process may outlive its parent, so it must close the other files that it inherited.
+        syscall::close_descriptors_from(4)?;
+        let socket = syscall::take_descriptor_3().ok_or_else(|| io::Error::other("this process must be started by the daemon"))?;
+        let permit = Permit(io::stdin().as_fd().try_clone_to_owned()?.into());
+        // The limit of open files is usually 1024, and each forwarded connection needs two.
+        syscall::raise_files_max()?;
+        Ok(Life { listener: socket.into(), permit, program })
+    }
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sockets_tell_the_ranks_wherever_a_renewal_is_interrupted() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let home = Home { folder: folder.path(), role: Resident::Ingress };
+        let bind = |path: PathBuf| listen(&path, None).expect("the folder is ours");
+        let predecessors = || home.predecessors().expect("the folder is ours");
+        let (_first, _second) = (bind(home.current()), bind(home.next()));
+        assert_eq!(fs::metadata(home.current()).expect("it was made").mode() & 0o777, 0o600);
+        home.name_old(&home.current(), 7).expect("the folder is ours");
+        assert!(predecessors().is_empty(), "half a promotion must not retire the current process");
+        home.promote(7).expect("the folder is ours");
+        assert_eq!(predecessors(), [home.file("7.old")]);
+        assert!(listens(&home.current()) && !listens(&home.next()));
+        // No process listens on a plain file.
+        fs::write(home.file("8.old"), "").expect("the folder is ours");
+        assert!(predecessors().len() == 1 && !home.file("8.old").exists());
+    }
+}

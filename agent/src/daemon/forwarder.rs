@@ -1,0 +1,56 @@
+//! `discod links` and `discod ingress`: the processes that forward the connections of services and visitors. The daemon or the runner starts
+//! them (`disco_os::resident`), so users need not run these commands.
+
+use super::{
+    detach::{Detached, detach},
+    telemetry,
+};
+use disco_model::runner::Resident;
+use disco_net::{ingress, links};
+use disco_os::{resident::Life, syscall};
+use lexopt::{Arg, Parser, ValueExt};
+use std::{ffi::OsString, io, path::PathBuf, process::ExitCode};
+
+#[derive(Default)]
+struct Arguments {
+    program: String,
+    folder: PathBuf,
+    runner: PathBuf,
+}
+
+/// `arguments`: those after the name of the role.
+pub fn main(role: Resident, arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    syscall::tune_memory();
+    let Err(error) = parse(arguments).map_err(io::Error::other).and_then(|arguments| live(role, arguments)) else {
+        return ExitCode::SUCCESS;
+    };
+    let what = if role == Resident::Ingress { "serve public names" } else { "forward connections between services" };
+    eprintln!("error: cannot {what}\n  caused by: {error}");
+    ExitCode::from(2)
+}
+
+fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Arguments, lexopt::Error> {
+    let (mut parser, mut found) = (Parser::from_args(arguments), Arguments::default());
+    while let Some(argument) = parser.next()? {
+        match argument {
+            Arg::Long("program") => found.program = parser.value()?.string()?,
+            Arg::Long("folder") => found.folder = parser.value()?.into(),
+            Arg::Long("runner") => found.runner = parser.value()?.into(),
+            other => return Err(other.unexpected()),
+        }
+    }
+    Ok(found)
+}
+
+fn live(role: Resident, Arguments { program, folder, runner }: Arguments) -> io::Result<()> {
+    let life = Life::take(program)?;
+    if role == Resident::Ingress {
+        ingress::process::drop_privileges()?;
+    }
+    if detach(false)? != Detached::Background {
+        return Ok(());
+    }
+    telemetry::start(telemetry::Filter::from_environment());
+    syscall::give_back_memory();
+    if role == Resident::Ingress { ingress::process::run(life) } else { links::process::run(life, &folder, runner) }
+}

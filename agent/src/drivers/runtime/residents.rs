@@ -1,0 +1,124 @@
+//! Brings the runner, `discod links` and `discod ingress` to the daemon's program, and knows which of them still run another one.
+//!
+//! Nothing is renewed while a program is on trial, so a program that fails its trial has touched no connection. When all processes have the
+//! daemon's program, nothing here runs until the next upgrade.
+
+use super::{exec::RunnerHandle, renew};
+use crate::drivers::programs::ProgramStore;
+use async_channel::{Receiver, Sender};
+use disco_model::runner::{OldProcess, Resident, WhyOld};
+use disco_net::life::Residents;
+use disco_os::helpers;
+use futures_lite::FutureExt;
+use std::{
+    io,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+/// How often to look: while a renewal waits for the daemon's first tables, while predecessors run, and while only root can help.
+const SOON: Duration = Duration::from_millis(200);
+const OFTEN: Duration = Duration::from_secs(2);
+const SELDOM: Duration = Duration::from_secs(10);
+/// How long the runner's renewal waits for that of `discod links`.
+const LINKS_FIRST: Duration = Duration::from_secs(10);
+/// How long to wait after the runner's renewal has failed.
+const AGAIN: Duration = Duration::from_secs(600);
+
+pub struct Renewals {
+    residents: smol::lock::Mutex<Residents>,
+    asked: (Sender<()>, Receiver<()>),
+    /// `None`: not known yet.
+    old: Mutex<Option<Vec<OldProcess>>>,
+}
+
+impl Renewals {
+    pub fn new(residents: Residents) -> Renewals {
+        Renewals { residents: smol::lock::Mutex::new(residents), asked: async_channel::bounded(1), old: Mutex::default() }
+    }
+
+    /// Looks at the processes now, because the daemon's program is confirmed or the runner may have a new one.
+    pub fn wake(&self) {
+        // If the channel is full, a wake-up is already pending.
+        let _ = self.asked.0.try_send(());
+    }
+
+    /// The processes that run another program than the daemon. `None`: that is being found out.
+    pub fn old(&self) -> Option<Vec<OldProcess>> {
+        self.old.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Waits for a renewal that is under way. Call this before the daemon changes to a program that knows the commands up to `kinds_known`.
+    pub async fn prepare_for(&self, kinds_known: u32) {
+        if let Err(error) = self.residents.lock().await.prepare_for(kinds_known).await {
+            log::warn!("cannot prepare the process for links for an earlier release: {error}");
+        }
+    }
+
+    /// Runs for ever. `report` gets the first and each new list of old processes.
+    pub async fn run(self: Arc<Self>, runner: Arc<RunnerHandle>, programs: ProgramStore, report: impl Fn(Vec<OldProcess>)) {
+        let mut memory = Memory { waits_since: None, failure: None };
+        loop {
+            let old = Box::pin(self.look(&runner, &programs, &mut memory)).await.unwrap_or_else(|error| {
+                log::warn!("cannot find out which programs this node's processes run: {error}");
+                Vec::new()
+            });
+            let is_on_trial = programs.record().trial.is_some();
+            let pause = old.iter().map(|process| match process.why {
+                WhyOld::Pending if !is_on_trial => SOON,
+                WhyOld::HasConnections => OFTEN,
+                _ => SELDOM,
+            });
+            let pause = pause.min();
+            let before = self.old.lock().unwrap_or_else(PoisonError::into_inner).replace(old.clone());
+            if before.as_ref() != Some(&old) {
+                report(old);
+            }
+            let timer = async {
+                pause.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
+            };
+            timer.or(async { self.asked.1.recv().await.unwrap_or_default() }).await;
+        }
+    }
+
+    async fn look(&self, runner: &RunnerHandle, programs: &ProgramStore, memory: &mut Memory) -> io::Result<Vec<OldProcess>> {
+        let mut residents = self.residents.lock().await;
+        // A runner that does not know the question is old.
+        let of_runner = renew::program_of(runner.socket()).await.unwrap_or_else(|_| Some(String::new()));
+        if of_runner.is_none() && !residents.exist().await {
+            return Ok(Vec::new());
+        }
+        let store = programs.clone();
+        let digest = helpers::unblock(move || store.own()).await?;
+        let (own, may_renew) = (digest.as_str(), programs.record().trial.is_none());
+        let available = if runner.is_service() { of_runner.as_deref() } else { Some(own) };
+        let mut old = residents.tend(own, available.filter(|_| may_renew)).await;
+        if of_runner.is_none_or(|program| program == own) {
+            return Ok(old);
+        }
+        // An older `discod links` does not repeat a question that the runner drops when it changes its program.
+        let mut links_first = || {
+            old.iter().any(|process| process.why == WhyOld::Pending)
+                && memory.waits_since.get_or_insert_with(Instant::now).elapsed() < LINKS_FIRST
+        };
+        let why = match &memory.failure {
+            _ if runner.is_service() => WhyOld::NeedsRoot,
+            Some((why, at)) if at.elapsed() < AGAIN => WhyOld::Failed(why.clone()),
+            _ if !may_renew || links_first() => WhyOld::Pending,
+            _ => {
+                let Err(error) = renew::renew(runner.socket(), move || Ok(digest)).await else { return Ok(old) };
+                log::warn!("the process that runs the tasks keeps its program: {error}");
+                memory.failure = Some((error.to_string(), Instant::now()));
+                WhyOld::Failed(error.to_string())
+            }
+        };
+        old.push(OldProcess { role: Resident::Runner, pid: 0, why });
+        Ok(old)
+    }
+}
+
+/// What one look at the runner leaves for the next.
+struct Memory {
+    waits_since: Option<Instant>,
+    failure: Option<(String, Instant)>,
+}

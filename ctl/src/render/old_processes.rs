@@ -1,0 +1,49 @@
+//! Names the processes that still run another program than their node, and says what ends that.
+
+use crate::terminal::text::plain;
+use disco_model::runner::WhyOld;
+use proto::{v1, wire::from_proto};
+use std::collections::BTreeMap;
+
+/// One sentence for each role and reason. `nodes`: the name of each node, and its old processes.
+pub fn lines<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a [v1::OldProcess])>) -> Vec<String> {
+    let mut places: BTreeMap<(&str, String), Vec<String>> = BTreeMap::new();
+    for (node, all) in nodes {
+        for old in all {
+            let place = if old.pid == 0 { node.to_owned() } else { format!("{node} (process {})", old.pid) };
+            places.entry((&old.role, way_out(old))).or_default().push(place);
+        }
+    }
+    let line = |((role, way), places): ((&str, String), Vec<String>)| {
+        plain(&format!("`discod {role}` still runs another program on {}: {way}", places.join(", "))).to_string()
+    };
+    places.into_iter().map(line).collect()
+}
+
+fn way_out(old: &v1::OldProcess) -> String {
+    match from_proto::old_process(old).map(|old| old.why) {
+        Some(WhyOld::Pending) => "it is renewed as soon as the node's program is confirmed".into(),
+        Some(WhyOld::HasConnections) => "it takes no new connections, and ends when its open connections have ended".into(),
+        Some(WhyOld::NeedsRoot) => {
+            "run `disco upgrade` in the folder that made the cluster; on AWS, replace each machine with `disco instance terminate ID`"
+                .into()
+        }
+        Some(WhyOld::FollowsRunner) => "it is renewed after `discod runner`".into(),
+        Some(WhyOld::Failed(why)) => format!("its renewal failed ({why}); the node tries again, and `disco upgrade --back` returns"),
+        None => old.code.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_with_the_same_reason_share_a_line_that_has_the_way_out() {
+        let old = |role: &str, pid, code: &str| v1::OldProcess { role: role.into(), pid, code: code.into(), why: String::new() };
+        let both = [old("runner", 0, "needs_root"), old("ingress", 7, "follows_runner")];
+        let lines = lines([("n1", &both[..]), ("n2", &both[..1]), ("n3", &[])]);
+        assert_eq!(lines[0], "`discod ingress` still runs another program on n1 (process 7): it is renewed after `discod runner`");
+        assert!(lines.len() == 2 && lines[1].contains("on n1, n2: ") && lines[1].contains("disco instance terminate"), "{lines:?}");
+    }
+}

@@ -1,0 +1,229 @@
+//! Tests that an upgrade reaches `discod ingress` and `discod links` under load, without a failed request or a cut connection.
+
+use crate::DISCO;
+use disco_os::digest::Digest;
+use std::{
+    collections::BTreeSet,
+    fs,
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpStream,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+use testkit::{
+    image,
+    project::{Project, text, variant},
+    wait::wait_until,
+};
+
+const SOON: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_millis(20);
+/// The public port of `front`, which passes each connection on over its link to `echo`.
+const FRONT: u16 = 8097;
+
+/// `echo` keeps HTTP connections open, and returns each line of other connections, also after `101 Switching Protocols`.
+const CLUSTER_JS: &str = r#"
+export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
+const echo = String.raw`$SIG{CHLD} = 'IGNORE';
+    $l = IO::Socket::INET->new(LocalAddr => $ENV{DISCO_ADDRESS}, LocalPort => $ENV{PORT}, Listen => 512, ReuseAddr => 1) or die;
+    while (1) { $c = $l->accept or next; next if fork; close $l;
+        while (<$c>) {
+            if (!/ HTTP/) { print $c $_; next }
+            $upgrade = /socket/; while (<$c>) { last if /^\r$/ }
+            print $c ($upgrade ? "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n"
+                : "HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n");
+        }
+        exit }`;
+export function configure(cluster) {
+    const stop = { signal: 'SIGKILL' };
+    cluster.service('echo', { stop, command: ['perl', '-MIO::Socket::INET', '-e', echo], ports: [8096], public: true });
+    cluster.service('front', { stop, image: 'box', replicas: 2, links: ['echo'], ports: [{ port: 80, public: 8097 }],
+        command: ['/busybox', 'nc', '-ll', '-p', '80', '-e', '/busybox', 'nc', 'echo', '8096'] });
+}
+"#;
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    fn to(address: &str) -> io::Result<Connection> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(SOON / 3))?;
+        Ok(Connection(BufReader::new(stream)))
+    }
+
+    fn echo(&mut self) -> io::Result<()> {
+        self.0.get_mut().write_all(b"hello\n")?;
+        let mut line = String::new();
+        self.0.read_line(&mut line)?;
+        if line == "hello\n" { Ok(()) } else { Err(io::Error::other(format!("the echo is {line:?}"))) }
+    }
+
+    /// Returns the head of the answer, in lower case.
+    fn ask(&mut self, path: &str, headers: &str, status: &str) -> io::Result<String> {
+        self.0.get_mut().write_all(format!("POST {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n").as_bytes())?;
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") && self.0.read_line(&mut head)? > 0 {}
+        if head.starts_with(status) { Ok(head.to_lowercase()) } else { Err(io::Error::other(format!("the answer is {head:?}"))) }
+    }
+
+    /// Returns whether the connection stays open.
+    fn request(&mut self) -> io::Result<bool> {
+        let head = self.ask("/", "", "HTTP/1.1 200")?;
+        self.0.read_exact(&mut [0; 3])?;
+        Ok(!head.contains("connection: close"))
+    }
+}
+
+/// Clients of each node: with a new HTTP connection for each request, with one for 50 requests, and with connections over links.
+struct Load {
+    stop: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<(usize, Vec<String>)>>,
+}
+
+impl Load {
+    fn start(ingresses: &[String], fronts: &[String]) -> Load {
+        let mut load = Load { stop: Arc::default(), threads: Vec::new() };
+        for (address, requests_max) in ingresses.iter().flat_map(|address| [(address, 1), (address, 50)]) {
+            let mut open = None;
+            load.repeat(address, move |address| {
+                let (mut connection, count) = open.take().map_or_else(|| Connection::to(address).map(|new| (new, 1)), Ok)?;
+                open = (connection.request()? && count < requests_max).then_some((connection, count + 1));
+                Ok(())
+            });
+        }
+        for address in fronts {
+            load.repeat(address, |address| Connection::to(address)?.echo());
+        }
+        load
+    }
+
+    fn repeat(&mut self, address: &str, mut request: impl FnMut(&str) -> io::Result<()> + Send + 'static) {
+        let (stop, address) = (self.stop.clone(), address.to_owned());
+        self.threads.push(thread::spawn(move || {
+            let (mut count, mut failures) = (0, Vec::new());
+            while !stop.load(Relaxed) {
+                count += 1;
+                failures.extend(request(&address).err().map(|error| format!("{address}, request {count}: {error}")));
+                thread::sleep(PAUSE);
+            }
+            (count, failures)
+        }));
+    }
+
+    fn end(self, project: &Project) {
+        self.stop.store(true, Relaxed);
+        let (counts, failures): (Vec<usize>, Vec<_>) = self.threads.into_iter().map(|one| one.join().expect("no client panics")).unzip();
+        let failures = failures.concat();
+        println!("{} requests, {} failed", counts.iter().sum::<usize>(), failures.len());
+        assert!(failures.is_empty() && counts.iter().all(|count| *count > 10), "{counts:?} {failures:#?}\n{}", project.tell());
+    }
+}
+
+/// The role of each runner, `discod links` and `discod ingress` of the project, and whether it runs `program`.
+fn residents(project: &Project, program: &Path) -> Vec<(String, bool)> {
+    let wanted = Digest::of_file(program).expect("the file exists");
+    let resident = |process: PathBuf| {
+        let role = text(&fs::read(process.join("cmdline")).ok()?).split('\0').nth(1)?.to_owned();
+        let is_ours = fs::read_link(process.join("exe")).ok()?.starts_with(project.path());
+        let file = fs::metadata(process.join("exe")).ok().filter(|_| is_ours && ["runner", "links", "ingress"].contains(&&*role))?;
+        // A node stores each program under its digest.
+        let stored = |instance: &PathBuf| fs::metadata(instance.join("data/programs").join(wanted.as_str()).join("discod")).ok();
+        Some((role, project.instances().iter().filter_map(stored).any(|stored| stored.ino() == file.ino())))
+    };
+    fs::read_dir("/proc").expect("Linux has it").flatten().filter_map(|entry| resident(entry.path())).collect()
+}
+
+fn wait_until_all_run(project: &Project, program: &Path) {
+    let explain = || format!("{:?}\n{}", residents(project, program), project.tell());
+    wait_until(SOON, "the status to name no old process", || named_old(project).is_empty(), explain);
+    wait_until(SOON, "all processes to run the program", || residents(project, program).iter().all(|(_, is_new)| *is_new), explain);
+    assert_eq!(residents(project, program).iter().filter(|(role, _)| role != "runner").count(), 6, "{}", explain());
+}
+
+/// The old processes in `disco status --json`, each with the reason.
+fn named_old(project: &Project) -> BTreeSet<String> {
+    let status = project.status().expect("the cluster answers");
+    let all = status["nodes"].as_array().into_iter().flatten().flat_map(|node| node["old_processes"].as_array().into_iter().flatten());
+    all.filter_map(|old| Some(format!("{} {}", old["role"].as_str()?, old["code"].as_str()?))).collect()
+}
+
+fn wait_until_named(project: &Project, code: &str) {
+    let wanted = BTreeSet::from(["ingress", "links"].map(|role| format!("{role} {code}")));
+    wait_until(SOON, "the status to name the old processes", || named_old(project) == wanted, || project.tell());
+}
+
+/// With `DISCO_BEFORE`, which `scripts/soak renewal` sets, the programs in that folder make the cluster.
+#[test]
+fn an_upgrade_renews_ingress_and_links_and_no_request_fails() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let before = std::env::var_os("DISCO_BEFORE").map(PathBuf::from);
+    let older = before.as_ref().map_or_else(|| variant(folder.path(), "twin"), |before| before.join("discod"));
+    let newer = variant(folder.path(), "same");
+    let project = Project::new();
+    let first = |arguments: &[&str]| {
+        let disco = before.as_ref().map_or(DISCO.into(), |before| before.join("disco"));
+        let output = Command::new(disco).arg("--dir").arg(project.path()).args(arguments).output().expect("disco starts");
+        assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
+    };
+    project.write("cluster.js", &CLUSTER_JS.replace("const stop", "return; const stop"));
+    first(&["bootstrap", "--yes", "--discod", &older.to_string_lossy()]);
+    first(&["image", "push", "box", &image::archive(folder.path(), "box").to_string_lossy()]);
+    project.write("cluster.js", CLUSTER_JS);
+    first(&["apply", "--yes"]);
+    let fronts: Vec<String> = project.addresses().iter().map(|address| format!("{address}:{FRONT}")).collect();
+    let mut ingresses = Vec::new();
+    let all_answer = || {
+        let nodes = project.status().unwrap_or_default()["public"]["nodes"].as_array().cloned().unwrap_or_default();
+        ingresses = nodes.iter().filter_map(|node| node["http"].as_str().map(str::to_owned)).collect();
+        let serves = |address: &String| Connection::to(address).and_then(|mut one| one.request()).is_ok();
+        let echoes = |address: &String| Connection::to(address).and_then(|mut one| one.echo()).is_ok();
+        ingresses.len() == 3 && ingresses.iter().all(serves) && fronts.iter().all(echoes)
+    };
+    wait_until(SOON, "all nodes to serve", all_answer, || project.tell());
+    let hold = || {
+        let mut held: Vec<Connection> = ingresses.iter().chain(&fronts).map(|at| Connection::to(at).expect("the port is open")).collect();
+        for socket in &mut held[..3] {
+            socket.ask("/socket", "Connection: upgrade\r\nUpgrade: echo\r\n", "HTTP/1.1 101").expect("the protocol changes");
+        }
+        held.iter_mut().for_each(|one| one.echo().expect("the connection works"));
+        held
+    };
+    let upgrade = |to: &str| {
+        let output = project.disco(&["upgrade", to]);
+        println!("{}", text(&output.stderr));
+        assert!(output.status.success(), "{}", project.tell());
+    };
+
+    let (load, mut held) = (Load::start(&ingresses, &fronts), hold());
+    upgrade(&variant(folder.path(), "forwards-nothing").to_string_lossy());
+    wait_until_named(&project, "failed");
+    upgrade(&newer.to_string_lossy());
+    wait_until_named(&project, "has_connections");
+    let shown = project.ok(&["status"]);
+    assert!(shown.contains("`discod ingress`") && shown.contains("open connections"), "{shown}");
+    // Longer than any process takes to notice that it is not needed.
+    for _ in 0..7 {
+        held.iter_mut().for_each(|one| one.echo().expect("a held connection must survive"));
+        thread::sleep(Duration::from_secs(1));
+    }
+    drop(held);
+    wait_until_all_run(&project, &newer);
+
+    // An earlier release renews nothing, but must work with the newer processes.
+    let mut held = hold();
+    upgrade(&older.to_string_lossy());
+    held.iter_mut().for_each(|one| one.echo().expect("a held connection must survive the way back"));
+    drop(held);
+    if before.is_none() {
+        wait_until_all_run(&project, &older);
+    }
+    load.end(&project);
+    project.ok(&["destroy", "--yes"]);
+}
