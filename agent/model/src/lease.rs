@@ -7,8 +7,8 @@
 
 use super::service::ServiceSpec;
 
-/// Why a task was stopped or not started, as text for the user. The supervisor recognizes this text, and starts the task once the node has
-/// a new lease.
+/// The code for a lapsed lease in the runner's records and messages. It looks like a sentence because f15b0fb3 shows it as one, and that
+/// release reads and writes it during an upgrade. So it never changes. People see the sentence of `TaskNote::LeaseLapsed`.
 pub const LAPSED: &str = "stopped because of `on_loss`: its node has not reached the leader in time";
 
 /// The length of a task's lease in milliseconds. After this time, the cluster may restore the task's volumes on another node.

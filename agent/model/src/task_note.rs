@@ -3,7 +3,7 @@
 //! The replicated state has a note for each such task, so a note holds only numbers. Its sentence travels beside it (`TaskSeen::error`),
 //! because earlier releases read only that. The task's node makes the sentence, so all members store the same one, whatever their build.
 
-use super::{coded::coded, lease::LAPSED, task::Exit};
+use super::{coded::coded, task::Exit};
 use alloc::{format, string::String};
 use minicbor::{Decode, Encode};
 
@@ -47,7 +47,7 @@ impl TaskNote {
             Ended => "ended, exit code unknown".into(),
             Failed | NotStarted | SecretUnusable | ImageNotFetched | Unhealthy => why.into(),
             NextImageNotFetched { version } => format!("cannot fetch the image of version {version}: {why}"),
-            LeaseLapsed => LAPSED.into(),
+            LeaseLapsed => "stopped because of `on_loss`: its node has not reached the leader in time".into(),
             OutputLost { lines, bytes } => {
                 let kib = bytes.div_ceil(1024);
                 format!("at least {lines} lines ({kib} KiB) are missing from its log, because writing to the disk failed")

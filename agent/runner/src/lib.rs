@@ -13,6 +13,7 @@ mod background;
 mod building;
 pub mod cgroup;
 mod check;
+mod compat;
 pub mod container;
 pub mod copies;
 pub mod copying;

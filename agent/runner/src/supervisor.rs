@@ -453,7 +453,7 @@ impl Supervisor {
             }
             let shorten = async {
                 match direct {
-                    Some(log) => task_logs::direct::keep_short(log).await,
+                    Some(log) => crate::compat::keep_short(log).await,
                     None => std::future::pending().await,
                 }
             };

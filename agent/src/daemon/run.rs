@@ -333,8 +333,15 @@ fn begin(
         peers.clone(),
         keys.trust.clone(),
         callers,
-        (runtime.logs.clone(), runtime.runner.clone(), images.clone(), links.clone(), ingress.clone()),
-        (program.store.clone(), data_dir.file("copies")),
+        crate::drivers::api::Drivers {
+            logs: runtime.logs.clone(),
+            runner: runtime.runner.clone(),
+            images: images.clone(),
+            links: links.clone(),
+            ingress: ingress.clone(),
+            programs: program.store.clone(),
+            copies: data_dir.file("copies"),
+        },
     );
 
     let setting = script::NodeFacts {

@@ -4,6 +4,7 @@
 //! size of the log file (an instance's `discod.log`). Control characters are escaped, so that a message cannot forge another log line. The
 //! daemon never waits for the reader of stderr. If the reader is too slow, lines are lost.
 
+use crate::drivers::compat::log_targets;
 use disco_model::limits;
 use disco_os::{syscall, syscall::Ready, wall_clock::wall_ms};
 use log::{Level, LevelFilter, Log, Metadata, Record};
@@ -49,7 +50,11 @@ impl Filter {
     }
 
     fn level_of(&self, target: &str) -> LevelFilter {
-        let under = |prefix: &str| target.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"));
+        let former = log_targets::former(target);
+        let names = [Some(target), former.as_deref()];
+        let under = |prefix: &str| {
+            names.iter().filter_map(|name| (*name)?.strip_prefix(prefix)).any(|rest| rest.is_empty() || rest.starts_with("::"))
+        };
         self.targets.iter().find(|(prefix, _)| under(prefix)).map_or(self.default, |(_, level)| *level)
     }
 
@@ -258,6 +263,13 @@ fn appends() -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_filter_may_name_a_module_as_f15b0fb3_did() {
+        let filter = Filter::parse("warn,agent=info,agent::drivers::links=debug,disco_net::ingress=off").expect("the filter is valid");
+        let levels = ["disco_runner::start", "disco_net::links::exit", "disco_net::ingress"].map(|target| filter.level_of(target).as_str());
+        assert_eq!(levels, ["INFO", "DEBUG", "OFF"]);
+    }
 
     #[test]
     fn a_filter_sets_a_level_for_each_target() {

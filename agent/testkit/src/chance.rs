@@ -8,6 +8,12 @@ pub fn rounds(in_ci: usize) -> usize {
 /// Random numbers for tests that choose random moments. The seed is printed, so that a run can be repeated.
 pub struct Chance(u64);
 
+impl Default for Chance {
+    fn default() -> Chance {
+        Chance::new()
+    }
+}
+
 impl Chance {
     pub fn new() -> Chance {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |d| d.as_nanos() as u64);

@@ -42,6 +42,12 @@ pub struct Project {
     folder: tempfile::TempDir,
 }
 
+impl Default for Project {
+    fn default() -> Project {
+        Project::new()
+    }
+}
+
 impl Project {
     pub fn new() -> Project {
         let project = Project { folder: tempfile::tempdir().expect("a temporary folder") };

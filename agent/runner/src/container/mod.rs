@@ -50,6 +50,6 @@ pub use child::main;
 pub use end::clean;
 pub use enter::{open_terminal, start_beside};
 pub use mounts::own_folders;
-pub use rootless::check;
+pub use rootless::{NoContainers, check};
 pub use signals::{hears, to_end};
 pub use start::{Building, reserve, start};

@@ -32,11 +32,19 @@ use std::{
 
 const NAMESPACES: i32 = NEW_USER | libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc::CLONE_NEWNET;
 
+/// This process's user cannot run containers on this machine.
+#[derive(Debug, thiserror::Error)]
+#[error("{why}, or make the cluster with `sudo`")]
+pub struct NoContainers {
+    /// What is missing, and how to add it.
+    why: String,
+}
+
 /// Checks whether this process's user can run containers whose files are in `folder`. Call this before an image is fetched.
 ///
 /// # Errors
-/// A message for the user that says why containers cannot run, and how to fix that.
-pub fn check(folder: &Path) -> Result<(), String> {
+/// The user cannot.
+pub fn check(folder: &Path) -> Result<(), NoContainers> {
     static IS_FINE: Mutex<bool> = Mutex::new(false);
     // Only one thread at a time: all use the same folder.
     let mut is_fine = IS_FINE.lock().unwrap_or_else(PoisonError::into_inner);
@@ -44,7 +52,7 @@ pub fn check(folder: &Path) -> Result<(), String> {
         let tried = Ids::find()
             .map_err(String::from)
             .and_then(|ids| try_in(folder, &ids).map_err(|why| user_namespace::forbidden().unwrap_or(why)));
-        tried.map_err(|why| format!("{why}, or make the cluster with `sudo`"))?;
+        tried.map_err(|why| NoContainers { why })?;
         *is_fine = true;
     }
     Ok(())

@@ -189,7 +189,7 @@ pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
     Ok(attach(path)?.join(DATA))
 }
 
-/// If the error text says that no space is left, adds the volume's size to the text.
+/// If the error text says that no space is left, adds the volume's size to the text. Only the wording depends on this.
 pub fn with_size(why: String, size: Option<u64>) -> String {
     match size.filter(|_| why.contains(&io::Error::from_raw_os_error(libc::ENOSPC).to_string())) {
         Some(bytes) => format!("the data does not fit into the volume's `size` of {}: {why}", units::size(bytes)),

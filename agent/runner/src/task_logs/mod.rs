@@ -3,7 +3,6 @@
 //! The mover (a child process of the runner) writes the logs. The daemon reads them. A task's log remains after the cluster has forgotten
 //! the task. Of the logs of forgotten tasks, the daemon keeps the newest few and deletes the others.
 
-pub mod direct;
 pub mod file;
 pub mod lines;
 

@@ -81,6 +81,18 @@ pub struct Api {
     fetches: Arc<smol::lock::Semaphore>,
 }
 
+/// The drivers and the folders with which the API carries out requests.
+pub struct Drivers {
+    pub logs: Arc<Logs>,
+    pub runner: Arc<RunnerHandle>,
+    pub images: Arc<Images>,
+    pub links: Links,
+    pub ingress: Ingress,
+    pub programs: ProgramStore,
+    /// The folder of the copies that this node keeps.
+    pub copies: PathBuf,
+}
+
 impl Api {
     pub fn new(
         node: NodeId,
@@ -88,9 +100,9 @@ impl Api {
         peers: Peers,
         trust: Arc<Trust>,
         callers: CallerVerifier,
-        (logs, runner, images, links, ingress): (Arc<Logs>, Arc<RunnerHandle>, Arc<Images>, Links, Ingress),
-        (programs, copies): (ProgramStore, PathBuf),
+        drivers: Drivers,
     ) -> Arc<Api> {
+        let Drivers { logs, runner, images, links, ingress, programs, copies } = drivers;
         Arc::new(Api {
             node,
             replica,

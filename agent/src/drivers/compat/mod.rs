@@ -2,3 +2,5 @@
 
 pub mod config;
 pub mod former_tasks;
+pub mod log_targets;
+pub mod old_logs;

@@ -113,7 +113,7 @@ impl Fetches {
         };
         if self.place.service.is_none() {
             let tasks = self.place.tasks.clone();
-            helpers::unblock(move || container::check(&tasks)).await?;
+            helpers::unblock(move || container::check(&tasks)).await.map_err(|error| error.to_string())?;
         }
         // The download takes most of the time, so it counts as the first 80 percent.
         self.images.fetch(image, login, |percent| progress(percent / 5 * 4)).await?;

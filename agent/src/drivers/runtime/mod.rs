@@ -4,7 +4,6 @@ mod client;
 mod connect;
 pub mod exec;
 mod fetches;
-mod old_logs;
 pub mod renew;
 pub mod residents;
 
@@ -60,7 +59,7 @@ impl Runtime {
     pub fn start(place: Place, node: NodeInfo, images: Arc<Images>, spawner: &Spawner, report: Report) -> io::Result<Runtime> {
         let logs = Logs::new(place.logs.clone());
         if place.tasks.exists() {
-            old_logs::take_over(&place.tasks, &place.logs)?;
+            super::compat::old_logs::take_over(&place.tasks, &place.logs)?;
         }
         let some_recorded = place.service.is_some() || has_records(&place.tasks)?;
         let runner = Arc::new(RunnerHandle::new(&place, &node));

@@ -98,7 +98,7 @@ impl<'a> Tokens<'a> {
             return false;
         }
         let mut star = false;
-        while let Some(c) = self.rest.next() {
+        for c in self.rest.by_ref() {
             if star && c == '/' {
                 break;
             }

@@ -38,22 +38,15 @@ impl Moved {
 
     /// Called when a member has sent a report to this node, although this node is not the leader.
     pub(super) fn hear_address(&mut self, node: NodeId, address: &str, state: &State, config: &Config, seat: &OwnSeat, has_leader: bool) {
-        self.learn_address(node, address, true, state, config, seat, has_leader);
+        if !has_leader {
+            self.learn_address(node, address, true, state, config, seat);
+        }
     }
 
-    /// Records the address, but only while this member has no leader. If there is a leader, it keeps the addresses in the state up to date.
-    fn learn_address(
-        &mut self,
-        node: NodeId,
-        address: &str,
-        is_reported: bool,
-        state: &State,
-        config: &Config,
-        seat: &OwnSeat,
-        has_leader: bool,
-    ) {
+    /// Records the address. Call it only while this member has no leader, because a leader keeps the addresses in the state up to date.
+    fn learn_address(&mut self, node: NodeId, address: &str, is_reported: bool, state: &State, config: &Config, seat: &OwnSeat) {
         let Some(record) = state.nodes.get(&node).filter(|record| record.member.is_some() && node != config.node) else { return };
-        if !seat.is_member() || has_leader || !is_address(address) {
+        if !seat.is_member() || !is_address(address) {
             return;
         }
         let known = self.0.get(&node).filter(|known| known.before == record.address);
@@ -97,17 +90,11 @@ impl Replica {
     /// node must accept their Raft messages, because such a member may have the longest log and need this node's vote. An older list grants
     /// no rights, because it may contain nodes that are no longer managers.
     pub(super) fn handle_members_named(&mut self, mut members: Vec<Peer>, log: LogFacts) {
-        members.iter().for_each(|member| {
-            self.monitors.moved.learn_address(
-                member.node,
-                &member.address,
-                false,
-                &self.state,
-                &self.config,
-                &self.seat,
-                self.leader_address().is_some(),
-            )
-        });
+        if self.leader_address().is_none() {
+            for member in &members {
+                self.monitors.moved.learn_address(member.node, &member.address, false, &self.state, &self.config, &self.seat);
+            }
+        }
         let is_newer = |consensus: &Consensus| log.epoch >= self.state.epoch && log.committed.index > consensus.commit_index();
         if self.seat.consensus().is_some_and(is_newer) && self.leader_address().is_none() {
             members.retain(|member| member.node != self.config.node);

@@ -1,7 +1,7 @@
-//! Limits the size of the logs of tasks that an earlier Disco release started. Such a task writes directly to its log file, not through the
+//! Limits the size of the logs of tasks that the release 69c97c8 started. Such a task writes directly to its log file, not through the
 //! runner.
 
-use super::file::LogFile;
+use crate::task_logs::file::LogFile;
 use disco_os::{helpers, wall_clock::wall_ms};
 use std::{path::PathBuf, time::Duration};
 
