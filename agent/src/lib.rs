@@ -3,8 +3,10 @@
 //! The daemon works in one loop: `Input → Replica (pure) → Effect → drivers → Input`. `model` holds the shared types,
 //! `logic` decides, `drivers` carry out the decisions, and `daemon` connects them.
 
+#![warn(unreachable_pub)]
+
 pub mod daemon;
 pub mod drivers;
 
 /// Version, commit and target of this build: `0.1.0 (0123456789ab, aarch64-unknown-linux-musl)`.
-pub const VERSION: &str = env!("DISCO_VERSION");
+pub(crate) const VERSION: &str = env!("DISCO_VERSION");

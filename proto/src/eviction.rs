@@ -114,12 +114,12 @@ impl<T> Connection<T> {
 }
 
 impl<T> Table<T> {
-    pub fn new() -> Table<T> {
+    pub(crate) fn new() -> Table<T> {
         Table { next: 0, open: BTreeMap::new(), remembered_sources: VecDeque::new() }
     }
 
     /// Adds a connection. `source` is `None` for a Unix domain socket. Returns the new connection's id, and the connections to close.
-    pub fn accept(
+    pub(crate) fn accept(
         &mut self,
         source: Option<Source>,
         party: Party,
@@ -138,7 +138,7 @@ impl<T> Table<T> {
     }
 
     /// Moves a connection to another stage. Returns the connections to close.
-    pub fn advance(&mut self, id: u64, stage: Stage, party: Party, capacity: Capacity, now: Instant) -> Result<Vec<T>, Full> {
+    pub(crate) fn advance(&mut self, id: u64, stage: Stage, party: Party, capacity: Capacity, now: Instant) -> Result<Vec<T>, Full> {
         if self.open.get(&id).ok_or(Full)?.stage == stage {
             return Ok(Vec::new());
         }
@@ -157,7 +157,7 @@ impl<T> Table<T> {
 
     /// Call this when the service no longer knows the caller. The connection stays open, so that the service can tell the caller why. But
     /// from now on, other unknown callers can evict it.
-    pub fn mark_unknown(&mut self, id: u64) {
+    pub(crate) fn mark_unknown(&mut self, id: u64) {
         if let Some(connection) = self.open.get_mut(&id)
             && let (Stage::Known, Some(source)) = (connection.stage, connection.source)
         {
@@ -166,43 +166,43 @@ impl<T> Table<T> {
         }
     }
 
-    pub fn remove(&mut self, id: u64) {
+    pub(crate) fn remove(&mut self, id: u64) {
         self.open.remove(&id);
     }
 
-    pub fn count(&self, stage: Stage) -> usize {
+    pub(crate) fn count(&self, stage: Stage) -> usize {
         self.open.values().filter(|connection| connection.stage == stage).count()
     }
 
-    pub fn is_known(&self, id: u64) -> bool {
+    pub(crate) fn is_known(&self, id: u64) -> bool {
         self.open.get(&id).is_some_and(|connection| connection.stage == Stage::Known)
     }
 
-    pub fn source(&self, id: u64) -> Option<Source> {
+    pub(crate) fn source(&self, id: u64) -> Option<Source> {
         self.open.get(&id)?.source
     }
 
-    pub fn begin_request(&mut self, id: u64) {
+    pub(crate) fn begin_request(&mut self, id: u64) {
         if let Some(connection) = self.open.get_mut(&id) {
             connection.has_sent_request = true;
             connection.requests_open += 1;
         }
     }
 
-    pub fn end_request(&mut self, id: u64, now: Instant) {
+    pub(crate) fn end_request(&mut self, id: u64, now: Instant) {
         if let Some(connection) = self.open.get_mut(&id) {
             connection.requests_open -= 1;
             connection.idle_since = now;
         }
     }
 
-    pub fn requests_open(&self, id: u64) -> u32 {
+    pub(crate) fn requests_open(&self, id: u64) -> u32 {
         self.open.get(&id).map_or(0, |connection| connection.requests_open)
     }
 
     /// Returns the time at which the connection will have been idle for too long. The limit is `idle` for a known caller that has sent a
     /// request, and `first` for all other callers.
-    pub fn idle_deadline(&self, id: u64, first: Duration, idle: Duration, now: Instant) -> Option<Instant> {
+    pub(crate) fn idle_deadline(&self, id: u64, first: Duration, idle: Duration, now: Instant) -> Option<Instant> {
         let connection = self.open.get(&id)?;
         let limit = if connection.has_sent_request && connection.stage == Stage::Known { idle } else { first };
         // A connection with an open request is not idle: check again later.

@@ -6,6 +6,8 @@
 //! a request. `tls` has the TLS settings. This crate does not decide who may connect: the code that uses it provides the certificate
 //! verifiers, and gets the caller's certificate with each request.
 
+#![warn(unreachable_pub)]
+
 mod admission;
 mod callback;
 mod channel;

@@ -27,7 +27,7 @@ const FILE_CHUNKS_MAX: usize = 500_000;
 /// Holes in sparse files become chunks of this length. The holes are not read, and the chunk of zeros is stored only once.
 const ZEROS: usize = 1 << 20;
 
-pub struct Chunker {
+pub(crate) struct Chunker {
     gear: (Cow<'static, [u64]>, Cow<'static, [u64]>),
     /// Holds two chunks of the maximum length.
     buffer: Vec<u8>,
@@ -35,19 +35,19 @@ pub struct Chunker {
 }
 
 /// What a file consists of.
-pub struct Content {
+pub(crate) struct Content {
     pub chunks: Vec<Id>,
     pub length: u64,
 }
 
 impl Chunker {
-    pub fn new(seed: u64) -> Chunker {
+    pub(crate) fn new(seed: u64) -> Chunker {
         Chunker { gear: get_gear_with_seed(seed), buffer: vec![0; 4 * LARGE], zeros: Id(sha256(&vec![0; ZEROS])) }
     }
 
     /// Chooses the average chunk length for a file. `old` is the file's entry in the last copy. `is_changed` says whether the content has
     /// changed since that copy. `chunks` is the number of chunks in the repository.
-    pub fn average(&self, file: &File, old: Option<&Node>, is_changed: bool, chunks: usize) -> io::Result<usize> {
+    pub(crate) fn average(&self, file: &File, old: Option<&Node>, is_changed: bool, chunks: usize) -> io::Result<usize> {
         let bytes = file.metadata()?.len();
         if let Some(average) = old.and_then(|old| self.old_average(old))
             // Keep the old chunk length, because with a different length the whole file would be stored again.
@@ -79,7 +79,7 @@ impl Chunker {
     }
 
     /// Reads a file, and passes each chunk to `store`. If the file grows meanwhile, reads only up to the length that it had at the start.
-    pub fn read(
+    pub(crate) fn read(
         &mut self,
         file: &File,
         average: usize,

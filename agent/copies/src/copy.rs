@@ -156,7 +156,7 @@ impl Copy<'_> {
 }
 
 /// Reads the clock that the kernel uses for file times. It can be a few milliseconds behind the normal clock.
-pub fn now() -> Time {
+pub(crate) fn now() -> Time {
     let now = clock_gettime(ClockId::RealtimeCoarse);
     Time::new(now.tv_sec, now.tv_nsec)
 }

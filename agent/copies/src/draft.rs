@@ -19,7 +19,7 @@ use std::{
 
 /// The location of a folder's file list from the previous pass or copy.
 #[derive(Clone, Copy)]
-pub enum Before {
+pub(crate) enum Before {
     Nothing,
     /// In the repository.
     Tree(Id),
@@ -28,18 +28,18 @@ pub enum Before {
 }
 
 /// The file lists that one pass has written. Each folder's list is followed by offsets that point to its subfolders' lists.
-pub struct Draft {
+pub(crate) struct Draft {
     file: BufWriter<File>,
     length: u64,
 }
 
 impl Draft {
-    pub fn new(spool: &Path) -> io::Result<Draft> {
+    pub(crate) fn new(spool: &Path) -> io::Result<Draft> {
         Ok(Draft { file: BufWriter::new(tempfile::tempfile_in(spool)?), length: 0 })
     }
 
     /// Adds a folder, and returns its offset.
-    pub fn add(&mut self, tree: &[u8], folders: &[u64]) -> io::Result<u64> {
+    pub(crate) fn add(&mut self, tree: &[u8], folders: &[u64]) -> io::Result<u64> {
         let offset = self.length;
         self.file.write_all(&(tree.len() as u64).to_le_bytes())?;
         self.file.write_all(&(folders.len() as u64).to_le_bytes())?;
@@ -51,13 +51,13 @@ impl Draft {
         Ok(offset)
     }
 
-    pub fn finish(self) -> io::Result<File> {
+    pub(crate) fn finish(self) -> io::Result<File> {
         Ok(self.file.into_inner()?)
     }
 }
 
 /// Reads a folder's earlier file list, and the offsets of its subfolders' lists.
-pub fn read(before: Before, draft: Option<&File>, repository: &mut Repository<'_>) -> Result<(Vec<u8>, Vec<u64>), Error> {
+pub(crate) fn read(before: Before, draft: Option<&File>, repository: &mut Repository<'_>) -> Result<(Vec<u8>, Vec<u64>), Error> {
     match (before, draft) {
         (Before::Tree(id), _) => Ok((repository.tree_json(&id)?, Vec::new())),
         (Before::Draft(offset), Some(draft)) => {
@@ -81,7 +81,7 @@ fn read_draft(draft: &File, offset: u64) -> io::Result<(Vec<u8>, Vec<u64>)> {
 
 /// Iterates over the nodes of an earlier file list, sorted by name. A node is restic's term for an entry of a folder. Each node is parsed
 /// only when it is reached, because a list can have many thousands.
-pub struct Old<'a> {
+pub(crate) struct Old<'a> {
     nodes: std::vec::IntoIter<&'a RawValue>,
     folders: std::slice::Iter<'a, u64>,
     next: Option<(Vec<u8>, Node, Before)>,
@@ -94,7 +94,7 @@ struct RawTree<'a> {
 }
 
 impl<'a> Old<'a> {
-    pub fn new((json, folders): &'a (Vec<u8>, Vec<u64>)) -> Result<Old<'a>, Error> {
+    pub(crate) fn new((json, folders): &'a (Vec<u8>, Vec<u64>)) -> Result<Old<'a>, Error> {
         let tree: RawTree<'a> = serde_json::from_slice(json).map_err(bad_tree)?;
         let mut old = Old { nodes: tree.nodes.into_iter(), folders: folders.iter(), next: None };
         old.advance()?;
@@ -103,7 +103,7 @@ impl<'a> Old<'a> {
 
     /// Returns the node with this name. For a folder, also returns the location of the folder's own file list. The caller must ask for
     /// names in sorted order.
-    pub fn take(&mut self, name: &[u8]) -> Result<Option<(Node, Before)>, Error> {
+    pub(crate) fn take(&mut self, name: &[u8]) -> Result<Option<(Node, Before)>, Error> {
         while let Some((next, ..)) = &self.next {
             if next.as_slice() > name {
                 return Ok(None);

@@ -75,7 +75,7 @@ impl TryFrom<String> for Time {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum BlobKind {
+pub(crate) enum BlobKind {
     /// A chunk of a file.
     Data,
     /// The content of a folder.
@@ -83,18 +83,18 @@ pub enum BlobKind {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub struct IndexFile {
+pub(crate) struct IndexFile {
     pub packs: Vec<IndexPack>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct IndexPack {
+pub(crate) struct IndexPack {
     pub id: Id,
     pub blobs: Vec<IndexBlob>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct IndexBlob {
+pub(crate) struct IndexBlob {
     pub id: Id,
     #[serde(rename = "type")]
     pub kind: BlobKind,
@@ -106,14 +106,14 @@ pub struct IndexBlob {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Config {
+pub(crate) struct Config {
     pub version: u32,
     pub id: Id,
     pub chunker_polynomial: String,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct SnapshotFile {
+pub(crate) struct SnapshotFile {
     pub time: Time,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Id>,
@@ -126,13 +126,13 @@ pub struct SnapshotFile {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub struct Tree {
+pub(crate) struct Tree {
     pub nodes: Vec<Node>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum NodeKind {
+pub(crate) enum NodeKind {
     File,
     Dir,
     Symlink,
@@ -144,7 +144,7 @@ pub enum NodeKind {
 
 /// An entry of a folder, such as a file, a subfolder or a link. Restic calls it a node; it is not a node of the cluster.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Node {
+pub(crate) struct Node {
     /// The name, escaped by [`quote`].
     pub name: String,
     #[serde(rename = "type")]
@@ -185,7 +185,7 @@ pub struct Node {
 
 /// An extended attribute of a file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Attribute {
+pub(crate) struct Attribute {
     pub name: String,
     pub value: Option<Base64>,
 }
@@ -217,7 +217,7 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
 const MODE_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
 /// Converts a Unix mode to Go's `os.FileMode`, which restic's format uses.
-pub fn go_mode(kind: NodeKind, unix: u32) -> u32 {
+pub(crate) fn go_mode(kind: NodeKind, unix: u32) -> u32 {
     let of_kind = match kind {
         NodeKind::Dir => 1 << 31,
         NodeKind::Symlink => 1 << 27,
@@ -228,13 +228,13 @@ pub fn go_mode(kind: NodeKind, unix: u32) -> u32 {
 }
 
 /// Extracts the Unix permissions from a Go mode, including the set-user-id, set-group-id and sticky bits.
-pub fn unix_mode(go: u32) -> u32 {
+pub(crate) fn unix_mode(go: u32) -> u32 {
     MODE_BITS.iter().filter(|(_, from)| go & from != 0).fold(go & 0o777, |mode, (to, _)| mode | to)
 }
 
 /// Escapes a file name, which may contain any bytes. Restic's format escapes names like Go's `strconv.Quote`, but omits the surrounding
 /// quotes.
-pub fn quote(name: &[u8]) -> String {
+pub(crate) fn quote(name: &[u8]) -> String {
     let mut quoted = String::with_capacity(name.len());
     for part in name.utf8_chunks() {
         for letter in part.valid().chars() {
@@ -251,7 +251,7 @@ pub fn quote(name: &[u8]) -> String {
 
 /// The inverse of [`quote`]. Returns `None` if the result is not a valid file name: it is empty, `.` or `..`, or contains a slash or a zero
 /// byte.
-pub fn unquote(quoted: &str) -> Option<Vec<u8>> {
+pub(crate) fn unquote(quoted: &str) -> Option<Vec<u8>> {
     let mut name = Vec::with_capacity(quoted.len());
     let mut rest = quoted;
     while let Some(at) = rest.find('\\') {

@@ -7,7 +7,7 @@ use crate::{
 use std::collections::BTreeSet;
 
 /// The maximum number of chunks and trees in a repository. It limits the memory that the index needs.
-pub const BLOBS_MAX: usize = 1_000_000;
+pub(crate) const BLOBS_MAX: usize = 1_000_000;
 /// New entries stay in `fresh` until there are this many. Then they move to `sorted`.
 const FRESH_MAX: usize = 4096;
 
@@ -16,7 +16,7 @@ type Half = [u8; 16];
 
 /// The location of a blob (a chunk or a tree) in its pack. A pack is a file of the repository that contains many blobs.
 #[derive(Clone, Copy)]
-pub struct Blob {
+pub(crate) struct Blob {
     half: Half,
     pack: u32,
     pub offset: u32,
@@ -27,13 +27,13 @@ pub struct Blob {
 
 impl Blob {
     /// Whether `digest` matches the id of this blob.
-    pub fn is(&self, digest: &[u8; 32]) -> bool {
+    pub(crate) fn is(&self, digest: &[u8; 32]) -> bool {
         digest.starts_with(&self.half)
     }
 }
 
 #[derive(Default)]
-pub struct Index {
+pub(crate) struct Index {
     packs: Vec<Id>,
     /// Sorted by `half`.
     sorted: Vec<Blob>,
@@ -42,7 +42,7 @@ pub struct Index {
 
 impl Index {
     /// Adds the packs of an index file. Call [`Index::sort`] after the last index file.
-    pub fn load(&mut self, packs: Vec<IndexPack>) -> Result<(), Error> {
+    pub(crate) fn load(&mut self, packs: Vec<IndexPack>) -> Result<(), Error> {
         for pack in packs {
             self.check_room(pack.blobs.len())?;
             let number = self.packs.len().try_into().map_err(|_| too_much())?;
@@ -58,14 +58,14 @@ impl Index {
         Ok(())
     }
 
-    pub fn sort(&mut self) {
+    pub(crate) fn sort(&mut self) {
         self.sorted.sort_unstable_by_key(|blob| blob.half);
         self.sorted.dedup_by_key(|blob| blob.half);
     }
 
     /// Records a new chunk or tree, so that it is not stored twice. Its location is not kept in memory, because the process that makes a
     /// copy never reads the blobs that it has written. Only the index file records the location.
-    pub fn add(&mut self, id: &Id) -> Result<(), Error> {
+    pub(crate) fn add(&mut self, id: &Id) -> Result<(), Error> {
         self.check_room(1)?;
         self.fresh.insert(half(id));
         if self.fresh.len() >= FRESH_MAX {
@@ -76,31 +76,31 @@ impl Index {
         Ok(())
     }
 
-    pub fn has(&self, id: &Id) -> bool {
+    pub(crate) fn has(&self, id: &Id) -> bool {
         self.fresh.contains(&half(id)) || self.position(id).is_some()
     }
 
     /// The position of this id in the sorted index. The position is valid until something is added.
-    pub fn position(&self, id: &Id) -> Option<usize> {
+    pub(crate) fn position(&self, id: &Id) -> Option<usize> {
         let half = half(id);
         self.sorted.binary_search_by_key(&half, |blob| blob.half).ok()
     }
 
     /// Returns the pack that contains the blob at this position of the index, and the blob's location in that pack. Returns `None` if this
     /// process wrote the blob.
-    pub fn at(&self, position: usize) -> Option<(Id, Blob)> {
+    pub(crate) fn at(&self, position: usize) -> Option<(Id, Blob)> {
         let blob = self.sorted[position];
         Some((*self.packs.get(blob.pack as usize)?, blob))
     }
 
     /// A sort key that orders blobs by pack, and by offset within the pack.
-    pub fn order(&self, position: usize) -> (u32, u32) {
+    pub(crate) fn order(&self, position: usize) -> (u32, u32) {
         let blob = self.sorted[position];
         (blob.pack, blob.offset)
     }
 
     /// The packs that hold blobs, sorted by id, each with the offset at which its last blob ends.
-    pub fn packs(&self) -> Vec<(Id, u64)> {
+    pub(crate) fn packs(&self) -> Vec<(Id, u64)> {
         let mut packs: Vec<(Id, u64)> = self.packs.iter().map(|id| (*id, 0)).collect();
         for blob in &self.sorted {
             if let Some((_, end)) = packs.get_mut(blob.pack as usize) {
@@ -113,7 +113,7 @@ impl Index {
     }
 
     /// Number of chunks and trees.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.sorted.len() + self.fresh.len()
     }
 

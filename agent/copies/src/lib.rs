@@ -11,6 +11,7 @@
 //!
 //! All calls block. Disco runs them in a separate, short-lived process, because they need up to 24 MB of memory.
 
+#![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 

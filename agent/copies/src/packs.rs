@@ -27,7 +27,7 @@ const PACK_BYTES: u64 = 16 << 20;
 const INDEX_BLOBS: usize = 4096;
 const INDEX_PACKS: usize = 32;
 
-pub struct Packs {
+pub(crate) struct Packs {
     spool: PathBuf,
     spool_bytes_max: u64,
     key: Key,
@@ -52,14 +52,14 @@ struct Pack {
 }
 
 impl Packs {
-    pub fn new(spool: PathBuf, spool_bytes_max: u64, key: Key) -> Result<Packs, Error> {
+    pub(crate) fn new(spool: PathBuf, spool_bytes_max: u64, key: Key) -> Result<Packs, Error> {
         let compressor = Compressor::new(1).map_err(|source| Error::File { action: "compress data for", path: spool.clone(), source })?;
         let (buffer, open, waiting) = (Vec::new(), [None, None], Vec::new());
         Ok(Packs { spool, spool_bytes_max, key, compressor, buffer, open, waiting, unlisted: IndexFile::default(), new_bytes: 0 })
     }
 
     /// Adds a chunk or a tree, unless the repository already has it. Does not use the network.
-    pub fn add(&mut self, index: &mut Index, kind: BlobKind, bytes: &[u8]) -> Result<Id, Error> {
+    pub(crate) fn add(&mut self, index: &mut Index, kind: BlobKind, bytes: &[u8]) -> Result<Id, Error> {
         let id = Id(sha256(bytes));
         if index.has(&id) {
             return Ok(id);
@@ -119,7 +119,7 @@ impl Packs {
     }
 
     /// Uploads the finished packs to the repository. Also writes an index file if one is due.
-    pub fn upload(&mut self, place: &mut dyn Place) -> Result<(), Error> {
+    pub(crate) fn upload(&mut self, place: &mut dyn Place) -> Result<(), Error> {
         for (mut file, length, pack) in self.waiting.drain(..) {
             let name = pack_name(&pack.id);
             place.put(&name, length, &mut file).map_err(place_error("write", &name))?;
@@ -130,7 +130,7 @@ impl Packs {
     }
 
     /// Uploads all remaining packs and lists them in an index file, so that a snapshot may refer to their blobs.
-    pub fn flush(&mut self, place: &mut dyn Place) -> Result<(), Error> {
+    pub(crate) fn flush(&mut self, place: &mut dyn Place) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
         self.upload(place)?;
@@ -143,7 +143,7 @@ impl Packs {
     }
 
     /// Writes a file that is not a pack: an index or a snapshot.
-    pub fn write(&mut self, place: &mut dyn Place, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
+    pub(crate) fn write(&mut self, place: &mut dyn Place, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
         let json = serde_json::to_vec(content).expect("the repository's types have only text as keys");
         // A first byte of 2 means that the rest is compressed.
         let mut text = vec![2];

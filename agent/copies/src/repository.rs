@@ -11,15 +11,15 @@ use serde::de::DeserializeOwned;
 use std::io::{BufReader, ErrorKind, Read};
 
 /// The maximum size of one chunk or tree before compression. A tree of this size lists about 150,000 files.
-pub const BLOB_BYTES_MAX: usize = 64 << 20;
+pub(crate) const BLOB_BYTES_MAX: usize = 64 << 20;
 /// The maximum size of one chunk or tree as it is stored in its pack.
-pub const SEALED_BYTES_MAX: u64 = GET_BYTES_MAX - 2 * NEAR;
+pub(crate) const SEALED_BYTES_MAX: u64 = GET_BYTES_MAX - 2 * NEAR;
 /// The maximum size of an index or snapshot after decompression.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 /// How many extra bytes are read before and after a tree. The trees of neighbouring folders are stored there.
 const NEAR: u64 = 256 << 10;
 
-pub struct Repository<'a> {
+pub(crate) struct Repository<'a> {
     pub place: &'a mut dyn Place,
     pub key: Key,
     pub index: Index,
@@ -35,7 +35,7 @@ struct Window {
 
 impl<'a> Repository<'a> {
     /// Opens a repository without loading its index, because some operations do not need the index.
-    pub fn open(place: &'a mut dyn Place, secret: &Secret) -> Result<Repository<'a>, Error> {
+    pub(crate) fn open(place: &'a mut dyn Place, secret: &Secret) -> Result<Repository<'a>, Error> {
         let mut repository = Repository { place, key: secret.key(), index: Index::default(), windows: [None, None] };
         let config: Config = repository.file("config")?;
         if config.version == 2 {
@@ -46,7 +46,7 @@ impl<'a> Repository<'a> {
     }
 
     /// `skips_damage`: leave out the index files that are damaged. Their blobs then count as missing.
-    pub fn load_index(&mut self, skips_damage: bool) -> Result<(), Error> {
+    pub(crate) fn load_index(&mut self, skips_damage: bool) -> Result<(), Error> {
         for name in self.list("index")? {
             match self.file::<IndexFile>(&name) {
                 Err(Error::Damaged { .. }) if skips_damage => {}
@@ -58,7 +58,7 @@ impl<'a> Repository<'a> {
     }
 
     /// Checks that each pack of the index exists and is long enough. Does not read the packs' content.
-    pub fn check_packs(&mut self) -> Result<(), Error> {
+    pub(crate) fn check_packs(&mut self) -> Result<(), Error> {
         // List one subfolder at a time, because a place limits the length of a list.
         for packs in self.index.packs().chunk_by(|one, other| one.0.0[0] == other.0.0[0]) {
             let folder = format!("data/{:02x}", packs[0].0.0[0]);
@@ -79,7 +79,7 @@ impl<'a> Repository<'a> {
     }
 
     /// The snapshots and their ids, the oldest first.
-    pub fn snapshots(&mut self) -> Result<Vec<(Id, SnapshotFile)>, Error> {
+    pub(crate) fn snapshots(&mut self) -> Result<Vec<(Id, SnapshotFile)>, Error> {
         let mut snapshots = Vec::new();
         for name in self.list("snapshots")? {
             let id = name.trim_start_matches("snapshots/").to_owned().try_into().map_err(|_| damaged(&name, "its name is not a digest"))?;
@@ -89,7 +89,7 @@ impl<'a> Repository<'a> {
         Ok(snapshots)
     }
 
-    pub fn snapshot(&mut self, id: &str) -> Result<SnapshotFile, Error> {
+    pub(crate) fn snapshot(&mut self, id: &str) -> Result<SnapshotFile, Error> {
         let name = format!("snapshots/{id}");
         match crate::is_name(&name).then(|| self.file(&name)) {
             Some(Err(Error::Place { source, .. })) if source.kind() == ErrorKind::NotFound => Err(Error::Missing(format!("snapshot {id}"))),
@@ -123,22 +123,22 @@ impl<'a> Repository<'a> {
         read.map_err(|error| damaged(name, &error.to_string()))
     }
 
-    pub fn tree(&mut self, id: &Id) -> Result<Tree, Error> {
+    pub(crate) fn tree(&mut self, id: &Id) -> Result<Tree, Error> {
         serde_json::from_slice(&self.tree_json(id)?).map_err(|error| damaged(&format!("tree {id}"), &error.to_string()))
     }
 
-    pub fn tree_json(&mut self, id: &Id) -> Result<Vec<u8>, Error> {
+    pub(crate) fn tree_json(&mut self, id: &Id) -> Result<Vec<u8>, Error> {
         let position = self.position(id)?;
         self.blob(position, BlobKind::Tree)
     }
 
     /// Where a chunk or a tree is in the index.
-    pub fn position(&self, id: &Id) -> Result<usize, Error> {
+    pub(crate) fn position(&self, id: &Id) -> Result<usize, Error> {
         self.index.position(id).ok_or_else(|| damaged(&format!("blob {id}"), "it is not listed in any index"))
     }
 
     /// Reads a chunk or a tree, and checks it against its digest.
-    pub fn blob(&mut self, position: usize, kind: BlobKind) -> Result<Vec<u8>, Error> {
+    pub(crate) fn blob(&mut self, position: usize, kind: BlobKind) -> Result<Vec<u8>, Error> {
         let (pack, blob) = self.index.at(position).ok_or_else(|| damaged("a blob", "its pack is not in the index"))?;
         let name = pack_name(&pack);
         if blob.plain as usize > BLOB_BYTES_MAX || u64::from(blob.length) > SEALED_BYTES_MAX {
@@ -182,7 +182,7 @@ impl<'a> Repository<'a> {
 }
 
 /// Returns a function that wraps an I/O error of a `Place`, adding the action and the name of the file.
-pub fn place_error(action: &'static str, name: &str) -> impl FnOnce(std::io::Error) -> Error {
+pub(crate) fn place_error(action: &'static str, name: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::Place { action, name: name.to_owned(), source }
 }
 
@@ -191,10 +191,10 @@ fn read_error(name: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| if source.kind() == ErrorKind::NotFound { damaged(name, "it is missing") } else { place_error("read", name)(source) }
 }
 
-pub fn pack_name(pack: &Id) -> String {
+pub(crate) fn pack_name(pack: &Id) -> String {
     format!("data/{:02x}/{pack}", pack.0[0])
 }
 
-pub fn damaged(name: &str, why: &str) -> Error {
+pub(crate) fn damaged(name: &str, why: &str) -> Error {
     Error::Damaged { name: name.to_owned(), why: why.to_owned() }
 }

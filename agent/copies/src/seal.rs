@@ -18,7 +18,7 @@ use ring::{
 use serde::Serialize;
 
 /// The length of the nonce, which is stored before the ciphertext.
-pub const NONCE_BYTES: usize = 16;
+pub(crate) const NONCE_BYTES: usize = 16;
 /// The length of the authentication tag, which is stored after the ciphertext.
 const TAG_BYTES: usize = 16;
 /// The logarithm of scrypt's parameter N. A password that a person chose needs slow key derivation. But the password of a repository has
@@ -27,7 +27,7 @@ const SCRYPT_LOG_N: u8 = 10;
 
 /// The key with which all files of a repository are encrypted.
 #[derive(Clone)]
-pub struct Key {
+pub(crate) struct Key {
     encrypt: [u8; 32],
     mac: [u8; 16],
     mac_r: [u8; 16],
@@ -121,7 +121,7 @@ impl Key {
     }
 
     /// Encrypts a text.
-    pub fn seal(&self, text: &[u8]) -> Vec<u8> {
+    pub(crate) fn seal(&self, text: &[u8]) -> Vec<u8> {
         let mut sealed = Vec::with_capacity(NONCE_BYTES + text.len() + TAG_BYTES);
         sealed.resize(NONCE_BYTES, 0);
         sealed.extend_from_slice(text);
@@ -130,7 +130,7 @@ impl Key {
     }
 
     /// Encrypts the buffer in place. Overwrites the first [`NONCE_BYTES`] with a random nonce, encrypts the rest, and appends the tag.
-    pub fn seal_in_place(&self, buffer: &mut Vec<u8>) {
+    pub(crate) fn seal_in_place(&self, buffer: &mut Vec<u8>) {
         let (nonce, text) = buffer.split_first_chunk_mut().expect("the caller leaves room for the nonce");
         random(nonce);
         self.apply(nonce, text);
@@ -139,7 +139,7 @@ impl Key {
     }
 
     /// Decrypts in place. Returns `None` unless `sealed` is an unchanged result of [`Key::seal`] with the same key.
-    pub fn open<'a>(&self, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
+    pub(crate) fn open<'a>(&self, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
         let (nonce, rest) = sealed.split_first_chunk_mut::<NONCE_BYTES>()?;
         let (text, tag) = rest.split_last_chunk_mut::<TAG_BYTES>()?;
         // Compare all bytes, so that the duration of the comparison does not reveal how many bytes match.
@@ -163,11 +163,11 @@ impl Key {
 }
 
 /// Fills `bytes` with random data.
-pub fn random(bytes: &mut [u8]) {
+pub(crate) fn random(bytes: &mut [u8]) {
     SystemRandom::new().fill(bytes).expect("the kernel has random bytes");
 }
 
-pub fn sha256(bytes: &[u8]) -> [u8; 32] {
+pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
     digest(&SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 

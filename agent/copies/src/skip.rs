@@ -1,7 +1,7 @@
 //! Patterns of files that are not copied.
 
 /// Whether any of the patterns matches `path`. The path is relative to the top of the volume and has no leading slash.
-pub fn is_skipped(patterns: &[String], path: &[u8]) -> bool {
+pub(crate) fn is_skipped(patterns: &[String], path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);
     patterns.iter().any(|pattern| match pattern.strip_prefix('/').unwrap_or(pattern) {
         top if top.contains('/') || top.len() < pattern.len() => matches(top.as_bytes(), path),

@@ -27,13 +27,13 @@ use std::{
 };
 
 /// How deeply folders may be nested. Each level keeps a file open.
-pub const DEPTH_MAX: usize = 256;
+pub(crate) const DEPTH_MAX: usize = 256;
 /// The maximum number of files in one folder. The limit is needed because the folder's file list must fit into memory.
 const FILES_MAX: usize = 150_000;
 /// The kernel's size limit for extended attributes. It applies to a file's list of attribute names, and to each value.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
-pub struct Walk<'r, 'p> {
+pub(crate) struct Walk<'r, 'p> {
     pub repository: &'r mut Repository<'p>,
     pub packs: &'r mut Packs,
     pub chunker: &'r mut Chunker,
@@ -55,14 +55,14 @@ pub struct Walk<'r, 'p> {
 }
 
 #[derive(Clone, Copy, Default)]
-pub struct Counts {
+pub(crate) struct Counts {
     pub files: u64,
     pub bytes: u64,
     pub skipped: u64,
 }
 
 /// A folder to copy: its name in the snapshot, its path, and the open folder.
-pub struct Top<'a> {
+pub(crate) struct Top<'a> {
     pub name: &'a str,
     pub path: &'a Path,
     pub folder: OwnedFd,
@@ -77,7 +77,7 @@ struct List {
 impl Walk<'_, '_> {
     /// Goes through all folders. `tops` must be sorted by name. Returns the id of the snapshot's root tree, and the offset of that tree in
     /// the draft (see `draft.rs`).
-    pub fn run(&mut self, tops: &[Top<'_>], before: Before) -> Result<(Id, u64), Error> {
+    pub(crate) fn run(&mut self, tops: &[Top<'_>], before: Before) -> Result<(Id, u64), Error> {
         let old = draft::read(before, self.old_draft, self.repository)?;
         let mut old = Old::new(&old)?;
         let mut list = List::new();

@@ -4,6 +4,8 @@
 //! simulator (`tests/sim`) run the same code. This crate has no dependency that does I/O, and `clippy.toml` forbids the standard library's
 //! I/O functions.
 
+#![warn(unreachable_pub)]
+
 extern crate alloc;
 
 pub mod logic;

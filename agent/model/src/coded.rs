@@ -138,6 +138,8 @@ pub(crate) use coded;
 
 #[cfg(test)]
 mod tests {
+    #![allow(unreachable_pub, reason = "the macro makes public items")]
+
     use super::*;
 
     coded! {

@@ -9,7 +9,7 @@ use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The largest `disk`, in GiB. Every region of AWS offers gp3 volumes of this size.
-pub const DISK_GIB_MAX: u32 = 16 << 10;
+pub(crate) const DISK_GIB_MAX: u32 = 16 << 10;
 /// The maximum number of disks on a machine. Most Nitro instances have 28 slots, and network interfaces and the root disk need some.
 pub const DISKS_PER_NODE_MAX: usize = 24;
 /// How many device names a machine has. A name is used only once, because an attachment under a reused name can get stuck in EC2.

@@ -11,9 +11,9 @@ use alloc::{
 use minicbor::{Decode, Encode};
 
 /// The defaults are Docker's.
-pub const EVERY_MS: u64 = 30_000;
-pub const TIMEOUT_MS: u64 = 30_000;
-pub const FAILURES: u32 = 3;
+pub(crate) const EVERY_MS: u64 = 30_000;
+pub(crate) const TIMEOUT_MS: u64 = 30_000;
+pub(crate) const FAILURES: u32 = 3;
 /// The default for `Health::grace_ms`. Docker has no such setting. The grace period must be long, because a database that is killed while
 /// it creates its files may never start again.
 pub const GRACE_MS: u64 = 300_000;

@@ -1,5 +1,6 @@
 //! The data types that all other crates use. They need no operating system.
 
+#![warn(unreachable_pub)]
 #![no_std]
 
 extern crate alloc;

@@ -225,16 +225,16 @@ pub const ORDER_WAITS_MS: [u64; 5] = [60_000, 5 * 60_000, 20 * 60_000, 3_600_000
 /// An order that has not ended after this long is abandoned.
 pub const ORDER_MS_MAX: u64 = 24 * 3_600_000;
 /// Maximum sizes of the root certificate (PEM) for an authority's own server, and of the URL of the authority's directory.
-pub const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
-pub const AUTHORITY_URL_BYTES_MAX: usize = 256;
+pub(crate) const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
+pub(crate) const AUTHORITY_URL_BYTES_MAX: usize = 256;
 /// The minimum time that a task of a public service keeps running after other tasks have taken over. Nodes stop sending it new requests
 /// within about a second. Once `DRAIN_MS` has passed, the runner waits for requests that are still in flight (`TaskCall::Stop`).
 pub const DRAIN_MS: u64 = 3_000;
 /// Limits for public names: the number of hosts, the number of names (host plus path), the length of a host, and the length of a path.
 pub const PUBLIC_HOSTS_MAX: usize = 64;
 pub const PUBLIC_NAMES_MAX: usize = 256;
-pub const PUBLIC_HOST_BYTES_MAX: usize = 253;
-pub const PUBLIC_PATH_BYTES_MAX: usize = 256;
+pub(crate) const PUBLIC_HOST_BYTES_MAX: usize = 253;
+pub(crate) const PUBLIC_PATH_BYTES_MAX: usize = 256;
 /// Limits for the connections of visitors to one node: the total number, and the number from one address. From `VISITORS_CROWDED` on,
 /// each new connection closes the longest-idle one, if that has been idle for some seconds.
 pub const VISITORS_MAX: usize = 2048;
@@ -261,8 +261,8 @@ pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
 pub const VOLUMES_MAX: usize = 256;
 /// The range of a volume's `size`. At the smallest size, ext4 takes up a third of the volume for its own use. The maximum exists because a
 /// file on ext4 must be smaller than 16 TiB.
-pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
-pub const VOLUME_BYTES_MAX: u64 = 15 << 40;
+pub(crate) const VOLUME_BYTES_MIN: u64 = 16 << 20;
+pub(crate) const VOLUME_BYTES_MAX: u64 = 15 << 40;
 /// Maximum number of repositories in the cluster. A repository is a folder with the copies of one volume.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
 /// Maximum number of repositories with copies of the same volume. If a copy goes into an additional repository, one of the older
@@ -271,21 +271,21 @@ pub const REPOSITORIES_PER_VOLUME_MAX: usize = 2;
 /// Copies go into the same repository for this long, and then into a new one. The space of old copies is freed only when their whole
 /// repository is deleted. `keep` in cluster.js overrides this duration, and must lie between the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
-pub const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
-pub const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
+pub(crate) const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
+pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// How many earlier copies (those before the newest) the state lists, per repository and in total. Each takes 20 bytes.
 pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
 pub const EARLIER_COPIES_MAX: usize = 4096;
 /// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
 pub const RESTORE_AFTER_MS_MIN: u64 = 20_000;
 /// How long the copying process may pause the services of a volume. A copy that needs longer fails.
-pub const COPY_PAUSE_MS: u64 = 10_000;
+pub(crate) const COPY_PAUSE_MS: u64 = 10_000;
 /// The longest `backup.pause`, and the shortest `backup.every`.
 pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
-pub const COPY_EVERY_MS_MIN: u64 = 900_000;
+pub(crate) const COPY_EVERY_MS_MIN: u64 = 900_000;
 /// The default and minimum values for `rate` in cluster.js, which limits the bytes that a copy transfers per second.
 pub const COPY_RATE: u64 = 20 << 20;
-pub const COPY_RATE_MIN: u64 = 64 << 10;
+pub(crate) const COPY_RATE_MIN: u64 = 64 << 10;
 /// Maximum length of a node's time zone rule.
 pub const ZONE_BYTES_MAX: usize = 64;
 /// Maximum amount of data that a copy may spool on the local disk before uploading it.
@@ -295,7 +295,7 @@ pub const COPY_MS_MAX: u64 = 24 * 3_600_000;
 /// How long the data of a removed volume is kept, so that a user can restore it.
 pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
 /// How long the data of a new volume may take to arrive.
-pub const IMPORT_MS_MAX: u64 = 24 * 3_600_000;
+pub(crate) const IMPORT_MS_MAX: u64 = 24 * 3_600_000;
 /// Maximum size of one service's declaration, encoded.
 pub const SERVICE_SPEC_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of everything that a script declares, encoded.

@@ -1,5 +1,7 @@
 //! The two processes that carry the traffic of services, `discod links` and `discod ingress`, and the daemon's handles to them.
 
+#![warn(unreachable_pub)]
+
 pub mod ingress;
 pub mod life;
 pub mod links;

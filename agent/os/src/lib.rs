@@ -2,6 +2,8 @@
 //!
 //! This is the only crate with `unsafe` code, and all of that is in `syscall`.
 
+#![warn(unreachable_pub)]
+
 pub mod descriptor;
 pub mod digest;
 pub mod folder;

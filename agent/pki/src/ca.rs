@@ -146,7 +146,7 @@ impl Authority {
 ///
 /// # Errors
 /// The certificate is damaged, or is not a disco cluster's CA.
-pub fn ca_cluster(certificate: &[u8]) -> Result<ClusterId, PkiError> {
+pub(crate) fn ca_cluster(certificate: &[u8]) -> Result<ClusterId, PkiError> {
     let damaged = |why: &str| PkiError::Damaged { what: "CA certificate", why: why.to_owned() };
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|error| damaged(&error.to_string()))?;
     let name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());

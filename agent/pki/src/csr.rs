@@ -8,7 +8,7 @@ use rcgen::{CertificateParams, CertificateSigningRequestParams, DistinguishedNam
 use rustls::pki_types::{CertificateSigningRequestDer, PrivatePkcs8KeyDer};
 
 /// A valid request has about 150 bytes.
-pub const CSR_BYTES_MAX: usize = 4096;
+pub(crate) const CSR_BYTES_MAX: usize = 4096;
 
 /// A new ed25519 key, PKCS#8 DER.
 pub fn new_key() -> Vec<u8> {

@@ -9,6 +9,8 @@
 //! defines which server may answer each connection. `access` turns a caller into a `Principal`. The other modules are building blocks: the
 //! CA, certificate requests, reading and checking certificates, files, tokens.
 
+#![warn(unreachable_pub)]
+
 mod access;
 mod ca;
 mod check;
@@ -26,9 +28,10 @@ mod trust;
 mod verify;
 
 pub use access::{Admitted, CallerVerifier, Refusal};
-pub use ca::{Authority, ca_cluster};
+pub use ca::Authority;
+pub(crate) use ca::ca_cluster;
 pub use compat::sent_token;
-pub use csr::{CSR_BYTES_MAX, check_csr, new_csr, new_key, public_key};
+pub use csr::{check_csr, new_csr, new_key, public_key};
 pub use error::PkiError;
 pub use expected::{Expected, Managers};
 pub use files::{FilesError, ImageFiles, KeyFiles};

@@ -18,7 +18,7 @@ pub fn key_to_pem(der: &[u8]) -> String {
 ///
 /// # Errors
 /// There is none, or it is damaged. `what` names it in the error.
-pub fn certificate_from_pem(pem: &[u8], what: &'static str) -> Result<Vec<u8>, PkiError> {
+pub(crate) fn certificate_from_pem(pem: &[u8], what: &'static str) -> Result<Vec<u8>, PkiError> {
     let certificate = CertificateDer::from_pem_slice(pem).map_err(|error| PkiError::Damaged { what, why: error.to_string() })?;
     Ok(certificate.to_vec())
 }

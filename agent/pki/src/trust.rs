@@ -250,7 +250,7 @@ impl Trust {
     }
 
     /// Replaces the node list with a newer one.
-    pub fn know_nodes(&self, access: Arc<Access>) {
+    pub(crate) fn know_nodes(&self, access: Arc<Access>) {
         *self.nodes.write().unwrap_or_else(PoisonError::into_inner) = access;
     }
 

@@ -36,7 +36,7 @@ const COPY_BYTES: usize = 16 * 1024;
 
 /// `instance.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InstanceFile {
+pub(crate) struct InstanceFile {
     /// `OperationId` as text.
     pub operation: String,
     pub ordinal: u32,
@@ -45,13 +45,13 @@ pub struct InstanceFile {
 }
 
 impl InstanceFile {
-    pub fn operation(&self) -> Option<OperationId> {
+    pub(crate) fn operation(&self) -> Option<OperationId> {
         self.operation.parse().ok()
     }
 }
 
 /// What a new folder contains.
-pub struct Contents<'a> {
+pub(crate) struct Contents<'a> {
     pub instance_file: InstanceFile,
     pub program: &'a Path,
     pub config: String,
@@ -59,13 +59,13 @@ pub struct Contents<'a> {
 
 /// All instances of a project: `.disco/instances`.
 #[derive(Debug, Clone)]
-pub struct Instances {
+pub(crate) struct Instances {
     path: PathBuf,
 }
 
 /// One instance's folder. This value holds a lock on the folder, so that starts, stops and terminations happen one after the other.
 #[derive(Debug)]
-pub struct Folder {
+pub(crate) struct Folder {
     pub id: String,
     path: PathBuf,
     pub instance_file: InstanceFile,
@@ -73,7 +73,7 @@ pub struct Folder {
 }
 
 /// `i-<ordinal>`.
-pub fn id_of(ordinal: u32) -> String {
+pub(crate) fn id_of(ordinal: u32) -> String {
     format!("i-{ordinal}")
 }
 
@@ -83,12 +83,12 @@ fn ordinal_of(id: &str) -> Option<u32> {
 }
 
 impl Instances {
-    pub fn in_project(root: &Path) -> Instances {
+    pub(crate) fn in_project(root: &Path) -> Instances {
         Instances { path: root.join("instances") }
     }
 
     /// Creates the folder of an instance if it does not exist. If it exists, checks that it belongs to the operation in `contents`.
-    pub fn make(&self, contents: &Contents) -> Result<(), ProviderError> {
+    pub(crate) fn make(&self, contents: &Contents) -> Result<(), ProviderError> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path).map_err(file("create", &self.path))?;
         let _lock = lock(&self.path)?;
         let instance_file = &contents.instance_file;
@@ -122,7 +122,7 @@ impl Instances {
     }
 
     /// All instances, ordered by ordinal. Takes no lock.
-    pub fn list(&self) -> Result<Vec<(String, InstanceFile)>, ProviderError> {
+    pub(crate) fn list(&self) -> Result<Vec<(String, InstanceFile)>, ProviderError> {
         let mut found = Vec::new();
         for ordinal in self.ordinals("")? {
             let id = id_of(ordinal);
@@ -149,12 +149,12 @@ impl Instances {
         Ok(ordinals)
     }
 
-    pub fn path_of(&self, id: &str) -> PathBuf {
+    pub(crate) fn path_of(&self, id: &str) -> PathBuf {
         self.path.join(id)
     }
 
     /// Waits for the folder's lock. `None`: there is no such instance (any more).
-    pub fn open(&self, id: &str) -> Result<Option<Folder>, ProviderError> {
+    pub(crate) fn open(&self, id: &str) -> Result<Option<Folder>, ProviderError> {
         if ordinal_of(id).is_none() {
             return Err(ProviderError::BadName { id: id.into() });
         }
@@ -181,7 +181,7 @@ impl Instances {
     }
 
     /// Reads the tombstone of an instance. Returns the instance's operation if the instance was terminated.
-    pub fn tombstone(&self, id: &str) -> Result<Option<String>, ProviderError> {
+    pub(crate) fn tombstone(&self, id: &str) -> Result<Option<String>, ProviderError> {
         let path = self.path.join(format!("{id}.terminated"));
         match fs::read_to_string(&path) {
             Ok(operation) => Ok(Some(operation.trim().to_owned())),
@@ -191,7 +191,7 @@ impl Instances {
     }
 
     /// Writes the tombstone: from now on the folder's operation is not launched again.
-    pub fn mark_terminated(&self, folder: &Folder) -> Result<(), ProviderError> {
+    pub(crate) fn mark_terminated(&self, folder: &Folder) -> Result<(), ProviderError> {
         let path = self.path.join(format!("{}.terminated", folder.id));
         process::replace(&path, folder.instance_file.operation.as_bytes(), 0o644).map_err(file("write", &path))?;
         sync(&self.path)?;
@@ -204,7 +204,7 @@ impl Instances {
     }
 
     /// Removes the folder of an instance that has a tombstone and no process.
-    pub fn remove(&self, folder: &Folder) -> Result<(), ProviderError> {
+    pub(crate) fn remove(&self, folder: &Folder) -> Result<(), ProviderError> {
         let old = self.path.join(format!(".{}.old", folder.id));
         remove_all(&old)?;
         fs::rename(&folder.path, &old).map_err(file("rename", &folder.path))?;
@@ -213,32 +213,32 @@ impl Instances {
     }
 
     /// Deletes the leftovers of an interrupted removal or launch of this instance.
-    pub fn sweep(&self, id: &str) -> Result<(), ProviderError> {
+    pub(crate) fn sweep(&self, id: &str) -> Result<(), ProviderError> {
         remove_all(&self.path.join(format!(".{id}.old")))?;
         remove_all(&self.path.join(format!(".{id}.new")))
     }
 }
 
 impl Folder {
-    pub fn program(&self) -> PathBuf {
+    pub(crate) fn program(&self) -> PathBuf {
         self.path.join("discod")
     }
 
-    pub fn config(&self) -> PathBuf {
+    pub(crate) fn config(&self) -> PathBuf {
         self.path.join("disco.toml")
     }
 
     /// The folder with the records of the instance's tasks.
-    pub fn tasks(&self) -> PathBuf {
+    pub(crate) fn tasks(&self) -> PathBuf {
         self.path.join("data/tasks")
     }
 
-    pub fn pid(&self) -> PathBuf {
+    pub(crate) fn pid(&self) -> PathBuf {
         self.path.join("pid")
     }
 
     /// Opens the log for appending. Shortens it first if it has grown too large.
-    pub fn log(&self) -> Result<File, ProviderError> {
+    pub(crate) fn log(&self) -> Result<File, ProviderError> {
         let path = self.path.join("discod.log");
         let open = || OpenOptions::new().append(true).create(true).open(&path);
         let log = open().map_err(file("open", &path))?;
@@ -289,7 +289,7 @@ fn remove_all(folder: &Path) -> Result<(), ProviderError> {
 }
 
 /// Whether the instance belongs to this cluster. Normally it does, but two clusters may share a folder by mistake.
-pub fn is_of(instance_file: &InstanceFile, cluster: ClusterId) -> bool {
+pub(crate) fn is_of(instance_file: &InstanceFile, cluster: ClusterId) -> bool {
     instance_file.cluster == cluster.to_string()
 }
 

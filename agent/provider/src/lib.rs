@@ -5,6 +5,8 @@
 //! fails. Starting, stopping or terminating an instance that is already in that state succeeds. `tests/providers` checks each provider.
 //! [`Capabilities`] says what a provider cannot do at all.
 
+#![warn(unreachable_pub)]
+
 pub mod aws;
 mod folder;
 mod hosts;

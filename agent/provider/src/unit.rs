@@ -27,8 +27,6 @@ pub const UNIT_FOLDER: &str = "/etc/systemd/system";
 pub const UNIT: &str = "disco.service";
 /// The unit of the runner, which starts the tasks.
 pub const RUNNER_UNIT: &str = "disco-runner.service";
-/// The folder with the runner's program. Only root may write there, because root runs this program.
-pub const RUNNER_PROGRAMS: &str = "/usr/local/lib/disco";
 /// The folder in which a new program for the runner is placed before the runner switches to it.
 pub const RUNNER_NEW: &str = "/usr/local/lib/disco/new";
 
@@ -55,7 +53,7 @@ mv -fT $new artifacts/$1
 ///
 /// If the daemon hangs, systemd kills it after `WatchdogSec` and starts it again; its tasks continue. Systemd uses SIGKILL,
 /// because the usual SIGABRT would leave a core dump with the cluster's keys in it.
-pub const UNIT_TEXT: &str = "\
+pub(crate) const UNIT_TEXT: &str = "\
 [Unit]
 Description=Disco node
 After=network-online.target disco-runner.service
@@ -105,7 +103,7 @@ WantedBy=multi-user.target
 /// users from reaching the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails,
 /// for example because the program `ip` is missing. Outside a cloud, such a failure does no harm. The rules are marked `protocol kernel`,
 /// because systemd-networkd deletes foreign rules unless they have this mark.
-pub const RUNNER_UNIT_TEXT: &str = "\
+pub(crate) const RUNNER_UNIT_TEXT: &str = "\
 [Unit]
 Description=Tasks of the Disco node
 StartLimitIntervalSec=0
@@ -365,6 +363,9 @@ fn host(address: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The folder with the runner's program. Only root may write there, because root runs this program.
+    const RUNNER_PROGRAMS: &str = "/usr/local/lib/disco";
     use disco_model::service::{USER_INGRESS, USER_SHARED};
 
     fn digest() -> Digest {

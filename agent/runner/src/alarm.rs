@@ -12,25 +12,25 @@ use std::{
 
 /// How long a disk access may take before the timer wakes the runner. While the disk hangs, a service that writes a lot is blocked for
 /// slightly longer than this.
-pub const PATIENCE: Duration = Duration::from_millis(400);
+pub(crate) const PATIENCE: Duration = Duration::from_millis(400);
 
 #[derive(Debug)]
-pub struct Alarm(OwnedFd);
+pub(crate) struct Alarm(OwnedFd);
 
 impl Alarm {
     /// # Errors
     /// As timerfd_create(2).
-    pub fn new() -> io::Result<Alarm> {
+    pub(crate) fn new() -> io::Result<Alarm> {
         Ok(Alarm(timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?))
     }
 
-    pub fn of(timer: OwnedFd) -> Alarm {
+    pub(crate) fn of(timer: OwnedFd) -> Alarm {
         Alarm(timer)
     }
 
     /// # Errors
     /// As timerfd_settime(2).
-    pub fn set(&self) -> io::Result<()> {
+    pub(crate) fn set(&self) -> io::Result<()> {
         self.change(PATIENCE).map(drop)
     }
 
@@ -38,7 +38,7 @@ impl Alarm {
     ///
     /// # Errors
     /// As timerfd_settime(2).
-    pub fn stop(&self) -> io::Result<bool> {
+    pub(crate) fn stop(&self) -> io::Result<bool> {
         let left = self.change(Duration::ZERO)?.it_value;
         Ok(left.tv_sec == 0 && left.tv_nsec == 0)
     }
@@ -50,7 +50,7 @@ impl Alarm {
     }
 
     /// Clears an alarm that has gone off, so that the descriptor no longer polls as readable.
-    pub fn acknowledge(&self) {
+    pub(crate) fn acknowledge(&self) {
         // `WouldBlock`: the mover has stopped the alarm meanwhile.
         let _ = rustix::io::read(&self.0, &mut [0; 8]);
     }

@@ -12,7 +12,7 @@ const ROUNDS: usize = 16;
 
 /// Gives the processes that an ended program has left in its control group to the task. Returns `false` if the task cannot take them; the
 /// caller must then kill them. This function blocks the calling thread.
-pub fn hand_over(group: Option<&Path>, task: &TaskFile) -> bool {
+pub(crate) fn hand_over(group: Option<&Path>, task: &TaskFile) -> bool {
     let task_runs = || syscall::process_started(task.pid) == Some(task.started);
     let (from, to) = match (group, &task.cgroup) {
         (Some(from), Some(to)) if task_runs() => (from, Path::new(to)),

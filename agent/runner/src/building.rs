@@ -21,7 +21,7 @@ use std::{
 };
 
 /// Each variant also has the ports that the program must wait for (see `ports::closing`).
-pub enum Building {
+pub(crate) enum Building {
     Container(container::Building, Vec<SocketAddr>),
     Program(HeldProgram, Vec<SocketAddr>),
 }
@@ -31,7 +31,7 @@ impl Building {
     ///
     /// # Errors
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
-    pub async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), String> {
+    pub(crate) async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), String> {
         let (Building::Container(_, closing) | Building::Program(_, closing)) = &self;
         until_free(closing, must_stop).await;
         match self {
@@ -50,7 +50,7 @@ impl Building {
 }
 
 /// A program whose process is held back until the task's links are open and its ports are free.
-pub struct HeldProgram {
+pub(crate) struct HeldProgram {
     pub child: HeldChild,
     pub path: PathBuf,
     pub task: TaskFile,
@@ -58,7 +58,7 @@ pub struct HeldProgram {
 }
 
 /// Builds a message for the user that says why the program could not be started.
-pub fn words(failure: &ExecFailure, spec: &ServiceSpec, path: &Path) -> String {
+pub(crate) fn words(failure: &ExecFailure, spec: &ServiceSpec, path: &Path) -> String {
     let why = &failure.source;
     match failure.step {
         Step::Session => format!("cannot start a session: {why}"),

@@ -102,7 +102,7 @@ impl Cgroups {
     }
 
     /// Limits the number of processes and threads in a group. `false`: this machine cannot do it.
-    pub fn limit_processes(&self, leaf: &Path, max: u32) -> bool {
+    pub(crate) fn limit_processes(&self, leaf: &Path, max: u32) -> bool {
         let _turn = self.turn.lock().expect("no code that holds this lock can panic");
         // The `pids` controller must be enabled in both groups above the leaf.
         let passed = [&self.base, &self.tasks].into_iter().all(|group| fs::write(group.join("cgroup.subtree_control"), "+pids").is_ok());
@@ -283,7 +283,7 @@ fn gather(group: &Path, levels: usize, found: &mut Vec<u32>) {
 
 /// Why the kernel killed a process of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OutOfMemory {
+pub(crate) enum OutOfMemory {
     /// The group reached its limit.
     Group,
     /// The whole machine had no memory left, or an ancestor of this group reached its limit.
@@ -291,7 +291,7 @@ pub enum OutOfMemory {
 }
 
 /// Whether the kernel has killed a process of this group because memory ran out, and if so, which limit was reached.
-pub fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
+pub(crate) fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
     let events = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
     let happened = |name: &str| events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0");
     // According to the kernel's cgroup-v2 documentation, `oom_kill` counts every kill for lack of memory, but `oom` increases only when

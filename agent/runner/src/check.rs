@@ -53,7 +53,7 @@ pub(super) struct Checks {
 
 impl Checks {
     /// `None`: neither the service nor the image has a check.
-    pub fn of(
+    pub(crate) fn of(
         task: &TaskFile,
         secrets: Option<TaskSecrets>,
         passed: bool,
@@ -69,7 +69,7 @@ impl Checks {
     }
 
     /// Takes the result of a check. The first pass is recorded on the disk.
-    pub async fn note(&mut self, number: TaskNumber, passed: bool, tasks: &Tasks) {
+    pub(crate) async fn note(&mut self, number: TaskNumber, passed: bool, tasks: &Tasks) {
         if passed && !std::mem::replace(&mut self.passed, true) {
             let tasks = tasks.clone();
             if let Err(error) = helpers::unblock(move || tasks.set_passed(number, true)).await {
@@ -78,27 +78,27 @@ impl Checks {
         }
     }
 
-    pub fn limits(&self) -> HealthLimits {
+    pub(crate) fn limits(&self) -> HealthLimits {
         self.plan.limits
     }
 
     /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. If a check has passed, that result is sent
     /// again, because it may have been lost with the previous connection.
-    pub fn summary(&self) -> impl Iterator<Item = TaskEvent> {
+    pub(crate) fn summary(&self) -> impl Iterator<Item = TaskEvent> {
         let passed = self.passed.then_some(TaskEvent::Checked { failure: None });
         passed.into_iter().chain(self.secrets.is_none().then_some(TaskEvent::LacksSecrets))
     }
 
-    pub fn take_secrets(&mut self, secrets: TaskSecrets) {
+    pub(crate) fn take_secrets(&mut self, secrets: TaskSecrets) {
         self.secrets.get_or_insert(secrets);
     }
 
-    pub fn rest(&mut self) {
+    pub(crate) fn rest(&mut self) {
         self.going_on = None;
     }
 
     /// Starts the checks, unless they are already running.
-    pub fn go_on(&mut self) {
+    pub(crate) fn go_on(&mut self) {
         let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else { return };
         let checking = keep_checking(self.plan.clone(), (self.task, self.pid), secrets, self.passed, self.messages.clone());
         self.going_on = Some(self.spawner.spawn(checking));

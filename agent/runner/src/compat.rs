@@ -9,7 +9,7 @@ use std::{path::PathBuf, time::Duration};
 const SHORTEN_EVERY: Duration = Duration::from_secs(10);
 
 /// Keeps the log in `folder` short, for as long as this future is polled.
-pub async fn keep_short(folder: PathBuf) -> ! {
+pub(crate) async fn keep_short(folder: PathBuf) -> ! {
     loop {
         async_io::Timer::after(SHORTEN_EVERY).await;
         let log = LogFile::in_folder(&folder);

@@ -26,7 +26,7 @@ const PAUSED: &str = "paused";
 /// The requests that the child can send. The answer to each is `YES` or `NO`. `PAUSE` is followed by 8 bytes with the maximum length of the
 /// pause in milliseconds.
 pub const PAUSE: u8 = b'p';
-pub const RESUME: u8 = b'r';
+pub(crate) const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
 const NO: u8 = b'n';
 /// The child's memory limit. The child itself needs only a tenth of this, unless a folder has very many files. The limit also covers the
@@ -89,7 +89,7 @@ async fn make_group(messages: &Sender<Message>) -> Option<(Arc<cgroup::Cgroups>,
 }
 
 /// Moves the child into its control group. A failure is only logged, because a copy without limits is better than no copy.
-pub fn enter_group(leaf: &Path) {
+pub(crate) fn enter_group(leaf: &Path) {
     if let Err(error) = cgroup::enter(leaf, std::process::id()) {
         log::warn!("cannot enter the control group for copies: {error}");
     }
@@ -143,7 +143,7 @@ async fn hold(messages: &Sender<Message>, volume: u64, on: bool) -> bool {
 ///
 /// # Errors
 /// The folder cannot be read.
-pub async fn resume_all(runner: PathBuf) -> io::Result<()> {
+pub(crate) async fn resume_all(runner: PathBuf) -> io::Result<()> {
     helpers::unblock(move || {
         for entry in fs::read_dir(&runner)? {
             let path = entry?.path();

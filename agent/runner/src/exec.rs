@@ -77,7 +77,7 @@ pub(super) struct Beside {
 
 impl Beside {
     /// Whether this is a task of `disco run`, which exists only to run this program.
-    pub fn is_single(&self) -> bool {
+    pub(crate) fn is_single(&self) -> bool {
         single_of(&self.task.order.service).is_some()
     }
 
@@ -323,7 +323,7 @@ impl Running {
     /// Waits until the program has ended, and kills it if that takes too long. Returns its exit status (`None` if it was killed) and the
     /// last `kept` bytes of its output. The whole result is `None` if the wait was aborted because the runner is being upgraded. When this
     /// returns, none of the program's processes is left.
-    pub async fn until_ended(mut self, patience: Duration, kept: usize, over: &Receiver<()>) -> Option<(Option<Exit>, Vec<u8>)> {
+    pub(crate) async fn until_ended(mut self, patience: Duration, kept: usize, over: &Receiver<()>) -> Option<(Option<Exit>, Vec<u8>)> {
         self.input = None;
         let (outputs, written) = async_channel::bounded(AHEAD);
         let mut last = Vec::new();

@@ -7,6 +7,8 @@
 //!
 //! `daemon::runner` implements the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
 
+#![warn(unreachable_pub)]
+
 mod alarm;
 pub mod archives;
 mod background;

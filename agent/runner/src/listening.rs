@@ -21,7 +21,7 @@ const LOOK_MAX: Duration = Duration::from_secs(5);
 const QUICK_CHANGES: u32 = 50;
 
 /// Reports the ports of a container's network whenever they change, until the container has ended. `pid`: one of its processes.
-pub async fn watch(pid: u32, report: impl Fn(Vec<u16>)) {
+pub(crate) async fn watch(pid: u32, report: impl Fn(Vec<u16>)) {
     let (mut known, mut changed, mut changes) = (None, Instant::now(), 0);
     loop {
         match helpers::unblock(move || ports_of(pid)).await {
@@ -43,7 +43,7 @@ pub async fn watch(pid: u32, report: impl Fn(Vec<u16>)) {
 
 /// The TCP ports on which programs listen in the network namespace of process `pid`. Ports at loopback addresses do not count: they are
 /// only for programs in the same container.
-pub fn ports_of(pid: u32) -> io::Result<Vec<u16>> {
+pub(crate) fn ports_of(pid: u32) -> io::Result<Vec<u16>> {
     if syscall::effective_uid() == 0 {
         let all = link_rules::listening(pid)?;
         let ports: BTreeSet<u16> = all.iter().filter(|address| !address.ip().is_loopback()).map(SocketAddr::port).collect();
@@ -57,7 +57,7 @@ pub fn ports_of(pid: u32) -> io::Result<Vec<u16>> {
 }
 
 /// Whether a connection to one of the task's ports is open.
-pub fn has_callers(task: &TaskFile) -> io::Result<bool> {
+pub(crate) fn has_callers(task: &TaskFile) -> io::Result<bool> {
     const ESTABLISHED: &str = "01";
     let ports = if task.network.is_some() || task.is_relayed() { ports_of(task.pid)? } else { task.ports.values().copied().collect() };
     let is_call = |line: String| socket(&line).is_some_and(|(_, port, state)| state == ESTABLISHED && ports.contains(&port));

@@ -11,7 +11,7 @@ use disco_os::syscall;
 use futures_lite::FutureExt;
 use std::sync::Arc;
 
-pub enum Message {
+pub(crate) enum Message {
     /// A daemon has connected. It replaces the daemon that was connected before.
     Joined {
         connection: u64,
@@ -84,7 +84,7 @@ pub enum Message {
 }
 
 /// Why the supervisor has stopped its work.
-pub enum Stopped {
+pub(crate) enum Stopped {
     /// The runner is not needed any more.
     Idle,
     /// The runner must replace itself with another version of `discod`. At this point, no task is being started, and no program runs in the
@@ -93,7 +93,7 @@ pub enum Stopped {
 }
 
 /// Waits for the next message. If none arrives for a moment, returns unused memory to the kernel.
-pub async fn next(messages: &Receiver<Message>) -> Option<Message> {
+pub(crate) async fn next(messages: &Receiver<Message>) -> Option<Message> {
     let idle = async {
         async_io::Timer::after(syscall::CODE_KEPT).await;
         None

@@ -67,7 +67,7 @@ pub struct Output {
 }
 
 /// A callback that receives the total amount of a task's output that is missing from its log.
-pub type ReportLost = Box<dyn Fn(TaskNumber, Lost) + Send + Sync>;
+pub(crate) type ReportLost = Box<dyn Fn(TaskNumber, Lost) + Send + Sync>;
 
 #[derive(Default)]
 struct Pipes {
@@ -90,11 +90,11 @@ struct Pipe {
 
 /// One task's output.
 #[derive(Debug)]
-pub struct Moving(Receiver<()>);
+pub(crate) struct Moving(Receiver<()>);
 
 impl Moving {
     /// Waits until all output is in the log, but no longer than `at_most`, because the disk may hang.
-    pub async fn ended(self, at_most: Duration) {
+    pub(crate) async fn ended(self, at_most: Duration) {
         let over = async {
             let _ = self.0.recv().await;
         };
@@ -128,7 +128,7 @@ impl Output {
     }
 
     /// Moves everything from this pipe to the task's log, until no process can write to the pipe any more.
-    pub fn attend(&self, task: &TaskOrder, reader: OwnedFd) -> Moving {
+    pub(crate) fn attend(&self, task: &TaskOrder, reader: OwnedFd) -> Moving {
         let (moving, over) = async_channel::bounded(1);
         let mut pipes = self.pipes();
         pipes.last += 1;

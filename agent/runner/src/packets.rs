@@ -23,7 +23,7 @@ const PACKET_BYTES_MAX: usize = 1024;
 
 /// From the runner to the mover.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum ToMover {
+pub(crate) enum ToMover {
     /// The first message. It carries two descriptors: the hold (the mover's in-memory buffer file, see `mover`) and the timer that detects
     /// a hanging disk (see `alarm`).
     #[n(0)]
@@ -56,7 +56,7 @@ pub enum ToMover {
 
 /// From the mover to the runner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum FromMover {
+pub(crate) enum FromMover {
     /// The disk works (again).
     #[n(0)]
     Ready,
@@ -95,26 +95,26 @@ impl Lost {
 
 /// One end of the socket.
 #[derive(Debug)]
-pub struct Packets(OwnedFd);
+pub(crate) struct Packets(OwnedFd);
 
 impl Packets {
     /// Creates both ends of the socket, in non-blocking mode.
     ///
     /// # Errors
     /// As socketpair(2).
-    pub fn pair() -> io::Result<(Packets, OwnedFd)> {
+    pub(crate) fn pair() -> io::Result<(Packets, OwnedFd)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (ours, theirs) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         Ok((Packets(ours), theirs))
     }
 
-    pub fn of(socket: OwnedFd) -> Packets {
+    pub(crate) fn of(socket: OwnedFd) -> Packets {
         Packets(socket)
     }
 
     /// # Errors
     /// `WouldBlock`: the other end has not read earlier messages yet.
-    pub fn send(&self, message: &impl Encode<()>, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    pub(crate) fn send(&self, message: &impl Encode<()>, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         if !descriptors.is_empty() {
@@ -129,7 +129,7 @@ impl Packets {
     ///
     /// # Errors
     /// `WouldBlock` if no message has arrived.
-    pub fn receive<T: for<'b> Decode<'b, ()>>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
+    pub(crate) fn receive<T: for<'b> Decode<'b, ()>>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut bytes = [0; PACKET_BYTES_MAX];
@@ -155,7 +155,7 @@ impl Packets {
     ///
     /// # Errors
     /// As recvmsg(2).
-    pub fn wait<T: for<'b> Decode<'b, ()>>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
+    pub(crate) fn wait<T: for<'b> Decode<'b, ()>>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
         loop {
             match self.receive() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => drop(pipe::wait_readable(&[self.as_fd()], None)?),

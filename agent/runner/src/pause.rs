@@ -26,7 +26,7 @@ const FROZEN_WITHIN: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Neither the freezer nor signals work.
-pub fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()> {
+pub(crate) fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()> {
     let frozen = cgroup.is_some_and(|group| fs::write(group.join("cgroup.freeze"), if on { "1" } else { "0" }).is_ok());
     match on {
         true if frozen => Ok(()),
@@ -39,7 +39,7 @@ pub fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()> {
 /// Call this after [`pause`] when a task is paused for a volume backup. It also pauses or resumes the programs that `disco exec` and
 /// `disco run` started in the task. These programs have their own cgroups next to the task's. When pausing, it waits until all processes
 /// have stopped, and returns `false` if some are still running after `FROZEN_WITHIN`.
-pub fn for_copy(group: &Path, on: bool) -> bool {
+pub(crate) fn for_copy(group: &Path, on: bool) -> bool {
     let prefix = format!("{}{EXEC}", group.file_name().unwrap_or_default().to_string_lossy());
     let beside = group.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
     let mut groups: Vec<PathBuf> =

@@ -26,7 +26,7 @@ use std::{
 };
 
 /// The pipe's name in its task's folder.
-pub const NAME: &str = "out";
+pub(crate) const NAME: &str = "out";
 /// The owner may read and write; all other users may only write.
 const MODE: u32 = 0o622;
 
@@ -34,7 +34,7 @@ const MODE: u32 = 0o622;
 ///
 /// # Errors
 /// As mkfifo(3), chown(2) and open(2).
-pub fn make(path: &Path, owner: Option<&Identity>) -> io::Result<(OwnedFd, File)> {
+pub(crate) fn make(path: &Path, owner: Option<&Identity>) -> io::Result<(OwnedFd, File)> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -55,13 +55,13 @@ pub fn make(path: &Path, owner: Option<&Identity>) -> io::Result<(OwnedFd, File)
 ///
 /// # Errors
 /// As open(2).
-pub fn open(path: &Path) -> io::Result<OwnedFd> {
+pub(crate) fn open(path: &Path) -> io::Result<OwnedFd> {
     Ok(OpenOptions::new().read(true).custom_flags(disco_os::syscall::O_NONBLOCK).open(path)?.into())
 }
 
 /// What [`take`] found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
+pub(crate) enum Taken {
     /// This many bytes.
     Some(usize),
     /// The pipe is empty.
@@ -75,7 +75,7 @@ pub enum Taken {
 ///
 /// # Errors
 /// As splice(2).
-pub fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> io::Result<Taken> {
+pub(crate) fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> io::Result<Taken> {
     let mut at = offset;
     match splice(pipe, None, file, Some(&mut at), bytes_max, SpliceFlags::NONBLOCK) {
         Ok(0) => Ok(Taken::End),
@@ -87,7 +87,7 @@ pub fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> 
 
 /// Whether the pipe is more than half full, so that a task writing to it may soon block. Asks the kernel for the pipe's capacity, which is
 /// smaller if the user has very many pipes.
-pub fn is_half_full(pipe: impl AsFd) -> bool {
+pub(crate) fn is_half_full(pipe: impl AsFd) -> bool {
     let content = rustix::io::ioctl_fionread(&pipe).unwrap_or(0);
     content > rustix::pipe::fcntl_getpipe_size(&pipe).map_or(0, |size| size as u64 / 2)
 }
@@ -96,7 +96,7 @@ pub fn is_half_full(pipe: impl AsFd) -> bool {
 ///
 /// # Errors
 /// As poll(2). A signal only ends the wait early.
-pub fn wait_readable(descriptors: &[BorrowedFd<'_>], timeout: Option<Duration>) -> io::Result<Vec<bool>> {
+pub(crate) fn wait_readable(descriptors: &[BorrowedFd<'_>], timeout: Option<Duration>) -> io::Result<Vec<bool>> {
     let mut polled: Vec<PollFd<'_>> = descriptors.iter().map(|descriptor| PollFd::new(descriptor, PollFlags::IN)).collect();
     let timeout = timeout.map(|time| Timespec { tv_sec: time.as_secs() as _, tv_nsec: time.subsec_nanos() as _ });
     match poll(&mut polled, timeout.as_ref()) {

@@ -51,7 +51,7 @@ impl Bound {
 ///
 /// # Errors
 /// A public port is taken, or no port is free. The message is meant for the user.
-pub fn assign(
+pub(crate) fn assign(
     wanted: &[PortSpec],
     address: impl Fn(&PortSpec) -> IpAddr,
     before: &BTreeMap<u16, u16>,
@@ -110,7 +110,7 @@ fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
 }
 
 /// The TCP ports that the task's program will bind on the node at `ip`, and that closed connections still keep.
-pub fn closing(task: &TaskFile, ip: IpAddr) -> Vec<SocketAddr> {
+pub(crate) fn closing(task: &TaskFile, ip: IpAddr) -> Vec<SocketAddr> {
     // The other ports were chosen because they are free.
     let is_fixed = |spec: &&PortSpec| !spec.udp && (spec.public.is_some() || task.image.is_some());
     let fixed = task.order.spec.ports.iter().filter(is_fixed).filter_map(|spec| task.ports.get(&spec.port));
@@ -118,7 +118,7 @@ pub fn closing(task: &TaskFile, ip: IpAddr) -> Vec<SocketAddr> {
 }
 
 /// Whether the kernel refuses to bind this TCP port because another socket has it.
-pub fn is_in_use(address: SocketAddr) -> bool {
+pub(crate) fn is_in_use(address: SocketAddr) -> bool {
     TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
@@ -160,7 +160,7 @@ fn address_in_table(text: &str) -> Option<SocketAddr> {
 
 /// Returns the IP address to bind. `host` is the name or address at which other nodes reach this node. If a local interface has that
 /// address, returns it. Otherwise returns the wildcard address.
-pub fn own_address(host: &str) -> IpAddr {
+pub(crate) fn own_address(host: &str) -> IpAddr {
     let all = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let ip = match host.trim_matches(['[', ']']).parse() {
         Ok(ip) => ip,

@@ -28,9 +28,9 @@ const RECORD_BYTES_MAX: u64 = 4 * limits::SERVICE_SPEC_BYTES_MAX as u64;
 /// The name of the file that exists once a health check has passed.
 const PASSED: &str = "healthy";
 /// The name of the file with the `HeldFiles` of a container's last start.
-pub const HELD: &str = "held";
+pub(crate) const HELD: &str = "held";
 /// The name of a file that exists while a container takes files over. A runner that finds it knows that the program has not started.
-pub const TAKES_OVER: &str = "takes-over";
+pub(crate) const TAKES_OVER: &str = "takes-over";
 
 /// The file `task`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -121,7 +121,7 @@ impl TaskFile {
 
     /// Whether the task is a container with its own network on a node without root. The node cannot reach that network directly. Instead, a
     /// relay forwards connections from ports of the node to the container.
-    pub fn is_relayed(&self) -> bool {
+    pub(crate) fn is_relayed(&self) -> bool {
         self.network.is_none() && self.order.spec.container.as_ref().is_some_and(|container| !container.host_network)
     }
 
@@ -165,7 +165,7 @@ impl Tasks {
     }
 
     /// Creates a task's folder if there is none.
-    pub fn make_folder(&self, number: TaskNumber) -> io::Result<PathBuf> {
+    pub(crate) fn make_folder(&self, number: TaskNumber) -> io::Result<PathBuf> {
         let folder = self.folder(number);
         match DirBuilder::new().mode(0o700).create(&folder) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
@@ -237,7 +237,7 @@ impl Tasks {
     /// Records whether a health check has passed since the task started, so that the next runner can report the task as healthy without
     /// waiting for a check. The flag is a separate file and not a field of the record, because the code that watches the task may write the
     /// record at the same time.
-    pub fn set_passed(&self, number: TaskNumber, passed: bool) -> io::Result<()> {
+    pub(crate) fn set_passed(&self, number: TaskNumber, passed: bool) -> io::Result<()> {
         let file = self.folder(number).join(PASSED);
         match if passed { fs::write(file, []) } else { fs::remove_file(file) } {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -245,7 +245,7 @@ impl Tasks {
         }
     }
 
-    pub fn has_passed(&self, number: TaskNumber) -> bool {
+    pub(crate) fn has_passed(&self, number: TaskNumber) -> bool {
         self.folder(number).join(PASSED).exists()
     }
 

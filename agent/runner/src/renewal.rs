@@ -38,7 +38,7 @@ use std::{
 /// version of the protocol, or does not support renewal.
 pub const FORM: &str = "renewal 1\n";
 /// The command-line option that the new program gets. Its value lists the numbers of the inherited file descriptors.
-pub const ARGUMENT: &str = "--renewed";
+pub(crate) const ARGUMENT: &str = "--renewed";
 /// How long the new program may take to find all tasks.
 const ANSWERS_WITHIN_S: u32 = 20;
 /// How long to wait for a task that is still ending, and for a mover that is still starting. No task starts or stops during this wait.

@@ -36,7 +36,7 @@ pub(super) struct Running {
 }
 
 impl Running {
-    pub fn new(task: &TaskFile, stop: Sender<StopWish>, linked: Sender<()>, reserved: Reserved, has_begun: bool) -> Running {
+    pub(crate) fn new(task: &TaskFile, stop: Sender<StopWish>, linked: Sender<()>, reserved: Reserved, has_begun: bool) -> Running {
         let (ports, pid, cgroup) = (task.ports.clone(), task.pid, task.cgroup.clone());
         Running {
             ports,
@@ -59,7 +59,7 @@ impl Running {
 
     /// Builds the event that reports the task as up. If the task has no health check, `ready` decides whether the event marks the task as
     /// ready.
-    pub fn up(&self, ready: bool) -> TaskEvent {
+    pub(crate) fn up(&self, ready: bool) -> TaskEvent {
         if self.takes_over && !self.has_begun {
             return TaskEvent::Building;
         }
@@ -67,12 +67,12 @@ impl Running {
         TaskEvent::Up { pid: self.pid, ports: self.ports.clone(), ready, limits: self.checks.as_ref().map(Checks::limits) }
     }
 
-    pub fn go_on_checking(&mut self) {
+    pub(crate) fn go_on_checking(&mut self) {
         self.checks.iter_mut().for_each(Checks::go_on);
     }
 
     /// Asks the task to stop. If the channel is full, the request is dropped, because several stop requests are already waiting.
-    pub fn stop(&mut self, wish: StopWish) {
+    pub(crate) fn stop(&mut self, wish: StopWish) {
         self.checks.iter_mut().for_each(Checks::rest);
         let _ = self.stop.try_send(wish);
         // The task may still be waiting for its links to open. The stop request is handled only after the program has started, so let the
@@ -81,14 +81,14 @@ impl Running {
     }
 
     /// Lets the task's program start. Normally called when the task's links are open.
-    pub fn let_run(&self) {
+    pub(crate) fn let_run(&self) {
         // If the channel is full or closed, the message was already sent or is no longer needed.
         let _ = self.linked.try_send(());
     }
 
     /// Pauses (`on`) or resumes the task at the daemon's request. While one of the task's volumes is being copied, the task stays paused
     /// until the copy no longer needs the pause.
-    pub async fn pause(&mut self, number: TaskNumber, on: bool) {
+    pub(crate) async fn pause(&mut self, number: TaskNumber, on: bool) {
         self.is_paused = on;
         if !self.is_copied {
             self.freeze(number, on).await;

@@ -27,7 +27,7 @@ use std::{
 };
 
 /// The priority of a task with a CPU limit, if no cgroup can enforce that limit.
-pub const NICE: i32 = 10;
+pub(crate) const NICE: i32 = 10;
 
 /// What the runner needs to start tasks.
 #[derive(Clone)]
@@ -64,7 +64,7 @@ pub struct Started {
 }
 
 /// The resources that were prepared for a task before its process is forked.
-pub struct Stage {
+pub(crate) struct Stage {
     pub folder: PathBuf,
     pub output: OwnedFd,
     /// Whether the control group can limit memory and CPU.
@@ -78,7 +78,7 @@ pub struct Stage {
 
 impl Stage {
     /// `owner`: the user that the task will run as.
-    pub fn set(means: &Means, order: &TaskOrder, restarts: u32, owner: Option<&Identity>) -> Result<Stage, String> {
+    pub(crate) fn set(means: &Means, order: &TaskOrder, restarts: u32, owner: Option<&Identity>) -> Result<Stage, String> {
         let spec = &order.spec;
         let can_limit = means.cgroups.as_ref().is_some_and(|cgroups| cgroups.limits());
         let folder = means.tasks.make_folder(order.number).map_err(unrecorded)?;
@@ -106,21 +106,21 @@ impl Stage {
     }
 
     /// Writes a line to the task's log.
-    pub fn note(&self, text: &str) {
+    pub(crate) fn note(&self, text: &str) {
         let _ = (&self.log).write_all(format!("disco: {text}\n").as_bytes());
     }
 
     /// Limits the number of the task's processes and threads. `false`: this node cannot do it.
-    pub fn limit_processes(&self, means: &Means, max: u32) -> bool {
+    pub(crate) fn limit_processes(&self, means: &Means, max: u32) -> bool {
         let limited = means.cgroups.as_ref().zip(self.cgroup.as_ref());
         limited.is_some_and(|(cgroups, leaf)| cgroups.limit_processes(leaf, max))
     }
 
-    pub fn use_terminal(&mut self, terminal: File) {
+    pub(crate) fn use_terminal(&mut self, terminal: File) {
         self.terminal = Some(terminal);
     }
 
-    pub fn fork(&mut self, program: &Program) -> Result<HeldChild, String> {
+    pub(crate) fn fork(&mut self, program: &Program) -> Result<HeldChild, String> {
         // Close our copy of the terminal afterwards, so that its other end sees when the task has ended.
         let terminal = self.terminal.take();
         let stdio = terminal.as_ref().map_or([&self.null, &self.log, &self.log], |terminal| [terminal; 3]);
@@ -131,12 +131,12 @@ impl Stage {
 
     /// Forks one of Disco's helper processes for the task. The helper is outside the task's control group, but its output goes to the
     /// task's log.
-    pub fn fork_beside(&self, program: &Program, input: Option<&File>) -> Result<HeldChild, String> {
+    pub(crate) fn fork_beside(&self, program: &Program, input: Option<&File>) -> Result<HeldChild, String> {
         HeldChild::fork(program, [input.unwrap_or(&self.null), &self.log, &self.log], None).map_err(|error| format!("cannot fork: {error}"))
     }
 
     /// Builds the task's record, and opens a handle to its first process. That process waits until the record is written.
-    pub fn describe(
+    pub(crate) fn describe(
         &self,
         node: &NodeInfo,
         request: Request,
@@ -168,7 +168,7 @@ impl Stage {
     }
 
     /// Removes the control group of a task that could not start. Its processes must have ended.
-    pub fn strike(&self, means: &Means) {
+    pub(crate) fn strike(&self, means: &Means) {
         if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &self.cgroup) {
             let _ = cgroups.remove(leaf);
         }
@@ -177,7 +177,7 @@ impl Stage {
 
 /// Forks the child into its cgroup. If the kernel refuses to put it there, `cgroup` becomes `None`, and the child runs without a cgroup.
 /// But on a node where cgroups enforce the limits of tasks (`can_limit`), the function returns an error instead.
-pub fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, String> {
+pub(crate) fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, String> {
     if let Some(group) = cgroup.as_deref().and_then(|path| File::open(path).ok())
         && let Ok(child) = HeldChild::fork(program, stdio, Some(&group))
     {
@@ -195,7 +195,7 @@ pub fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, 
 /// If memory runs out, the kernel should kill a task before it kills the daemon. But the service manager may protect the daemon with a
 /// negative score (`OOMScoreAdjust=`, proc_pid_oom_score_adj(5)), which its children inherit. So if a task's score is negative, this
 /// function resets it to 0. A positive score stays unchanged, because it only makes the kernel kill the task sooner.
-pub fn spare_nothing(pid: u32) {
+pub(crate) fn spare_nothing(pid: u32) {
     let path = format!("/proc/{pid}/oom_score_adj");
     let spared = fs::read_to_string(&path).is_ok_and(|text| text.trim().parse().is_ok_and(|score: i32| score < 0));
     if spared && let Err(error) = fs::write(&path, "0") {
@@ -220,11 +220,11 @@ fn without_cgroups(spec: &ServiceSpec) -> String {
 
 /// This environment variable is set for programs that `disco exec` starts. These programs run in a task's environment, and the variable
 /// shows that they are not processes of the task itself.
-pub const BESIDE: &str = "DISCO_EXEC=yes";
+pub(crate) const BESIDE: &str = "DISCO_EXEC=yes";
 
 /// Returns the environment variables by which administrators and the `sweep` module recognize a task's processes. Variables from
 /// other sources must not override them.
-pub fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] {
+pub(crate) fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] {
     [
         ("DISCO_SERVICE", order.service.clone()),
         ("DISCO_TASK", id_of(order)),
@@ -236,7 +236,7 @@ pub fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] 
 
 /// Returns the environment variables that tell the task where to reach each linked service, like `DB_HOST` and `DB_PORT`. `host` takes a
 /// link's name and index, and returns the value of its host variable.
-pub fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> String) -> Vec<(String, String)> {
+pub(crate) fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> String) -> Vec<(String, String)> {
     let mut variables = Vec::new();
     for (name, index) in order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..) {
         variables.push((link_variable(name, "HOST"), host(name, index)));
@@ -246,6 +246,6 @@ pub fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> String) -> V
 }
 
 /// Formats the error message for a task whose record could not be written.
-pub fn unrecorded(error: io::Error) -> String {
+pub(crate) fn unrecorded(error: io::Error) -> String {
     format!("cannot write its record: {error}")
 }

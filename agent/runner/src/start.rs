@@ -40,7 +40,12 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 ///
 /// # Errors
 /// The program could not be started. The error is a message for the user. No process of the task is left running.
-pub fn start(node: &NodeInfo, means: &Means, request: Request, taken: &BTreeSet<u16>) -> Result<(Started, Option<Building>), String> {
+pub(crate) fn start(
+    node: &NodeInfo,
+    means: &Means,
+    request: Request,
+    taken: &BTreeSet<u16>,
+) -> Result<(Started, Option<Building>), String> {
     let before = means.tasks.read(request.order.number).map_err(|error| format!("cannot read the record of its last run: {error}"))?;
     if let Some(before) = &before {
         end_last_run(before).map_err(|error| format!("its last run has not ended: {error}"))?;

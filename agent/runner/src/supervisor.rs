@@ -60,7 +60,7 @@ struct Daemon {
     replies: Sender<Reply>,
 }
 
-pub struct Supervisor {
+pub(crate) struct Supervisor {
     /// `None`: no daemon has connected yet, and no task is recorded.
     node: Option<NodeId>,
     means: Means,
@@ -84,7 +84,7 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    pub fn new(
+    pub(crate) fn new(
         node: Option<NodeId>,
         means: Means,
         output: Arc<Output>,
@@ -110,7 +110,7 @@ impl Supervisor {
     }
 
     /// Handles incoming messages. Call `adopt` before the first call to this function.
-    pub async fn run(&mut self, messages: &Receiver<Message>) -> Stopped {
+    pub(crate) async fn run(&mut self, messages: &Receiver<Message>) -> Stopped {
         while let Some(message) = message::next(messages).await {
             match message {
                 Message::Joined { connection, node, replies } => self.join(Daemon { connection, node: Arc::new(node), replies }).await,
@@ -248,7 +248,7 @@ impl Supervisor {
     }
 
     /// Finds the tasks that were started by another runner, or by this process before its program was replaced.
-    pub async fn adopt(&mut self) {
+    pub(crate) async fn adopt(&mut self) {
         for task in self.recorded().await.into_iter().filter(|task| task.exit.is_none()) {
             let process = task.process().hold().unwrap_or_else(|error| {
                 log::warn!("cannot look for the process of task {}: {error}", task.id());

@@ -69,7 +69,7 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
 ///
 /// # Errors
 /// As [`sweep`].
-pub fn end_last_run(task: &TaskFile) -> io::Result<()> {
+pub(crate) fn end_last_run(task: &TaskFile) -> io::Result<()> {
     let first = task.process().hold()?;
     if first.is_none() && group_of(task).is_none_or(|group| cgroup::members(group).is_empty()) {
         return Ok(());
@@ -94,7 +94,7 @@ pub fn living(task: &TaskFile, leader_held: bool) -> io::Result<Vec<(u32, u64)>>
 }
 
 /// Sends a signal to those of `processes` that are not in the process group `except`.
-pub fn signal_each(processes: &[(u32, u64)], signal: i32, except: Option<u32>) {
+pub(crate) fn signal_each(processes: &[(u32, u64)], signal: i32, except: Option<u32>) {
     for (pid, started) in processes.iter().filter(|(pid, _)| except.is_none_or(|group| process::group_of(*pid) != Some(group))) {
         // A process that has just ended needs no signal.
         if let Ok(Some(process)) = ProcessHandle::open(*pid, *started) {

@@ -20,7 +20,7 @@ const PORTS_WITHIN: Duration = Duration::from_secs(130);
 const PORTS_AGAIN: Duration = Duration::from_millis(200);
 
 /// Waits until these ports are free (see [`ports::closing`]), or until the task must stop.
-pub async fn until_free(closing: &[SocketAddr], must_stop: impl Fn() -> bool) {
+pub(crate) async fn until_free(closing: &[SocketAddr], must_stop: impl Fn() -> bool) {
     let begun = Instant::now();
     while closing.iter().any(|address| ports::is_in_use(*address)) && begun.elapsed() < PORTS_WITHIN && !must_stop() {
         async_io::Timer::after(PORTS_AGAIN).await;
@@ -28,7 +28,7 @@ pub async fn until_free(closing: &[SocketAddr], must_stop: impl Fn() -> bool) {
 }
 
 /// Waits until the task's links are open. Returns at once if it has none. `opened` receives a message when the links are open.
-pub async fn until_open(task: &TaskFile, opened: Receiver<()>) {
+pub(crate) async fn until_open(task: &TaskFile, opened: Receiver<()>) {
     if task.order.spec.links.is_none() {
         return;
     }
@@ -43,7 +43,7 @@ pub async fn until_open(task: &TaskFile, opened: Receiver<()>) {
 }
 
 /// Removes what is left of a task whose program did not run. All its processes must have ended.
-pub fn give_up(means: &Means, task: &mut TaskFile, why: &str) {
+pub(crate) fn give_up(means: &Means, task: &mut TaskFile, why: &str) {
     if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &task.cgroup) {
         let _ = cgroups.remove(Path::new(leaf));
     }

@@ -67,7 +67,7 @@ pub(super) struct StopWish {
 }
 
 impl StopWish {
-    pub const KILL: StopWish = StopWish { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
+    pub(crate) const KILL: StopWish = StopWish { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
 }
 
 pub(super) struct Watched {
@@ -133,7 +133,7 @@ pub(super) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
 
 impl Watched {
     /// `process`: the task's first process. `None`: it has ended already.
-    pub async fn until_ended(mut self, process: Option<ProcessHandle>) -> TaskEvent {
+    pub(crate) async fn until_ended(mut self, process: Option<ProcessHandle>) -> TaskEvent {
         let mut stop = Stop::resume(self.task.stopping, self.task.failure.clone());
         let mut exit = None;
         if let Some(process) = process {

@@ -71,7 +71,7 @@ impl ScriptError {
 }
 
 /// Formats a duration, like `5 min`, `10 s` or `700 ms`.
-pub fn seconds(time: Duration) -> String {
+pub(crate) fn seconds(time: Duration) -> String {
     if time.as_millis() > 60_000 && time.as_millis().is_multiple_of(60_000) {
         return format!("{} min", time.as_secs() / 60);
     }

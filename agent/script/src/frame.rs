@@ -55,7 +55,7 @@ pub enum Arg {
 /// What the script may do while it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Mode {
+pub(crate) enum Mode {
     /// client.js: the script may call the bootstrap functions.
     Client,
     /// cluster.js while it loads, in `init()` and in `configure()`: its declarations are collected, and nothing changes yet.
@@ -66,7 +66,7 @@ pub enum Mode {
 
 /// The function or expression to run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Target {
+pub(crate) enum Target {
     /// An exported function. In `Live` mode it may be missing, and its return value is ignored.
     Hook(String),
     /// `configure(cluster)`, if the script exports it. The answer contains everything declared since the module started to load.
@@ -80,7 +80,7 @@ pub enum Target {
 
 /// From the host to the child.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum ToChild {
+pub(crate) enum ToChild {
     /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal` is set, the child refuses the script's
     /// calls of `run` and `fetch`.
     Start { modules: Modules, home: Option<Home>, memory_bytes: u64, idle_ms: u64, commands_max: usize, rehearsal: bool },
@@ -94,7 +94,7 @@ pub enum ToChild {
 
 /// From the child to the host.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum ToHost {
+pub(crate) enum ToHost {
     /// The engine is ready and the limits are in force. The child has not loaded a script yet.
     Ready,
     /// The script has resumed running.
@@ -125,7 +125,7 @@ pub enum ToHost {
 
 /// # Errors
 /// `InvalidData`: the frame is too large (the text says how large it is).
-pub fn encode(frame: &impl Serialize) -> io::Result<Vec<u8>> {
+pub(crate) fn encode(frame: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; 4];
     serde_json::to_writer(&mut bytes, frame).map_err(io::Error::other)?;
     let size = bytes.len() - 4;
@@ -143,18 +143,18 @@ pub fn encode(frame: &impl Serialize) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// An error of the socket; `InvalidData` if the frame is too long or its text is not valid.
-pub fn read<F: DeserializeOwned>(mut from: impl Read) -> io::Result<Option<F>> {
+pub(crate) fn read<F: DeserializeOwned>(mut from: impl Read) -> io::Result<Option<F>> {
     frame::blocking::receive_bytes(&mut from, SCRIPT_FRAME_BYTES_MAX)?.as_deref().map(decode).transpose()
 }
 
 /// Collects bytes as they arrive, and decodes each complete frame. So a reader may be interrupted after any byte without losing data.
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub(crate) struct Decoder {
     buffer: Vec<u8>,
 }
 
 impl Decoder {
-    pub fn handle_bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn handle_bytes(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
@@ -162,7 +162,7 @@ impl Decoder {
     ///
     /// # Errors
     /// As [`read`]. After an error the stream cannot be used any more.
-    pub fn poll_frame<F: DeserializeOwned>(&mut self) -> io::Result<Option<F>> {
+    pub(crate) fn poll_frame<F: DeserializeOwned>(&mut self) -> io::Result<Option<F>> {
         let Some(length) = self.buffer.first_chunk::<4>() else { return Ok(None) };
         let end = 4 + frame::length(*length, SCRIPT_FRAME_BYTES_MAX)?;
         let Some(body) = self.buffer.get(4..end) else { return Ok(None) };

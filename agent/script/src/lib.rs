@@ -15,6 +15,8 @@
 //! The child runs our code, but it may end at any instruction, for example when it reaches a limit. The caller then gets an error that
 //! names the file and the hook, and the next call starts a new child.
 
+#![warn(unreachable_pub)]
+
 mod child;
 mod error;
 mod frame;

@@ -13,7 +13,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 /// Restarts the daemon when no network interface has the advertised address any more, and the machine has another usable address. Does
 /// nothing if the configuration sets a fixed address with `advertise` or `listen`.
-pub async fn follow(config: Config, advertised: String, handle: ReplicaHandle, programs: ProgramStore) {
+pub(super) async fn follow(config: Config, advertised: String, handle: ReplicaHandle, programs: ProgramStore) {
     let is_found = config.advertise.is_none() && (config.bind_interface.is_some() || config.listen.ip().is_unspecified());
     let Some(present) = advertised.parse::<SocketAddr>().ok().filter(|_| is_found) else { return };
     loop {

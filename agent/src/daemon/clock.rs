@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 
 /// `Now::mono` counts the milliseconds since this clock was started.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock {
+pub(super) struct Clock {
     start: Instant,
 }
 
 impl Clock {
-    pub fn start() -> Clock {
+    pub(super) fn start() -> Clock {
         Clock { start: Instant::now() }
     }
 
-    pub fn now(&self) -> Now {
+    pub(super) fn now(&self) -> Now {
         let mono = u64::try_from(self.start.elapsed().as_millis()).expect("a process does not run for 500 million years");
         Now { mono, wall: wall_ms() }
     }
 
     /// The `Instant` at which `mono` milliseconds have passed.
-    pub fn instant(&self, mono: u64) -> Instant {
+    pub(crate) fn instant(&self, mono: u64) -> Instant {
         // A deadline that means "never" may be too large for the platform's clock. We therefore limit the wait to one day. The caller then
         // wakes up and computes its deadline again.
         const DAY_MS: u64 = 24 * 3_600_000;

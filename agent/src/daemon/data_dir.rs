@@ -27,7 +27,7 @@ use std::{
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
-pub enum DataDirError {
+pub(super) enum DataDirError {
     #[error("cannot {operation} {}", path.display())]
     File { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("another discod (process {pid}) uses the data dir {}", path.display())]
@@ -38,7 +38,7 @@ pub enum DataDirError {
 
 /// The identity of this node, stored in `identity.toml`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub(super) struct Identity {
     pub node: NodeId,
     pub cluster: ClusterId,
     pub cluster_name: String,
@@ -84,7 +84,7 @@ struct IdentityFile {
 
 /// The data dir. This process holds the lock on it for as long as this value exists.
 #[derive(Debug)]
-pub struct DataDir {
+pub(super) struct DataDir {
     path: PathBuf,
     lock: File,
 }
@@ -94,7 +94,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Another process holds the lock, or the folder cannot be created.
-    pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
+    pub(super) fn open(path: &Path) -> Result<DataDir, DataDirError> {
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed("make", path))?;
         let path = path.canonicalize().map_err(failed("find", path))?;
         let lock_path = path.join("lock");
@@ -110,16 +110,16 @@ impl DataDir {
 
     /// Writes this process's pid into the lock file. If a second daemon finds the folder locked, it shows this pid in its error message.
     /// After a fork, the child process must call this function again.
-    pub fn write_pid(&mut self) -> Result<(), DataDirError> {
+    pub(crate) fn write_pid(&mut self) -> Result<(), DataDirError> {
         lock_file::write_pid(&mut self.lock).map_err(failed("write", &self.file("lock")))
     }
 
-    pub fn path(&self) -> &Path {
+    pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
     /// The path of a file in the data dir.
-    pub fn file(&self, name: &str) -> PathBuf {
+    pub(super) fn file(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
@@ -127,7 +127,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
-    pub fn identity(&self) -> Result<Option<Identity>, DataDirError> {
+    pub(super) fn identity(&self) -> Result<Option<Identity>, DataDirError> {
         let path = self.file("identity.toml");
         let Some(text) = read(&path)? else { return Ok(None) };
         let damaged = |what: String| DataDirError::Damaged { path: path.clone(), what };
@@ -142,7 +142,7 @@ impl DataDir {
     }
 
     /// Saves the identity durably: both the file and its folder are synced before this function returns.
-    pub fn save_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
+    pub(crate) fn save_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         let file = IdentityFile {
             node: identity.node.to_string(),
             cluster: identity.cluster.to_string(),
@@ -161,7 +161,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
-    pub fn managers(&self) -> Result<Vec<ManagerAddress>, DataDirError> {
+    pub(super) fn managers(&self) -> Result<Vec<ManagerAddress>, DataDirError> {
         let path = self.file("managers");
         let text = read(&path)?.unwrap_or_default();
         let parse_line = |line: &str| match line.split_once(' ') {
@@ -175,7 +175,7 @@ impl DataDir {
         text.lines().map(parse_line).collect()
     }
 
-    pub fn save_managers(&self, managers: &[ManagerAddress]) -> Result<(), DataDirError> {
+    pub(crate) fn save_managers(&self, managers: &[ManagerAddress]) -> Result<(), DataDirError> {
         let line = |manager: &ManagerAddress| match manager.node {
             Some(node) => format!("{} {node}\n", manager.address),
             None => format!("{}\n", manager.address),
@@ -187,7 +187,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
-    pub fn assignment(&self, sealer: &Sealer) -> Result<Option<Orders>, DataDirError> {
+    pub(crate) fn assignment(&self, sealer: &Sealer) -> Result<Option<Orders>, DataDirError> {
         let path = self.file(ASSIGNMENT);
         let bytes = match plain_file::read(&path, FILE_BYTES_MAX) {
             Ok(bytes) => bytes,
@@ -205,7 +205,7 @@ impl DataDir {
 
     /// Saves the node's orders. If they cannot be written, the old file is deleted, because following outdated orders is worse than having
     /// none.
-    pub fn save_assignment(&self, orders: Orders, sealer: &Sealer) -> Result<(), DataDirError> {
+    pub(crate) fn save_assignment(&self, orders: Orders, sealer: &Sealer) -> Result<(), DataDirError> {
         // Do not save `next_images`: only updates need them, and no update continues without a leader.
         let Orders { index, tasks, secrets, next_images: _, links, ingress, lease: _ } = orders;
         let ingress = (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));

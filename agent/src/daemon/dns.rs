@@ -16,7 +16,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(120);
 ///
 /// # Errors
 /// The JavaScript function has failed, or no answer came in time. The error is a message for the user.
-pub fn evaluate(replica: &ReplicaHandle, expression: String) -> Result<(), String> {
+pub(super) fn evaluate(replica: &ReplicaHandle, expression: String) -> Result<(), String> {
     let request = Request::Eval { project: Project::FIRST, expression };
     match block_on(with_timeout(ANSWER_MAX, replica.ask(Principal::Admin, request))) {
         Some(Answer::Evaluated { error, .. }) if error.is_empty() => Ok(()),

@@ -3,7 +3,7 @@
 use std::error::Error;
 
 /// `error: …`, then each cause on its own line, then a hint if we have one.
-pub fn text(error: &dyn Error, hint: Option<&str>) -> String {
+pub(super) fn text(error: &dyn Error, hint: Option<&str>) -> String {
     let mut text = format!("error: {error}\n");
     let mut cause = error.source();
     while let Some(error) = cause {

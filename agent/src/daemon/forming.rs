@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of [`look_around`].
-pub enum Formed {
+pub(crate) enum Formed {
     /// A cluster has admitted this node.
     Joined(Box<Identity>),
     /// There is no cluster to join: this node must originate one.
@@ -38,7 +38,7 @@ pub enum Formed {
 /// # Errors
 /// A seed refused this node permanently or sent an invalid reply, a seed belongs to a cluster for which this node has no token, or a file
 /// cannot be written.
-pub async fn look_around(
+pub(crate) async fn look_around(
     mut applicant: Applicant<'_>,
     config: &Config,
     image: Option<&Image>,

@@ -19,7 +19,7 @@ struct Arguments {
 }
 
 /// `arguments`: those after the name of the role.
-pub fn main(role: Resident, arguments: impl Iterator<Item = OsString>) -> ExitCode {
+pub(super) fn main(role: Resident, arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let Err(error) = parse(arguments).map_err(io::Error::other).and_then(|arguments| live(role, arguments)) else {
         return ExitCode::SUCCESS;

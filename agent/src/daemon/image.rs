@@ -11,7 +11,7 @@ use std::path::Path;
 const TOKEN_TTL_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
 #[derive(Debug, thiserror::Error)]
-pub enum ImageError {
+pub(super) enum ImageError {
     #[error(transparent)]
     File(#[from] FilesError),
     #[error("cannot use the image's ca.crt and ca.key")]
@@ -22,7 +22,7 @@ pub enum ImageError {
     OtherCa,
 }
 
-pub struct Image {
+pub(super) struct Image {
     pub authority: Authority,
     pub token: JoinToken,
 }
@@ -32,13 +32,13 @@ impl Image {
     ///
     /// # Errors
     /// See [`Image::read`].
-    pub fn of(config: &Config) -> Result<Option<Image>, ImageError> {
+    pub(super) fn of(config: &Config) -> Result<Option<Image>, ImageError> {
         config.image.as_deref().map(Image::read).transpose()
     }
 
     /// # Errors
     /// A file is missing or damaged, or the token is for another CA.
-    pub fn read(folder: &Path) -> Result<Image, ImageError> {
+    pub(super) fn read(folder: &Path) -> Result<Image, ImageError> {
         let files = ImageFiles::new(folder);
         let (key, certificate, token) = files.read()?;
         let authority = Authority::open(&key, &certificate)?;
@@ -51,7 +51,7 @@ impl Image {
 
     /// The record of the image's token in the new cluster's state. The token admits any number of workers with any labels. Limits would add
     /// no security, because every machine with the image also has the CA's key.
-    pub fn token_record(&self, now_ms: u64) -> TokenRecord {
+    pub(crate) fn token_record(&self, now_ms: u64) -> TokenRecord {
         TokenRecord {
             id: "image".into(),
             hash: Vec::new(),

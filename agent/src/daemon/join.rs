@@ -29,7 +29,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
-pub enum JoinError {
+pub(super) enum JoinError {
     #[error("no seed belongs to the token's cluster: each has a certificate of another CA (last asked: `{address}`)")]
     OtherCluster { address: String },
     #[error("`{address}` refused to admit this node: {why}")]
@@ -52,7 +52,7 @@ pub enum JoinError {
 ///
 /// # Errors
 /// A seed refused this node permanently or sent an invalid reply, all seeds belong to another cluster, or a file cannot be written.
-pub async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Identity, JoinError> {
+pub(super) async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Identity, JoinError> {
     let mut pause = PAUSE_MIN;
     loop {
         match applicant.round(seeds).await? {
@@ -71,7 +71,7 @@ pub async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Iden
 }
 
 /// The result of asking every seed once.
-pub enum Round {
+pub(super) enum Round {
     In(Box<Identity>),
     Out {
         asked: usize,
@@ -82,7 +82,7 @@ pub enum Round {
 }
 
 /// A node that wants to join. Its key is on disk, and its request is ready.
-pub struct Applicant<'a> {
+pub(super) struct Applicant<'a> {
     data_dir: &'a DataDir,
     files: KeyFiles,
     /// `None`: the node can look for a cluster, but not join it.
@@ -98,7 +98,7 @@ pub struct Applicant<'a> {
 impl<'a> Applicant<'a> {
     /// # Errors
     /// The data dir already holds another node's state, or it cannot be written.
-    pub fn new(
+    pub(super) fn new(
         data_dir: &'a DataDir,
         config: &Config,
         token: Option<JoinToken>,
@@ -122,12 +122,12 @@ impl<'a> Applicant<'a> {
         Ok(Applicant { data_dir, files, token, key, node, join_request, spawner, logged: BTreeMap::new() })
     }
 
-    pub fn node(&self) -> NodeId {
+    pub(super) fn node(&self) -> NodeId {
         self.node
     }
 
     /// PKCS#8 DER.
-    pub fn key(&self) -> &[u8] {
+    pub(super) fn key(&self) -> &[u8] {
         &self.key
     }
 
@@ -135,7 +135,7 @@ impl<'a> Applicant<'a> {
     ///
     /// # Errors
     /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
-    pub async fn round(&mut self, seeds: &[String]) -> Result<Round, JoinError> {
+    pub(super) async fn round(&mut self, seeds: &[String]) -> Result<Round, JoinError> {
         let (mut asked, mut others, mut seen) = (0, Vec::new(), Seen::default());
         for address in super::seeds::addresses(seeds).await {
             if address == self.join_request.address {

@@ -19,7 +19,7 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const SPREAD: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
-pub enum KeysError {
+pub(super) enum KeysError {
     #[error(transparent)]
     File(#[from] FilesError),
     #[error("the keyring does not belong to this cluster")]
@@ -27,7 +27,7 @@ pub enum KeysError {
 }
 
 #[derive(Clone)]
-pub struct Keys {
+pub(super) struct Keys {
     pub files: KeyFiles,
     pub trust: Arc<Trust>,
     /// Wakes the renewal loop when the certificate may need to be renewed.
@@ -36,7 +36,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    pub fn new(files: KeyFiles, trust: Arc<Trust>) -> Keys {
+    pub(super) fn new(files: KeyFiles, trust: Arc<Trust>) -> Keys {
         let (due, heard_due) = async_channel::bounded(1);
         Keys { files, trust, due, heard_due }
     }
@@ -45,7 +45,7 @@ impl Keys {
     ///
     /// # Errors
     /// The CA key in the keyring is not this cluster's (in which case nothing is changed), or the file cannot be written.
-    pub fn set_keyring(&self, keyring: Option<&Keyring>) -> Result<(), KeysError> {
+    pub(super) fn set_keyring(&self, keyring: Option<&Keyring>) -> Result<(), KeysError> {
         self.trust.set_keyring(keyring).map_err(KeysError::Keyring)?;
         Ok(self.files.save_keyring(keyring)?)
     }
@@ -55,7 +55,7 @@ impl Keys {
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn learn(&self, authorities: &Authorities) -> Result<bool, KeysError> {
+    pub(super) fn learn(&self, authorities: &Authorities) -> Result<bool, KeysError> {
         match self.trust.learn(authorities) {
             Ok(false) => Ok(false),
             Ok(true) => {
@@ -75,7 +75,7 @@ impl Keys {
     }
 
     /// Renews the certificate whenever it is due, for the lifetime of the process. Open connections stay open.
-    pub async fn renew_when_due(self, api: Arc<Api>) {
+    pub(crate) async fn renew_when_due(self, api: Arc<Api>) {
         let mut retry = RETRY_MIN;
         let mut last_reason = String::new();
         loop {

@@ -13,7 +13,7 @@ const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 /// Returns unused memory to the kernel after each burst of work. Without this function, the process would stay at its peak size for two
 /// reasons. First, the allocator keeps the memory that the burst needed. Second, code that ran only once, for example during startup or the
 /// join, stays mapped.
-pub async fn give_back(activity: Activity) {
+pub(crate) async fn give_back(activity: Activity) {
     let mut work = Work::Asked;
     loop {
         let looks = match work {

@@ -14,7 +14,7 @@ use disco_os::wall_clock::wall_ms;
 use disco_pki::{Authority, FilesError, KeyFiles, PkiError};
 
 #[derive(Debug, thiserror::Error)]
-pub enum OriginError {
+pub(super) enum OriginError {
     #[error(transparent)]
     File(#[from] FilesError),
     #[error("cannot make the node's certificate")]
@@ -29,7 +29,7 @@ pub enum OriginError {
 ///
 /// # Errors
 /// The data dir already holds another node's state, or a file cannot be written.
-pub fn originate(data_dir: &DataDir, config: &Config, image: Option<&Image>, name: String) -> Result<Identity, OriginError> {
+pub(super) fn originate(data_dir: &DataDir, config: &Config, image: Option<&Image>, name: String) -> Result<Identity, OriginError> {
     let files = KeyFiles::new(data_dir.path());
     let now_ms = wall_ms();
     // A store that is not empty belongs to another node. Check that before anything is written.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 const CALLS_MAX: usize = 3;
 
 /// The provider specified in this node's configuration.
-pub struct Provider {
+pub(super) struct Provider {
     machines: Arc<dyn Machines>,
     spawner: Spawner,
     replica: ReplicaHandle,
@@ -29,7 +29,7 @@ impl Provider {
     ///
     /// # Errors
     /// The provider cannot be created from this configuration.
-    pub fn of(
+    pub(super) fn of(
         kind: &ProviderConfig,
         cluster: ClusterId,
         name: String,
@@ -46,7 +46,7 @@ impl Provider {
     }
 
     /// Reports `Input::Provided { id }` when the call has ended.
-    pub fn carry_out(&self, id: u64, call: ProviderCall) {
+    pub(super) fn carry_out(&self, id: u64, call: ProviderCall) {
         let (machines, replica, turns) = (self.machines.clone(), self.replica.clone(), self.turns.clone());
         let carried_out = async move {
             let _turn = turns.acquire().await;
@@ -57,7 +57,7 @@ impl Provider {
     }
 
     /// The result that every provider call gets if this node has no provider configured.
-    pub fn absent() -> Provided {
+    pub(crate) fn absent() -> Provided {
         Provided::Failed { why: "this node's configuration names no provider".into(), final_: false }
     }
 }

@@ -31,13 +31,13 @@ const BATCH: usize = 64;
 
 /// Why the loop ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ended {
+pub(super) struct Ended {
     pub failed: bool,
     pub why: String,
 }
 
 /// The replica, and everything that its effects need.
-pub struct Pump {
+pub(crate) struct Pump {
     pub replica: Replica,
     pub clock: Clock,
     pub inbox: Inbox,
@@ -59,7 +59,7 @@ pub struct Pump {
 
 impl Pump {
     /// Runs until the replica emits `Stop`, or until an essential part of the node fails.
-    pub async fn run(mut self) -> Ended {
+    pub(super) async fn run(mut self) -> Ended {
         if let Some(service_manager) = &self.service_manager {
             service_manager.ready();
         }

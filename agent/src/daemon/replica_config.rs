@@ -21,7 +21,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// This node originates a cluster from an image, and the image cannot be read.
-pub fn replica_config(
+pub(crate) fn replica_config(
     config: &Config,
     saved: &SavedState,
     trust: &Trust,

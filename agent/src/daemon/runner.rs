@@ -30,7 +30,7 @@ const END_PATIENCE: Duration = Duration::from_secs(10);
 
 /// `arguments`: the arguments after the word `runner`. If the daemon starts the runner, the runner goes to the background as soon as its
 /// socket exists.
-pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+pub(super) fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let arguments: Vec<OsString> = arguments.collect();
     let done = match &arguments[..] {

@@ -5,7 +5,7 @@ use super::data_dir::{DataDir, DataDirError, Identity};
 use disco_core::logic::seal::Sealer;
 use disco_model::{io::Input, query::ManagerAddress, task::Orders};
 
-pub struct SavedState {
+pub(super) struct SavedState {
     data_dir: DataDir,
     identity: Identity,
     managers: Vec<ManagerAddress>,
@@ -18,23 +18,23 @@ impl SavedState {
     ///
     /// # Errors
     /// The list of managers cannot be read.
-    pub fn open(data_dir: DataDir, identity: Identity, key: &[u8]) -> Result<SavedState, DataDirError> {
+    pub(super) fn open(data_dir: DataDir, identity: Identity, key: &[u8]) -> Result<SavedState, DataDirError> {
         let managers = data_dir.managers()?;
         Ok(SavedState { data_dir, identity, managers, sealer: Sealer::new(key) })
     }
 
-    pub fn identity(&self) -> &Identity {
+    pub(super) fn identity(&self) -> &Identity {
         &self.identity
     }
 
     /// The most recent list of managers that this node has.
-    pub fn managers(&self) -> &[ManagerAddress] {
+    pub(super) fn managers(&self) -> &[ManagerAddress] {
         &self.managers
     }
 
     /// Reads the node's last orders, which the node follows if no manager answers after a restart. If the orders cannot be read, the node
     /// starts no tasks until a manager answers.
-    pub fn assignment(&self) -> Option<Orders> {
+    pub(crate) fn assignment(&self) -> Option<Orders> {
         self.data_dir.assignment(&self.sealer).unwrap_or_else(|error| {
             log::warn!("{error}; this node starts no tasks until a manager answers");
             None
@@ -42,7 +42,7 @@ impl SavedState {
     }
 
     /// Call this with each input before the replica handles it.
-    pub fn note(&mut self, input: &Input) {
+    pub(super) fn note(&mut self, input: &Input) {
         match input {
             Input::Persisted { .. } if self.identity.originating => self.originated(),
             Input::ReportAnswered { managers, .. } if !managers.is_empty() => {
@@ -56,7 +56,7 @@ impl SavedState {
     }
 
     /// Saves new orders, which say what this node must run from now on.
-    pub fn assign(&self, orders: Orders) {
+    pub(crate) fn assign(&self, orders: Orders) {
         if let Err(error) = self.data_dir.save_assignment(orders, &self.sealer) {
             // This error is not fatal, because the node needs the saved orders only if no manager answers after a restart. In that case the
             // node starts no tasks, because `save_assignment` has deleted the old orders.

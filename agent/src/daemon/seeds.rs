@@ -13,12 +13,12 @@ use ureq::tls::TlsConfig;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a seed is the URL of a list rather than an address.
-pub fn is_list(seed: &str) -> bool {
+pub(crate) fn is_list(seed: &str) -> bool {
     seed.contains("://")
 }
 
 /// The first `SEEDS_MAX` addresses, in order and without duplicates.
-pub async fn addresses(seeds: &[String]) -> Vec<String> {
+pub(super) async fn addresses(seeds: &[String]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     for seed in seeds {
         let listed = match is_list(seed) {

@@ -11,9 +11,9 @@ use std::{io, sync::Arc, time::Duration};
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {0}")]
-pub struct ListenError(String, #[source] io::Error);
+pub(super) struct ListenError(String, #[source] io::Error);
 
-pub struct Server {
+pub(super) struct Server {
     port: Listener,
     socket: Listener,
     routes: Routes,
@@ -26,7 +26,7 @@ impl Server {
     ///
     /// # Errors
     /// The port is in use, or the socket's file cannot be created.
-    pub fn listen(
+    pub(super) fn listen(
         config: &Config,
         data_dir: &DataDir,
         trust: &Arc<Trust>,
@@ -45,7 +45,7 @@ impl Server {
     }
 
     /// Answers callers until a socket fails.
-    pub async fn serve(self, spawner: Spawner) -> Ended {
+    pub(super) async fn serve(self, spawner: Spawner) -> Ended {
         let Server { port, socket, routes, limits } = self;
         let (port_limits, port_routes) = (limits.clone(), routes.clone());
         let both = or(proto::serve(spawner.clone(), port, port_routes, port_limits), proto::serve(spawner, socket, routes, limits));

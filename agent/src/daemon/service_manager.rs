@@ -3,7 +3,7 @@
 use disco_core::logic::watchdog::Pulse;
 use std::{env, ffi::OsString, io, os::unix::net::UnixDatagram, process};
 
-pub struct ServiceManager {
+pub(super) struct ServiceManager {
     socket: OsString,
     /// `None`: the service manager has no watchdog for this process.
     pulse: Option<Pulse>,
@@ -11,7 +11,7 @@ pub struct ServiceManager {
 
 impl ServiceManager {
     /// The service manager that started this process, if it wants to receive messages.
-    pub fn find(now_ms: u64) -> Option<ServiceManager> {
+    pub(super) fn find(now_ms: u64) -> Option<ServiceManager> {
         let socket = env::var_os("NOTIFY_SOCKET")?;
         let number = |name: &str| env::var(name).ok()?.parse::<u64>().ok();
         // Child processes inherit these variables. So check that they are for this process, not for one of its parents
@@ -23,14 +23,14 @@ impl ServiceManager {
 
     /// Reports that the node is listening. Also resets the watchdog's timer, because during an upgrade the previous program may have used
     /// up part of the time limit while shutting down.
-    pub fn ready(&self) {
+    pub(super) fn ready(&self) {
         if let Err(error) = self.send(b"READY=1\nWATCHDOG=1") {
             log::warn!("cannot tell the service manager that this node is ready: {error}");
         }
     }
 
     /// Sends a watchdog message if one is due. The main loop calls this each time it wakes up.
-    pub fn beat(&mut self, now_ms: u64) {
+    pub(crate) fn beat(&mut self, now_ms: u64) {
         if self.pulse.as_mut().is_some_and(|pulse| pulse.try_send(now_ms))
             && let Err(error) = self.send(b"WATCHDOG=1")
         {
@@ -39,7 +39,7 @@ impl ServiceManager {
     }
 
     /// When the node must wake up for the next watchdog message.
-    pub fn deadline(&self) -> Option<u64> {
+    pub(super) fn deadline(&self) -> Option<u64> {
         self.pulse.map(|pulse| pulse.deadline())
     }
 

@@ -21,7 +21,7 @@ struct Seen {
 
 /// Returns the function that the server calls before it accepts new work. If no memory limit is set, the function always reports enough
 /// memory. Each check reads the limit again, because the limit can change.
-pub fn room(script: Script) -> CheckFreeMemory {
+pub(super) fn room(script: Script) -> CheckFreeMemory {
     let Some(caps) = Caps::find() else { return CheckFreeMemory::default() };
     let seen = Mutex::new(Seen { pressure: MemoryPressure::Low, at: None });
     CheckFreeMemory(Arc::new(move || {

@@ -9,35 +9,35 @@ use smol::Async;
 use std::{fs::File, io};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Signal {
+pub(super) enum Signal {
     /// SIGTERM or SIGINT.
     Stop,
     /// SIGHUP.
     Reload,
 }
 
-pub struct Signals(Async<File>);
+pub(super) struct Signals(Async<File>);
 
 /// Blocks the signals, so that they are queued and can be read from the returned descriptor. Call this before the first thread starts: new
 /// threads inherit the set of blocked signals.
-pub fn block_signals() -> io::Result<File> {
+pub(crate) fn block_signals() -> io::Result<File> {
     Ok(syscall::signals(&[SIGTERM, SIGINT, SIGHUP])?.into())
 }
 
 impl Signals {
     /// `signals_fd`: the descriptor from [`block_signals`].
-    pub fn new(signals_fd: File) -> io::Result<Signals> {
+    pub(super) fn new(signals_fd: File) -> io::Result<Signals> {
         Ok(Signals(Async::new(signals_fd)?))
     }
 
     /// Waits for the next signal.
-    pub async fn next(&self) -> io::Result<Signal> {
+    pub(super) async fn next(&self) -> io::Result<Signal> {
         let number = self.0.read_with(syscall::next_signal).await?;
         Ok(if number == SIGHUP { Signal::Reload } else { Signal::Stop })
     }
 
     /// Waits for SIGTERM or SIGINT.
-    pub async fn stop(&self) {
+    pub(super) async fn stop(&self) {
         loop {
             match self.next().await {
                 Ok(Signal::Stop) => return,

@@ -27,7 +27,7 @@ pub struct Filter {
 }
 
 /// The syntax of a filter, for error messages and help.
-pub const FILTER_ALLOWED: &str = "off, error, warn, info, debug or trace, then any number of `,target=level`";
+pub(crate) const FILTER_ALLOWED: &str = "off, error, warn, info, debug or trace, then any number of `,target=level`";
 
 impl Filter {
     /// `None` if the text does not have the syntax of [`FILTER_ALLOWED`].
@@ -45,7 +45,7 @@ impl Filter {
     }
 
     /// Returns the filter in `DISCO_LOG`, or the default filter if the variable is missing or invalid.
-    pub fn from_environment() -> Filter {
+    pub(crate) fn from_environment() -> Filter {
         std::env::var("DISCO_LOG").ok().and_then(|text| Filter::parse(&text)).unwrap_or_default()
     }
 
@@ -86,14 +86,14 @@ pub fn start(filter: Filter) {
 }
 
 /// Replaces the filter. Does nothing before `start`.
-pub fn set_filter(filter: Filter) {
+pub(crate) fn set_filter(filter: Filter) {
     let Some(logger) = LOGGER.get() else { return };
     log::set_max_level(filter.max_level());
     *logger.filter.write().unwrap_or_else(PoisonError::into_inner) = filter;
 }
 
 /// The log target of cluster.js. It can be filtered (`log = "script=warn"`), and it has its own rate limit.
-pub const SCRIPT: &str = "script";
+pub(crate) const SCRIPT: &str = "script";
 
 static LOGGER: OnceLock<Logger> = OnceLock::new();
 

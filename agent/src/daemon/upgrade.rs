@@ -7,7 +7,7 @@ use disco_os::process::execute;
 use std::{ffi::OsString, io, process::Command};
 
 /// The features that this build supports, and the store of all programs on this node.
-pub struct Program {
+pub(super) struct Program {
     pub store: ProgramStore,
     pub build: Build,
 }
@@ -18,7 +18,7 @@ pub struct Program {
 ///
 /// # Errors
 /// The record of the programs cannot be read or written.
-pub fn become_chosen(programs: &ProgramStore) -> io::Result<()> {
+pub(crate) fn become_chosen(programs: &ProgramStore) -> io::Result<()> {
     while let Some(start) = programs.at_start()? {
         let error = programs.start(&start, arguments());
         log::error!("{error}");
@@ -35,7 +35,7 @@ pub fn become_chosen(programs: &ProgramStore) -> io::Result<()> {
 ///
 /// # Errors
 /// A program that has worked before cannot be started, or this program cannot start again.
-pub fn become_next(programs: &ProgramStore) -> io::Result<()> {
+pub(crate) fn become_next(programs: &ProgramStore) -> io::Result<()> {
     while let Some(start) = programs.after_stop() {
         let error = programs.start(&start, arguments());
         if start.within_s.is_none() {
@@ -57,7 +57,7 @@ fn arguments() -> impl Iterator<Item = OsString> {
 
 /// Changes the configuration of the `local` provider so that new instances get a copy of the running program. After an upgrade, the running
 /// program may differ from the configured one.
-pub fn with_own_program(kind: &ProviderConfig, programs: &ProgramStore) -> ProviderConfig {
+pub(crate) fn with_own_program(kind: &ProviderConfig, programs: &ProgramStore) -> ProviderConfig {
     match (kind, programs.running()) {
         (ProviderConfig::Local { root, .. }, Some(binary)) => ProviderConfig::Local { root: root.clone(), binary },
         _ => kind.clone(),

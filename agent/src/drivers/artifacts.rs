@@ -21,7 +21,7 @@ const OWN: &str = "/proc/self/exe";
 
 /// The programs in `artifacts/` and `programs/`, and the running one. Clones share the cached digest of the running program.
 #[derive(Debug, Clone)]
-pub struct Artifacts {
+pub(crate) struct Artifacts {
     folder: PathBuf,
     programs: PathBuf,
     own: Arc<OnceLock<Digest>>,
@@ -34,7 +34,7 @@ pub struct Outgoing {
 }
 
 impl Artifacts {
-    pub fn new(data_dir: &Path) -> Artifacts {
+    pub(crate) fn new(data_dir: &Path) -> Artifacts {
         Artifacts { folder: data_dir.join("artifacts"), programs: data_dir.join("programs"), own: Arc::new(OnceLock::new()) }
     }
 
@@ -42,7 +42,7 @@ impl Artifacts {
     ///
     /// # Errors
     /// The program cannot be read.
-    pub fn own(&self) -> io::Result<Digest> {
+    pub(crate) fn own(&self) -> io::Result<Digest> {
         if let Some(own) = self.own.get() {
             return Ok(own.clone());
         }
@@ -65,7 +65,7 @@ impl Artifacts {
     ///
     /// # Errors
     /// A file cannot be opened or read.
-    pub async fn send(&self, wanted: Digest) -> io::Result<Option<Outgoing>> {
+    pub(crate) async fn send(&self, wanted: Digest) -> io::Result<Option<Outgoing>> {
         let artifacts = self.clone();
         let Some(file) = helpers::unblock(move || artifacts.find(&wanted)).await? else { return Ok(None) };
         Ok(Some(Outgoing { length: file.metadata()?.len(), chunks: chunks(file) }))
@@ -73,7 +73,7 @@ impl Artifacts {
 }
 
 /// Reads a file on a helper thread, a little ahead of the receiver, until the file ends or the receiver is dropped.
-pub fn chunks(mut file: File) -> Receiver<io::Result<Bytes>> {
+pub(crate) fn chunks(mut file: File) -> Receiver<io::Result<Bytes>> {
     let (sender, chunks) = async_channel::bounded(1);
     drop(helpers::unblock(move || {
         loop {

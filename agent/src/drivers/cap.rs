@@ -11,11 +11,11 @@ use std::{
 
 /// The control groups that contain this process. Other processes in these groups count against the same limits.
 #[derive(Clone, Debug)]
-pub struct Caps(Vec<PathBuf>);
+pub(crate) struct Caps(Vec<PathBuf>);
 
 impl Caps {
     /// `None`: there is no v2 hierarchy with the memory controller, so the limits are unknown.
-    pub fn find() -> Option<Caps> {
+    pub(crate) fn find() -> Option<Caps> {
         let own = cgroup::own()?;
         let groups: Vec<PathBuf> = own.ancestors().filter(|group| group.join("memory.max").exists()).map(Path::to_owned).collect();
         (!groups.is_empty()).then_some(Caps(groups))
@@ -23,7 +23,7 @@ impl Caps {
 
     /// Finds the group that is closest to its limit. Returns the group's usage and its limit, in bytes. The usage excludes memory that the
     /// kernel can reclaim. Returns `None` if no group has a limit.
-    pub fn nearest(&self) -> Option<(u64, u64)> {
+    pub(crate) fn nearest(&self) -> Option<(u64, u64)> {
         let usage = |group: &PathBuf| {
             let max = number(group, "memory.max")?;
             let stat = fs::read_to_string(group.join("memory.stat")).ok()?;

@@ -20,7 +20,7 @@ const READ: u32 = 0o004;
 /// Finds the files in `paths` that this process can read or write but an unrelated Unix user cannot. Returns a human-readable message that
 /// lists them. The message is empty if there are no such files, if the disk does not answer in time, or if another call of this function is
 /// still running. Access control lists are not considered.
-pub async fn lost(paths: Vec<String>) -> String {
+pub(crate) async fn lost(paths: Vec<String>) -> String {
     // Run only one check at a time. If the disk hangs, further checks would block all helper threads, which other work needs.
     static LOOKS: AtomicBool = AtomicBool::new(false);
     if LOOKS.swap(true, Ordering::Relaxed) {

@@ -88,7 +88,7 @@ impl ReplicaHandle {
     ///
     /// # Errors
     /// The replica cannot answer now.
-    pub async fn task_secrets(&self, task: TaskNumber) -> Result<TaskSecrets, Answer> {
+    pub(crate) async fn task_secrets(&self, task: TaskNumber) -> Result<TaskSecrets, Answer> {
         match self.ask(Principal::Admin, Request::TaskSecrets(task)).await {
             Answer::TaskSecrets(secrets) => Ok(secrets),
             other => Err(other),
@@ -100,7 +100,7 @@ impl ReplicaHandle {
     ///
     /// # Errors
     /// The replica cannot answer now.
-    pub async fn registry_login(&self, project: &Project, host: &str) -> Result<Option<SecretValue>, Answer> {
+    pub(crate) async fn registry_login(&self, project: &Project, host: &str) -> Result<Option<SecretValue>, Answer> {
         let request = Request::RegistryLogin { project: project.clone(), host: host.to_owned() };
         match self.ask(Principal::Admin, request).await {
             Answer::RegistryLogin(login) => Ok(login),
@@ -112,7 +112,7 @@ impl ReplicaHandle {
     ///
     /// # Errors
     /// The replica cannot answer now.
-    pub async fn image_sources(&self, image: Digest) -> Result<ImageSources, Answer> {
+    pub(crate) async fn image_sources(&self, image: Digest) -> Result<ImageSources, Answer> {
         match self.ask(Principal::Admin, Request::ImageSources(image)).await {
             Answer::ImageSources(sources) => Ok(sources),
             other => Err(other),
@@ -132,7 +132,7 @@ impl ReplicaHandle {
     }
 
     /// Queues a peer's message. Waits while the queue is full. `false`: the node is stopping.
-    pub async fn send_peer_message(&self, input: Input) -> bool {
+    pub(crate) async fn send_peer_message(&self, input: Input) -> bool {
         self.0.peers.send(input).await.is_ok()
     }
 

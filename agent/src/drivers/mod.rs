@@ -3,12 +3,12 @@
 
 pub mod acme;
 pub mod api;
-pub mod artifacts;
-pub mod cap;
-pub mod compat;
+pub(crate) mod artifacts;
+pub(crate) mod cap;
+pub(crate) mod compat;
 pub mod copies;
 pub mod dns;
-pub mod file_access;
+pub(crate) mod file_access;
 pub mod images;
 pub mod inbox;
 pub mod notify;

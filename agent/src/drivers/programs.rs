@@ -112,7 +112,7 @@ impl ProgramStore {
     }
 
     /// The folder with all data of this node.
-    pub fn data_dir(&self) -> &Path {
+    pub(crate) fn data_dir(&self) -> &Path {
         self.0.folder.parent().unwrap_or(&self.0.folder)
     }
 
@@ -130,7 +130,7 @@ impl ProgramStore {
     }
 
     /// The programs that other machines may download.
-    pub fn artifacts(&self) -> Artifacts {
+    pub(crate) fn artifacts(&self) -> Artifacts {
         self.0.artifacts.clone()
     }
 
@@ -139,7 +139,7 @@ impl ProgramStore {
     }
 
     /// Returns the trial of the running program, or `None` if the program is not on trial.
-    pub fn trial(&self) -> Option<Trial> {
+    pub(crate) fn trial(&self) -> Option<Trial> {
         let trial = self.lock().trial.clone().filter(|trial| trial.begun)?;
         self.own().is_ok_and(|own| own.as_str() == trial.program).then_some(trial)
     }
@@ -149,7 +149,7 @@ impl ProgramStore {
     ///
     /// # Errors
     /// The running program cannot be read, or the record cannot be written.
-    pub fn at_start(&self) -> io::Result<Option<Start>> {
+    pub(crate) fn at_start(&self) -> io::Result<Option<Start>> {
         if self.running().is_some() || self.lock().installed.is_empty() {
             return Ok(None);
         }
@@ -181,16 +181,16 @@ impl ProgramStore {
     }
 
     /// Requests a restart of the running program once it has stopped its work. The process keeps its id.
-    pub fn start_again(&self) {
+    pub(crate) fn start_again(&self) {
         self.0.starts_again.store(true, Ordering::Relaxed);
     }
 
-    pub fn starts_again(&self) -> bool {
+    pub(crate) fn starts_again(&self) -> bool {
         self.0.starts_again.load(Ordering::Relaxed)
     }
 
     /// The program to run after this process has stopped its work. `None`: the process was not stopped to start another program.
-    pub fn after_stop(&self) -> Option<Start> {
+    pub(crate) fn after_stop(&self) -> Option<Start> {
         if !self.0.restarts.load(Ordering::Relaxed) {
             return None;
         }
@@ -254,7 +254,7 @@ impl ProgramStore {
     ///
     /// # Errors
     /// The record cannot be written. The trial then continues.
-    pub fn confirm(&self) -> io::Result<()> {
+    pub(crate) fn confirm(&self) -> io::Result<()> {
         self.change(Programs::confirm)?;
         syscall::end_after(0);
         Ok(())
@@ -264,7 +264,7 @@ impl ProgramStore {
     ///
     /// # Errors
     /// The record cannot be written.
-    pub fn give_up(&self, why: &str) -> io::Result<()> {
+    pub(crate) fn give_up(&self, why: &str) -> io::Result<()> {
         self.change(|record| record.give_up(why))?;
         self.0.restarts.store(true, Ordering::Relaxed);
         Ok(())

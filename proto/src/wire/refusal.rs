@@ -15,7 +15,7 @@ use tonic::{
 };
 
 /// Metadata key of the machine-readable code.
-pub const CODE: &str = "disco-code";
+pub(crate) const CODE: &str = "disco-code";
 
 /// Builds a refusal. `code` must stay the same in later versions, because programs rely on it.
 pub fn refuse(code: &'static str, why: impl Into<String>) -> Status {

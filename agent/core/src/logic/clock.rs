@@ -66,13 +66,13 @@ impl ClusterClock {
 
     /// Returns the cluster's time to use when counting the events of the last `span_ms`. The result is capped, so that a jump of the clock
     /// cannot push an event out of that window. An event stays in the window until `span_ms` after this process applied its entry.
-    pub fn reading_for(&self, span_ms: u64, mono: u64) -> u64 {
+    pub(crate) fn reading_for(&self, span_ms: u64, mono: u64) -> u64 {
         let before = self.marks.iter().rev().find(|mark| mark.mono + span_ms <= mono).map_or(0, |mark| mark.stamp_ms);
         self.reading(mono).min(before + span_ms)
     }
 
     /// The newest log index that this process applied at least `span_ms` ago.
-    pub fn index_before(&self, span_ms: u64, mono: u64) -> u64 {
+    pub(crate) fn index_before(&self, span_ms: u64, mono: u64) -> u64 {
         self.marks.iter().rev().find(|mark| mark.mono + span_ms <= mono).map_or(0, |mark| mark.index)
     }
 

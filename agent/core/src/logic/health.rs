@@ -14,7 +14,7 @@ const SHOWN_AGAIN_MS: u64 = 30_000;
 
 /// The results of one task's checks. A task without a check is in the state `TaskHealth::default()`.
 #[derive(Default)]
-pub struct TaskHealth {
+pub(crate) struct TaskHealth {
     limits: Option<HealthLimits>,
     /// How many checks have failed in a row, and the error of the last one.
     failures: u32,
@@ -27,23 +27,23 @@ pub struct TaskHealth {
 
 impl TaskHealth {
     /// Called when a process of the task is running. The runtime checks the process according to `limits`.
-    pub fn begin(&mut self, limits: Option<HealthLimits>) {
+    pub(super) fn begin(&mut self, limits: Option<HealthLimits>) {
         (self.limits, self.starting) = (limits, None);
         self.forgive();
     }
 
-    pub fn is_checked(&self) -> bool {
+    pub(super) fn is_checked(&self) -> bool {
         self.limits.is_some()
     }
 
     /// Resets the count of failures. Called when a check has passed, or when the task had no chance to answer.
-    pub fn forgive(&mut self) {
+    pub(crate) fn forgive(&mut self) {
         self.failures = 0;
         self.last.clear();
     }
 
     /// Handles the result of a check. `since`: when the process started.
-    pub fn handle(&mut self, failure: Option<&str>, since: u64, now: u64) {
+    pub(super) fn handle(&mut self, failure: Option<&str>, since: u64, now: u64) {
         let Some(why) = failure else {
             self.starting = None;
             return self.forgive();
@@ -58,7 +58,7 @@ impl TaskHealth {
 
     /// Returns the reason why the task must be ended, or `None` if it may keep running. `ready` says whether a check has passed since the
     /// process started.
-    pub fn verdict(&self, since: u64, ready: bool, now: u64) -> Option<String> {
+    pub(super) fn verdict(&self, since: u64, ready: bool, now: u64) -> Option<String> {
         let limits = self.limits?;
         let what = match ready {
             true if self.failures >= limits.failures => match self.failures {
@@ -72,12 +72,12 @@ impl TaskHealth {
     }
 
     /// Records that the task is restarted for this reason.
-    pub fn give_up(&mut self, why: &str) {
+    pub(super) fn give_up(&mut self, why: &str) {
         (self.starting, self.restarted) = (None, Some(Noted::new(TaskNote::RestartedUnhealthy, why)));
     }
 
     /// Returns the time at which `verdict` may change even if no further check result arrives. Returns `None` if there is no such time.
-    pub fn deadline(&self, since: u64, ready: bool) -> Option<u64> {
+    pub(super) fn deadline(&self, since: u64, ready: bool) -> Option<u64> {
         self.limits.filter(|_| !ready).map(|limits| since + limits.grace_ms)
     }
 

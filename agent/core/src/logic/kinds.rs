@@ -6,47 +6,47 @@
 /// The state stores the public keys of tokens, and a node proves that it has its token instead of sending it.
 pub const TOKEN_KEYS: u32 = 6;
 /// A token limits the labels of its nodes, and only a launch token lets a node name its machine.
-pub const TOKEN_LIMITS: u32 = 6;
+pub(crate) const TOKEN_LIMITS: u32 = 6;
 /// The cluster keeps a list of administrators.
-pub const ADMIN_LIST: u32 = 6;
+pub(crate) const ADMIN_LIST: u32 = 6;
 /// Nodes send their wall-clock time, and the cluster's time can be set back.
-pub const CLOCKS: u32 = 6;
+pub(crate) const CLOCKS: u32 = 6;
 /// Answers to clients are forgotten by age, and no longer when other clients need the room.
-pub const ANSWERS_BY_AGE: u32 = 6;
+pub(crate) const ANSWERS_BY_AGE: u32 = 6;
 /// The state records why a machine ends, and why a node that never reported has left.
-pub const END_REASONS: u32 = 6;
+pub(crate) const END_REASONS: u32 = 6;
 /// Refused launches do not count towards the hourly limit, and a jump of the clock does not reset it.
-pub const LAUNCH_COUNT: u32 = 6;
+pub(crate) const LAUNCH_COUNT: u32 = 6;
 
 /// A node's name and labels follow its configuration.
-pub const DESCRIPTIONS: u32 = 7;
+pub(crate) const DESCRIPTIONS: u32 = 7;
 /// Events and refusals have their present texts.
-pub const NEW_WORDING: u32 = 7;
+pub(crate) const NEW_WORDING: u32 = 7;
 /// The cluster gets certificates for public names.
-pub const CERTIFICATES: u32 = 7;
+pub(crate) const CERTIFICATES: u32 = 7;
 /// The state records volumes and their copies.
 pub const VOLUMES: u32 = 7;
 /// Each service has a Unix user of its own.
-pub const SERVICE_USERS: u32 = 7;
+pub(crate) const SERVICE_USERS: u32 = 7;
 /// A service remembers its last restart and why it went back, and does not reuse the version numbers of a removed service.
-pub const VERSION_HISTORY: u32 = 7;
+pub(crate) const VERSION_HISTORY: u32 = 7;
 /// A task that has ended as intended counts as up, even if its node is lost.
-pub const FINISHED_TASKS: u32 = 7;
+pub(crate) const FINISHED_TASKS: u32 = 7;
 /// The hook `leader()` runs for each new version of the modules, and not only after an election.
-pub const LEADER_HOOK_PER_APPLY: u32 = 7;
+pub(crate) const LEADER_HOOK_PER_APPLY: u32 = 7;
 
 /// Images and files beside cluster.js get volumes, and services can share such a folder.
-pub const LOCAL_VOLUMES: u32 = 8;
+pub(crate) const LOCAL_VOLUMES: u32 = 8;
 /// The state records which volumes have content (`VolumeRecord::is_filled`).
-pub const FILLED_VOLUMES: u32 = 8;
+pub(crate) const FILLED_VOLUMES: u32 = 8;
 /// Nodes report damaged copies of volumes.
-pub const DAMAGED_COPIES: u32 = 8;
+pub(crate) const DAMAGED_COPIES: u32 = 8;
 /// A volume that is taken back gets its copies back, too.
-pub const COPIES_TAKEN_BACK: u32 = 8;
+pub(crate) const COPIES_TAKEN_BACK: u32 = 8;
 /// A task hands its data and its host name over to its successor, and services that depend on it restart.
-pub const HAND_OVER: u32 = 8;
+pub(crate) const HAND_OVER: u32 = 8;
 /// The tasks of removed services end after the tasks that depend on them.
-pub const ORDERED_REMOVAL: u32 = 8;
+pub(crate) const ORDERED_REMOVAL: u32 = 8;
 /// Declarations may have the options into which Compose files are turned.
 pub const COMPOSE: u32 = 8;
 /// Refusals and notes of tasks are stored with their codes, and the digest of the state leaves out sentences.

@@ -16,31 +16,31 @@ pub(super) struct HeldLease {
 }
 
 impl HeldLease {
-    pub fn renew(&mut self, since: u64) {
+    pub(super) fn renew(&mut self, since: u64) {
         (self.since, self.is_doubted) = (self.since.max(Some(since)), false);
     }
 
-    pub fn doubt(&mut self) {
+    pub(crate) fn doubt(&mut self) {
         (self.told, self.is_doubted) = (None, true);
     }
 
     /// When a running task must stop.
-    pub fn end_of(&self, spec: &ServiceSpec) -> Option<u64> {
+    pub(crate) fn end_of(&self, spec: &ServiceSpec) -> Option<u64> {
         Some(self.since? + Lease::of(spec)?.stopped_after_ms())
     }
 
-    pub fn lets_start(&self, spec: &ServiceSpec, now: u64) -> bool {
+    pub(crate) fn lets_start(&self, spec: &ServiceSpec, now: u64) -> bool {
         Lease::of(spec).is_none() || (!self.is_doubted && self.end_of(spec).is_some_and(|end| now < end))
     }
 
     /// When to ask for a new lease.
-    pub fn renewal_at(&self, shortest: Lease) -> u64 {
+    pub(crate) fn renewal_at(&self, shortest: Lease) -> u64 {
         self.since.filter(|_| !self.is_doubted).map_or(0, |since| since + shortest.renewed_after_ms())
     }
 
     /// Returns the call that passes the newest lease to the runtime, if such a call is due. Most leases are not passed on, because a worker
     /// gets a new one every second and the runtime would write each of them to the disk.
-    pub fn tell(&mut self, shortest: Lease) -> Option<TaskCall> {
+    pub(super) fn tell(&mut self, shortest: Lease) -> Option<TaskCall> {
         let is_news = |since: &u64| !self.is_doubted && self.told.is_none_or(|told| told + shortest.renewed_after_ms() / 2 <= *since);
         let since_ms = self.since.filter(is_news)?;
         self.told = Some(since_ms);

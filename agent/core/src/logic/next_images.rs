@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// The images that the leader wants on this node, keyed by the running task whose successor needs the image.
 #[derive(Default)]
-pub struct NextImages(BTreeMap<TaskNumber, Fetch>);
+pub(crate) struct NextImages(BTreeMap<TaskNumber, Fetch>);
 
 struct Fetch {
     next: NextImage,
@@ -31,7 +31,7 @@ enum Phase {
 
 impl NextImages {
     /// Replaces the set of wanted images. An image that was already wanted keeps the progress of its fetch.
-    pub fn set(&mut self, wanted: Vec<NextImage>) {
+    pub(super) fn set(&mut self, wanted: Vec<NextImage>) {
         let mut known = std::mem::take(&mut self.0);
         for next in wanted {
             let new = |next| Fetch { next, phase: Phase::Waiting(0), failures: 0, error: None };
@@ -42,7 +42,7 @@ impl NextImages {
 
     /// Handles the runtime's progress report about an image. `again_after` maps the number of earlier failures to the wait before the next
     /// attempt.
-    pub fn handle(&mut self, task: TaskNumber, version: u64, news: ImageNews, now: u64, again_after: impl Fn(u32) -> u64) {
+    pub(super) fn handle(&mut self, task: TaskNumber, version: u64, news: ImageNews, now: u64, again_after: impl Fn(u32) -> u64) {
         // The report can be about an image that is not wanted any more.
         let Some(fetch) = self.0.get_mut(&task).filter(|fetch| fetch.next.version == version) else { return };
         match news {
@@ -61,7 +61,7 @@ impl NextImages {
 
     /// Returns the runtime calls that start the fetches that are due. `runs` says whether a task is running. `login` returns the
     /// credentials for an image's registry.
-    pub fn poll(
+    pub(super) fn poll(
         &mut self,
         now: u64,
         runs: impl Fn(TaskNumber) -> bool,
@@ -75,13 +75,13 @@ impl NextImages {
         self.0.values_mut().filter(due).map(call).collect()
     }
 
-    pub fn deadline(&self, runs: impl Fn(TaskNumber) -> bool) -> Option<u64> {
+    pub(super) fn deadline(&self, runs: impl Fn(TaskNumber) -> bool) -> Option<u64> {
         let due = |fetch: &Fetch| if let Phase::Waiting(at) = fetch.phase { Some(at) } else { None };
         self.0.values().filter(|fetch| runs(fetch.next.task)).filter_map(due).min()
     }
 
     /// If the next image of a running task is wanted, adds the progress of its fetch to the report about that task.
-    pub fn complete(&self, seen: &mut TaskSeen) {
+    pub(super) fn complete(&self, seen: &mut TaskSeen) {
         let Some(fetch) = self.0.get(&seen.number) else { return };
         match fetch.phase {
             Phase::Waiting(_) => {}

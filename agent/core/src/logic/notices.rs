@@ -20,7 +20,7 @@ const WAIT_MS_MAX: u64 = 600_000;
 
 /// What this leader knows about the problems since its term began.
 #[derive(Debug, Default)]
-pub struct Notices {
+pub(super) struct Notices {
     /// See `Timings::notice_after_ms`.
     after_ms: u64,
     looked_at: Option<u64>,
@@ -51,13 +51,13 @@ struct Post {
 }
 
 impl Notices {
-    pub fn new(after_ms: u64) -> Notices {
+    pub(super) fn new(after_ms: u64) -> Notices {
         Notices { after_ms, ..Notices::default() }
     }
 
     /// Whether it is time to check for new and ended problems. The checks are deliberately infrequent, because listing the problems
     /// requires running the whole plan, which is expensive.
-    pub fn is_due(&self, now: u64) -> bool {
+    pub(super) fn is_due(&self, now: u64) -> bool {
         self.looked_at.is_none_or(|at| now >= at + self.look_every_ms())
     }
 
@@ -66,7 +66,7 @@ impl Notices {
     }
 
     /// Records the current list of problems.
-    pub fn look(&mut self, problems: Vec<Line>, posted: Option<&Posted>, now: u64) {
+    pub(super) fn look(&mut self, problems: Vec<Line>, posted: Option<&Posted>, now: u64) {
         if self.looked_at.replace(now).is_none() {
             // This is the leader's first check. It can take the leader a while to notice the problems that an earlier leader posted, so
             // assume that those problems still exist.
@@ -85,12 +85,12 @@ impl Notices {
     }
 
     /// Returns the posted problems if the replicated state has not recorded them yet.
-    pub fn unrecorded(&self) -> Option<&Posted> {
+    pub(super) fn unrecorded(&self) -> Option<&Posted> {
         self.unrecorded.as_ref()
     }
 
     /// Returns the next notice and its number, if there is something to report and no other notice is under way.
-    pub fn next(&mut self, url: &str, cluster: &str, posted: Option<&Posted>, now: u64) -> Option<(u32, Notice)> {
+    pub(super) fn next(&mut self, url: &str, cluster: &str, posted: Option<&Posted>, now: u64) -> Option<(u32, Notice)> {
         if self.post.is_some() || self.unrecorded.is_some() || now < self.not_before {
             return None;
         }
@@ -114,7 +114,7 @@ impl Notices {
     }
 
     /// Records the outcome of the post with this number.
-    pub fn answered(&mut self, number: u32, outcome: Result<(), String>, now: u64) {
+    pub(super) fn answered(&mut self, number: u32, outcome: Result<(), String>, now: u64) {
         if number != self.number {
             return;
         }
@@ -130,7 +130,7 @@ impl Notices {
     }
 
     /// Why the newest post failed.
-    pub fn failure(&self) -> Option<&str> {
+    pub(super) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 }

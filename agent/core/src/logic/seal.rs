@@ -12,7 +12,7 @@ use ring::{
 };
 
 /// Derives a key for this purpose. The result reveals nothing about `key`, or about keys for other purposes.
-pub fn derived_key(key: &[u8], purpose: &str) -> [u8; 32] {
+pub(crate) fn derived_key(key: &[u8], purpose: &str) -> [u8; 32] {
     let derived = hmac::sign(&hmac::Key::new(HMAC_SHA256, key), purpose.as_bytes());
     *derived.as_ref().first_chunk().expect("a SHA-256 has 32 bytes")
 }

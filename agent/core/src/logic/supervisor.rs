@@ -71,7 +71,7 @@ impl TaskSupervisor {
     }
 
     /// The secrets with which the task would start now; empty if it has no order or cannot start.
-    pub fn secrets_of(&self, number: TaskNumber) -> TaskSecrets {
+    pub(crate) fn secrets_of(&self, number: TaskNumber) -> TaskSecrets {
         let of = |order: &TaskOrder| secret::of_task(&order.service, &order.spec, &self.secrets).ok();
         self.orders.get(&number).and_then(of).unwrap_or_default()
     }
@@ -102,12 +102,12 @@ impl TaskSupervisor {
     }
 
     /// Whether this node has tasks, or orders for tasks. False until the runtime has reported the tasks on disk.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.found && !(self.orders.is_empty() && self.entries.is_empty())
     }
 
     /// Whether the runtime has reported the tasks on disk. Before that, this node's reports about its tasks may be wrong.
-    pub fn has_found_tasks(&self) -> bool {
+    pub(crate) fn has_found_tasks(&self) -> bool {
         self.found
     }
 
@@ -117,7 +117,7 @@ impl TaskSupervisor {
     }
 
     /// Whether a task of the service should run here but does not have its image yet.
-    pub fn awaits_image(&self, service: &str) -> bool {
+    pub(crate) fn awaits_image(&self, service: &str) -> bool {
         let is_new_container = |order: &&TaskOrder| order.wanted && order.service == service && order.spec.container.is_some();
         self.orders.values().filter(is_new_container).any(|order| {
             let phase = self.entries.get(&order.number).map(|entry| &entry.phase);

@@ -21,11 +21,11 @@ pub(super) struct Noted {
 }
 
 impl Noted {
-    pub fn new(note: TaskNote, why: &str) -> Noted {
+    pub(super) fn new(note: TaskNote, why: &str) -> Noted {
         Noted { note, why: bounded(why, EVENT_TEXT_BYTES_MAX) }
     }
 
-    pub fn sentence(&self) -> String {
+    pub(super) fn sentence(&self) -> String {
         bounded(&self.note.sentence(&self.why), EVENT_TEXT_BYTES_MAX)
     }
 }
@@ -75,7 +75,7 @@ pub(super) enum Phase {
 }
 
 impl Entry {
-    pub fn new(order: TaskOrder, now: u64) -> Entry {
+    pub(super) fn new(order: TaskOrder, now: u64) -> Entry {
         let phase = Phase::Waiting { until: now, has_image: false };
         Entry {
             order,
@@ -97,15 +97,15 @@ impl Entry {
         }
     }
 
-    pub fn spec(&self) -> &ServiceSpec {
+    pub(super) fn spec(&self) -> &ServiceSpec {
         &self.order.spec
     }
 
-    pub fn runs(&self) -> bool {
+    pub(super) fn runs(&self) -> bool {
         matches!(self.phase, Phase::Starting | Phase::Up { .. } | Phase::Stopping { .. })
     }
 
-    pub fn seen(&self) -> TaskSeen {
+    pub(super) fn seen(&self) -> TaskSeen {
         let state = match self.phase {
             Phase::Up { .. } if self.paused == Some(true) => TaskState::Paused,
             Phase::Held => TaskState::Held,
@@ -128,14 +128,14 @@ impl Entry {
 
     /// Stops the task. If its processes are paused, resumes them first, because paused processes would not react to the signal. `failure`:
     /// why the task has failed, if it has.
-    pub fn stop(&mut self, number: TaskNumber, failure: Option<String>, calls: &mut Vec<TaskCall>) {
+    pub(super) fn stop(&mut self, number: TaskNumber, failure: Option<String>, calls: &mut Vec<TaskCall>) {
         self.pause(number, false, calls);
         self.phase = Phase::Stopping { failed: failure.is_some() };
         let (signal, timeout_ms) = (self.spec().stop_signal, self.spec().stop_timeout_ms);
         calls.push(TaskCall::Stop { number, signal, timeout_ms, failure, drains: self.drained_at.is_some() });
     }
 
-    pub fn pause(&mut self, number: TaskNumber, on: bool, calls: &mut Vec<TaskCall>) {
+    pub(super) fn pause(&mut self, number: TaskNumber, on: bool, calls: &mut Vec<TaskCall>) {
         if self.paused != Some(on) {
             self.paused = Some(on);
             calls.push(TaskCall::Pause { number, on });
@@ -144,7 +144,7 @@ impl Entry {
 
     /// Returns the time at which the task's grace period ends. The task then counts as running, even if the runtime has not reported it as
     /// ready. Returns `None` if the task already counts as running, if it has a health check, or if no process runs.
-    pub fn ready_at(&self) -> Option<u64> {
+    pub(crate) fn ready_at(&self) -> Option<u64> {
         match self.phase {
             Phase::Up { since, ready: false } if !self.health.is_checked() => Some(since + self.spec().grace_ms),
             _ => None,
@@ -152,21 +152,21 @@ impl Entry {
     }
 
     /// The time at which the task is stopped unless it has become healthy by then.
-    pub fn unhealthy_at(&self) -> Option<u64> {
+    pub(crate) fn unhealthy_at(&self) -> Option<u64> {
         match self.phase {
             Phase::Up { since, ready } if self.paused != Some(true) => self.health.deadline(since, ready),
             _ => None,
         }
     }
 
-    pub fn become_ready(&mut self, since: u64) {
+    pub(crate) fn become_ready(&mut self, since: u64) {
         self.phase = Phase::Up { since, ready: true };
         self.error = None;
         self.exit = None;
     }
 
     /// Handles the result of a health check.
-    pub fn checked(&mut self, failure: Option<&str>, now: u64) {
+    pub(super) fn checked(&mut self, failure: Option<&str>, now: u64) {
         // A check that began before the task was paused may end later.
         let Phase::Up { since, ready } = self.phase else { return };
         if self.paused == Some(true) || !self.health.is_checked() {
@@ -180,7 +180,7 @@ impl Entry {
 
     /// Handles a task that was stopped, or not started, because its lease has expired. The task has not failed, so it starts again like a
     /// held task.
-    pub fn handle_lapse(&mut self, now: u64) {
+    pub(crate) fn handle_lapse(&mut self, now: u64) {
         (self.held, self.phase) = (true, Phase::Stopping { failed: false });
         self.handle_end(None, Noted::new(TaskNote::LeaseLapsed, ""), false, now);
         if self.order.wanted {
@@ -189,7 +189,7 @@ impl Entry {
     }
 
     /// Decides what happens next to a task that ended or could not be started.
-    pub fn handle_end(&mut self, exit: Option<Exit>, why: Noted, failed: bool, now: u64) {
+    pub(crate) fn handle_end(&mut self, exit: Option<Exit>, why: Noted, failed: bool, now: u64) {
         let steady = matches!(self.phase, Phase::Up { since, .. } if now.saturating_sub(since) >= STEADY_AFTER_MS);
         let was_stopped = self.phase == Phase::Stopping { failed: false } || !self.order.wanted;
         (self.exit, self.error, self.pid) = (exit, Some(why), 0);

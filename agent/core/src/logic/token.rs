@@ -23,19 +23,19 @@ use ring::{
 /// How many bytes of the HMAC go into a secret (160 bits).
 const SECRET_BYTES: usize = 20;
 
-pub fn launch_token(keyring: &Keyring, ca: &[u8], operation: OperationId) -> String {
+pub(crate) fn launch_token(keyring: &Keyring, ca: &[u8], operation: OperationId) -> String {
     token_text(ca, &launch_secret(keyring, operation))
 }
 
 /// Returns the launch operation that the token belongs to; `None` if the token was not made with this keyring.
-pub fn check_launch(keyring: &Keyring, cluster: ClusterId, shown: &ShownToken) -> Option<OperationId> {
+pub(crate) fn check_launch(keyring: &Keyring, cluster: ClusterId, shown: &ShownToken) -> Option<OperationId> {
     let (epoch, index) = shown.launch.strip_prefix('l')?.split_once('.')?;
     let operation = OperationId { cluster, epoch: u32::from_str_radix(epoch, 16).ok()?, index: u64::from_str_radix(index, 16).ok()? };
     (key_of(&launch_secret(keyring, operation)) == shown.key).then_some(operation)
 }
 
 /// A token that an administrator has requested, as opposed to a launch token.
-pub struct PersonToken {
+pub(crate) struct PersonToken {
     pub id: String,
     /// SHA-256 of the secret.
     pub hash: Vec<u8>,
@@ -45,7 +45,7 @@ pub struct PersonToken {
 }
 
 /// Makes the token that this request asks for.
-pub fn person_token(keyring: &Keyring, ca: &[u8], request: RequestId) -> PersonToken {
+pub(crate) fn person_token(keyring: &Keyring, ca: &[u8], request: RequestId) -> PersonToken {
     let mut message = b"token".to_vec();
     message.extend(request.client.to_be_bytes());
     message.extend(request.sequence.to_be_bytes());
@@ -61,7 +61,7 @@ pub fn key_of(secret: &str) -> TokenKey {
 }
 
 /// Derives the same key as `key_of`, but from the SHA-256 of the secret. `None` if `hash` does not have the length of a SHA-256.
-pub fn key_of_hash(hash: &[u8]) -> Option<TokenKey> {
+pub(crate) fn key_of_hash(hash: &[u8]) -> Option<TokenKey> {
     let pair = Ed25519KeyPair::from_seed_unchecked(hash).ok()?;
     Some(TokenKey(pair.public_key().as_ref().to_vec()))
 }

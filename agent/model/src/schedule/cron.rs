@@ -10,7 +10,7 @@ const MINUTES_AN_HOUR: i64 = 60;
 const MINUTES_A_DAY: i64 = 1_440;
 
 /// Each field is a set of numbers, with one bit for each number.
-pub struct Cron {
+pub(super) struct Cron {
     minutes: u64,
     hours: u64,
     days: u64,
@@ -24,7 +24,7 @@ pub struct Cron {
 impl Cron {
     /// # Errors
     /// The expression is invalid.
-    pub fn parse(text: &str) -> Result<Cron, ScheduleError> {
+    pub(super) fn parse(text: &str) -> Result<Cron, ScheduleError> {
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {
             return Err(ScheduleError::FieldCount { cron: text.into(), count: fields.len() });
@@ -42,12 +42,12 @@ impl Cron {
         })
     }
 
-    pub fn is_hourly(&self) -> bool {
+    pub(crate) fn is_hourly(&self) -> bool {
         self.is_hourly
     }
 
     /// Whether the expression matches this minute. `minute` counts the minutes since 1970 in local time.
-    pub fn matches(&self, minute: i64) -> bool {
+    pub(super) fn matches(&self, minute: i64) -> bool {
         let in_day = minute.rem_euclid(MINUTES_A_DAY);
         has(self.minutes, in_day % MINUTES_AN_HOUR)
             && has(self.hours, in_day / MINUTES_AN_HOUR)
@@ -55,7 +55,7 @@ impl Cron {
     }
 
     /// Whether the expression can match any minute on this day. `day` counts the days since 1970.
-    pub fn is_on(&self, day: i64) -> bool {
+    pub(super) fn is_on(&self, day: i64) -> bool {
         let date = civil(day * MINUTES_A_DAY);
         // 1970-01-01 was a Thursday.
         let (by_date, by_week) = (has(self.days, date.day().into()), has(self.weekdays, (day + 4).rem_euclid(7)));

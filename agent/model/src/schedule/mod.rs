@@ -90,7 +90,7 @@ impl fmt::Display for Schedule {
 
 impl Schedule {
     /// Whether managers that know only kind 7 would compute other times.
-    pub fn is_of_kind_8(&self) -> bool {
+    pub(crate) fn is_of_kind_8(&self) -> bool {
         self.zone.as_ref().is_some_and(|zone| zone.listed.is_some() || !compat::is_rule(&zone.rule))
     }
 

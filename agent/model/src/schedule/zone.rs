@@ -10,7 +10,7 @@ use jiff::tz::TimeZone;
 use minicbor::{Decode, Encode};
 
 /// Summer time never changes a clock by more than this.
-pub const CHANGE_MINUTES_MAX: i64 = 180;
+pub(crate) const CHANGE_MINUTES_MAX: i64 = 180;
 
 /// From `minute` on, which counts the minutes since 1970 in UTC, local time is `ahead` minutes ahead of UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -57,7 +57,7 @@ impl Zone {
     }
 
     /// Whether the local time at `minute` (UTC) has already occurred once, because the clocks were set back.
-    pub fn came_before(&self, minute: i64) -> bool {
+    pub(crate) fn came_before(&self, minute: i64) -> bool {
         let ahead = self.minutes_ahead(minute);
         let set_back = self.minutes_ahead(minute - CHANGE_MINUTES_MAX) - ahead;
         set_back > 0 && self.minutes_ahead(minute - set_back) != ahead

@@ -39,7 +39,7 @@ const WINDOW_BYTES: u32 = 64 * 1024;
 ///
 /// # Errors
 /// The system's random number generator has failed.
-pub fn tls(shared: &Shared) -> io::Result<TlsAcceptor> {
+pub(super) fn tls(shared: &Shared) -> io::Result<TlsAcceptor> {
     let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&TLS12, &TLS13])
         .map_err(io::Error::other)?
@@ -54,7 +54,7 @@ pub fn tls(shared: &Shared) -> io::Result<TlsAcceptor> {
 }
 
 /// Accepts and serves connections on `listener`. `tls` is `None` for plain HTTP.
-pub async fn accept(shared: Arc<Shared>, listener: Arc<Async<TcpListener>>, tls: Option<TlsAcceptor>) {
+pub(super) async fn accept(shared: Arc<Shared>, listener: Arc<Async<TcpListener>>, tls: Option<TlsAcceptor>) {
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             async_io::Timer::after(ACCEPT_AGAIN).await;

@@ -18,7 +18,7 @@ const OURS: [&str; 6] = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-ho
 
 /// The host that a request names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
+pub(super) struct Host {
     /// In lower-case letters.
     pub name: String,
     pub port: Option<u16>,
@@ -26,7 +26,7 @@ pub struct Host {
 
 impl Host {
     /// Returns `None` if the request names no host, several hosts, or an invalid host.
-    pub fn of(parts: &Parts) -> Option<Host> {
+    pub(super) fn of(parts: &Parts) -> Option<Host> {
         let mut named = parts.headers.get_all(HOST).iter();
         let authority = match (parts.uri.authority(), named.next(), named.next()) {
             (_, _, Some(_)) => return None,
@@ -40,7 +40,7 @@ impl Host {
         is_plain.then(|| Host { name, port: authority.port_u16() })
     }
 
-    pub fn with_port(&self) -> String {
+    pub(super) fn with_port(&self) -> String {
         match self.port {
             Some(port) => format!("{}:{port}", self.name),
             None => self.name.clone(),
@@ -50,13 +50,13 @@ impl Host {
 
 /// Whether another program could disagree with this process about where the request ends. Attackers exploit such disagreements to smuggle
 /// requests (RFC 9112, 6.1 and 11.2).
-pub fn has_two_lengths(parts: &Parts) -> bool {
+pub(crate) fn has_two_lengths(parts: &Parts) -> bool {
     let has = |name| parts.headers.contains_key(name);
     has(TRANSFER_ENCODING) && (has(CONTENT_LENGTH) || parts.version != Version::HTTP_11)
 }
 
 /// Removes the headers that describe only the connection on which the message arrived.
-pub fn clean(headers: &mut HeaderMap) {
+pub(super) fn clean(headers: &mut HeaderMap) {
     let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
     let named: Vec<HeaderName> = values.flat_map(|value| value.split(',')).filter_map(|name| name.trim().parse().ok()).collect();
     for name in named {
@@ -71,7 +71,7 @@ pub fn clean(headers: &mut HeaderMap) {
 }
 
 /// Converts the request to HTTP/1.1, and adds headers that tell the task about the visitor.
-pub fn for_task(parts: &mut Parts, host: &Host, visitor: IpAddr, is_secure: bool) {
+pub(crate) fn for_task(parts: &mut Parts, host: &Host, visitor: IpAddr, is_secure: bool) {
     clean(&mut parts.headers);
     let is_ours = |name: &&HeaderName| OURS.contains(&name.as_str().replace('_', "-").as_str());
     let foreign: Vec<HeaderName> = parts.headers.keys().filter(is_ours).cloned().collect();

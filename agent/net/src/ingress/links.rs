@@ -13,10 +13,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
-pub struct Links {
+pub(super) struct Links {
     stream: Mutex<Option<Arc<Async<UnixStream>>>>,
     lost: (Sender<()>, Receiver<()>),
 }
@@ -29,7 +29,7 @@ impl Default for Links {
 
 impl Links {
     /// Uses this connection from now on. `until_lost` returns when the connection has closed.
-    pub fn set(self: &Arc<Links>, stream: Async<UnixStream>, spawner: &Spawner) {
+    pub(super) fn set(self: &Arc<Links>, stream: Async<UnixStream>, spawner: &Spawner) {
         let (links, stream) = (self.clone(), Arc::new(stream));
         *self.stream() = Some(stream.clone());
         let _ = self.lost.1.try_recv();
@@ -45,11 +45,11 @@ impl Links {
         spawner.0.spawn(watch).detach();
     }
 
-    pub fn is_there(&self) -> bool {
+    pub(super) fn is_there(&self) -> bool {
         self.stream().is_some()
     }
 
-    pub async fn until_lost(&self) {
+    pub(crate) async fn until_lost(&self) {
         // `self` also holds the sender, so the channel stays open.
         let _ = self.lost.1.recv().await;
     }
@@ -58,7 +58,7 @@ impl Links {
     ///
     /// # Errors
     /// No task accepts a connection, or the process `discod links` is not connected now.
-    pub async fn connect(&self, visit: &Visit) -> io::Result<(Visited, Box<dyn Stream>)> {
+    pub(super) async fn connect(&self, visit: &Visit) -> io::Result<(Visited, Box<dyn Stream>)> {
         let stream = self.stream().clone().ok_or(ErrorKind::NotConnected)?;
         let (ours, theirs) = UnixStream::pair()?;
         descriptor::send_with(&stream, theirs, &frame::framed(visit)?).await?;

@@ -14,10 +14,10 @@ use std::{
 /// The maximum number of failed attempts from one address within `PERIOD`. Once the limit is reached, even the right password is refused
 /// until the period is over.
 const WRONG_MAX: u32 = 10;
-pub const PERIOD: Duration = Duration::from_secs(60);
+pub(crate) const PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub(super) enum Verdict {
     Welcome,
     /// The password is missing or wrong, so the visitor is asked for it.
     Ask,
@@ -26,12 +26,12 @@ pub enum Verdict {
 
 /// For each address, the number of failed attempts and the time of the first failure.
 #[derive(Default)]
-pub struct Logins(Mutex<BTreeMap<Source, (u32, Instant)>>);
+pub(super) struct Logins(Mutex<BTreeMap<Source, (u32, Instant)>>);
 
 impl Logins {
     /// Checks a visitor's login. `shown` is the value of the `Authorization` header. `known` lists the valid logins, one `user:password`
     /// per line.
-    pub fn check(&self, from: IpAddr, shown: Option<&[u8]>, known: &SecretValue) -> Verdict {
+    pub(super) fn check(&self, from: IpAddr, shown: Option<&[u8]>, known: &SecretValue) -> Verdict {
         let Some(shown) = shown else { return Verdict::Ask };
         let source = Source::of(from);
         let mut wrong = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -20,7 +20,7 @@ const HTTPS: Ports = (443, 8843..8863);
 ///
 /// # Errors
 /// The port cannot be opened. The error names the port, and the program that is using it.
-pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
+pub(super) async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
     let (usual, others) = if secure { HTTPS } else { HTTP };
     let addresses = addresses(&place.host);
     let failure = match listen(place, &addresses, usual, port_holder::explain).await {

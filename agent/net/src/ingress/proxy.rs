@@ -29,7 +29,7 @@ const TOKEN_BYTES_MAX: usize = 128;
 
 /// The context that all requests on one connection share.
 #[derive(Clone)]
-pub struct Front {
+pub(crate) struct Front {
     pub shared: Arc<Shared>,
     pub visitor: Arc<Visitor>,
     /// The host name that the visitor sent in the TLS handshake (SNI). `None`: the connection is not encrypted.
@@ -52,7 +52,7 @@ fn refuse(status: StatusCode, why: &str) -> Refusal {
 impl Front {
     /// # Errors
     /// This function never fails. Errors become HTTP responses.
-    pub async fn answer(self, request: Request<Incoming>) -> Result<Response<Reply>, Infallible> {
+    pub(super) async fn answer(self, request: Request<Incoming>) -> Result<Response<Reply>, Infallible> {
         let mut running = None;
         let is_http1 = request.version() < Version::HTTP_2;
         let mut answer = self.pass(request, &mut running).await.unwrap_or_else(|refusal| *refusal);

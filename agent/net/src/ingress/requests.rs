@@ -90,7 +90,7 @@ pub struct Count {
 }
 
 #[derive(Default)]
-pub struct Requests(Mutex<Known>);
+pub(super) struct Requests(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
@@ -110,19 +110,19 @@ struct OfService {
 
 impl Requests {
     /// Forgets the services that are no longer public.
-    pub fn keep(&self, is_public: impl Fn(&str) -> bool) {
+    pub(super) fn keep(&self, is_public: impl Fn(&str) -> bool) {
         let mut known = self.known();
         known.services.retain(|service, _| is_public(service));
         known.kept = known.services.values().map(|service| service.newest.len()).sum();
     }
 
-    pub fn counts(&self) -> Vec<Count> {
+    pub(super) fn counts(&self) -> Vec<Count> {
         let count =
             |(service, known): (&String, &OfService)| Count { service: service.clone(), requests: known.requests, errors: known.errors };
         self.known().services.iter().map(count).collect()
     }
 
-    pub fn find(&self, wanted: &Wanted) -> Batch {
+    pub(super) fn find(&self, wanted: &Wanted) -> Batch {
         let known = self.known();
         let Some(service) = known.services.get(&wanted.service) else { return Batch::default() };
         let is_wanted = |request: &&Answered| {
@@ -164,7 +164,7 @@ impl Requests {
 }
 
 /// A request in progress. Dropping this value records the request, so it is recorded even if the visitor leaves before the answer.
-pub struct Running {
+pub(super) struct Running {
     requests: Arc<Requests>,
     route: Arc<Route>,
     begun: Instant,
@@ -172,17 +172,17 @@ pub struct Running {
 }
 
 impl Running {
-    pub fn new(requests: Arc<Requests>, route: Arc<Route>, parts: &Parts) -> Running {
+    pub(super) fn new(requests: Arc<Requests>, route: Arc<Route>, parts: &Parts) -> Running {
         let method = parts.method.as_str().chars().take(METHOD_CHARS_MAX);
         let asked: String = method.chain([' ']).chain(parts.uri.path().chars().take(REQUEST_PATH_CHARS_MAX)).collect();
         Running { requests, route, begun: Instant::now(), request: Answered { asked, ..Answered::default() } }
     }
 
-    pub fn sent_to(&mut self, task: Option<TaskNumber>) {
+    pub(crate) fn sent_to(&mut self, task: Option<TaskNumber>) {
         self.request.task = task;
     }
 
-    pub fn answer(mut self, status: StatusCode) {
+    pub(super) fn answer(mut self, status: StatusCode) {
         self.request.status = status.as_u16();
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicU16, Ordering::Relaxed},
 };
 
-pub struct Shared {
+pub(super) struct Shared {
     pub live: Arc<Live>,
     pub visitors: Arc<Visitors>,
     pub links: Arc<Links>,
@@ -25,7 +25,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(spawner: Spawner, program: String) -> Shared {
+    pub(super) fn new(spawner: Spawner, program: String) -> Shared {
         let links = Arc::new(Links::default());
         let tasks = Tasks::new(links.clone(), spawner.clone());
         let (live, visitors, logins) = (Arc::default(), Visitors::new(), Logins::default());
@@ -43,20 +43,20 @@ impl Shared {
         }
     }
 
-    pub fn retire(&self) {
+    pub(super) fn retire(&self) {
         self.serving.0.close();
     }
 
-    pub fn is_retired(&self) -> bool {
+    pub(crate) fn is_retired(&self) -> bool {
         self.serving.0.is_closed()
     }
 
-    pub async fn until_retired(&self) {
+    pub(crate) async fn until_retired(&self) {
         let _ = self.serving.1.recv().await;
     }
 
     /// The base URL at which visitors reach `host` over HTTPS.
-    pub fn secure_address(&self, host: &str) -> String {
+    pub(crate) fn secure_address(&self, host: &str) -> String {
         match self.secure_port.load(Relaxed) {
             0 | 443 => format!("https://{host}"),
             port => format!("https://{host}:{port}"),

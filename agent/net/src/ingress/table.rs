@@ -24,7 +24,7 @@ use std::{
 const LOCAL: &str = ".localhost";
 
 #[derive(Default)]
-pub struct Table {
+pub(super) struct Table {
     /// The routes of each host. The route with the longest path comes first.
     routes: BTreeMap<String, Vec<Arc<Route>>>,
     /// The host whose routes apply when a request names an IP address instead of a host name.
@@ -35,7 +35,7 @@ pub struct Table {
 
 /// How a request refers to the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Called {
+pub(super) enum Called {
     /// By its public name.
     Name,
     /// By an address of the node.
@@ -45,7 +45,7 @@ pub enum Called {
 }
 
 impl Table {
-    pub fn new(told: IngressTable) -> Table {
+    pub(super) fn new(told: IngressTable) -> Table {
         let mut table = Table { thumbprint: told.thumbprint, ..Table::default() };
         let services: BTreeSet<&str> = told.routes.iter().map(|route| route.service.as_str()).collect();
         let first = told.routes.iter().find(|route| route.redirect.is_none());
@@ -71,17 +71,17 @@ impl Table {
         table
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.routes.is_empty()
     }
 
-    pub fn has_service(&self, service: &str) -> bool {
+    pub(crate) fn has_service(&self, service: &str) -> bool {
         self.routes.values().flatten().any(|route| route.service == service)
     }
 
     /// Finds the route for a request. `host` is the host that the request names, in lower case. `is_here` says whether the visitor is on
     /// this machine.
-    pub fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<Route>, Called)> {
+    pub(super) fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<Route>, Called)> {
         let is_address = host.parse::<IpAddr>().is_ok() || host.trim_matches(['[', ']']).parse::<Ipv6Addr>().is_ok() || host == "localhost";
         let (host, called) = match host.strip_suffix(LOCAL) {
             _ if is_address => (self.of_addresses.as_deref()?, Called::Address),
@@ -92,7 +92,7 @@ impl Table {
         Some((covers(host).or_else(|| covers(&any_below(host)?))?, called))
     }
 
-    pub fn certificate(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
+    pub(super) fn certificate(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
         self.certificates.get(host).or_else(|| self.certificates.get(&any_below(host)?))
     }
 }
@@ -112,14 +112,14 @@ fn certified(certificate: &ServedCertificate) -> Result<Arc<CertifiedKey>, Strin
 
 /// The newest table.
 #[derive(Default)]
-pub struct Live(RwLock<Arc<Table>>);
+pub(super) struct Live(RwLock<Arc<Table>>);
 
 impl Live {
-    pub fn now(&self) -> Arc<Table> {
+    pub(super) fn now(&self) -> Arc<Table> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub fn set(&self, table: Table) {
+    pub(super) fn set(&self, table: Table) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(table);
     }
 }

@@ -39,7 +39,7 @@ const TRIES: usize = 3;
 /// The destination of a connection: a service, its port, and a task. There is no task if the service is outside the cluster.
 type Target = (String, u16, Option<TaskNumber>);
 
-pub struct Tasks {
+pub(super) struct Tasks {
     links: Arc<Links>,
     spawner: Spawner,
     known: Mutex<Known>,
@@ -57,7 +57,7 @@ struct Known {
 }
 
 /// Represents a request in progress at a task. It is counted in `Known::busy`, and holds the connection to the task.
-pub struct Lease {
+pub(super) struct Lease {
     tasks: Arc<Tasks>,
     target: Target,
     sender: Option<SendRequest<Outgoing>>,
@@ -66,7 +66,7 @@ pub struct Lease {
 }
 
 /// Why there is no answer.
-pub enum Failure {
+pub(super) enum Failure {
     /// No task accepts a connection.
     NoTask,
     /// The task did not begin to answer in time.
@@ -77,7 +77,7 @@ pub enum Failure {
 
 impl Failure {
     /// The task to which the request was last sent, if any.
-    pub fn task(&self) -> Option<TaskNumber> {
+    pub(super) fn task(&self) -> Option<TaskNumber> {
         match self {
             Failure::NoTask => None,
             Failure::Late(task) | Failure::Broken(task) => *task,
@@ -86,12 +86,12 @@ impl Failure {
 }
 
 impl Tasks {
-    pub fn new(links: Arc<Links>, spawner: Spawner) -> Arc<Tasks> {
+    pub(super) fn new(links: Arc<Links>, spawner: Spawner) -> Arc<Tasks> {
         Arc::new(Tasks { links, spawner, known: Mutex::default() })
     }
 
     /// Closes connections that have been idle for `KEPT_FOR`. Returns whether any kept connections remain.
-    pub fn close_unused(&self) -> bool {
+    pub(crate) fn close_unused(&self) -> bool {
         let mut known = self.known();
         known.kept.retain(|_, kept| {
             kept.retain(|(since, sender)| since.elapsed() < KEPT_FOR && !sender.is_closed());
@@ -101,7 +101,7 @@ impl Tasks {
     }
 
     /// Uses none of today's connections for a further request. They may lead through a `discod links` that waits for their end.
-    pub fn forget_connections(&self) {
+    pub(crate) fn forget_connections(&self) {
         let mut known = self.known();
         known.kept.clear();
         known.epoch += 1;
@@ -111,7 +111,11 @@ impl Tasks {
     ///
     /// # Errors
     /// There is no answer.
-    pub async fn send(self: &Arc<Tasks>, route: &Route, mut request: Request<Outgoing>) -> Result<(Response<Incoming>, Lease), Failure> {
+    pub(super) async fn send(
+        self: &Arc<Tasks>,
+        route: &Route,
+        mut request: Request<Outgoing>,
+    ) -> Result<(Response<Incoming>, Lease), Failure> {
         let (limit, mut last) = (Duration::from_millis(route.timeout_ms), None);
         for _ in 0..TRIES {
             let (mut sender, lease) = self.connect(route).await.map_err(|error| {
@@ -222,12 +226,12 @@ impl Lease {
     }
 
     /// `None`: the service is outside the cluster.
-    pub fn task(&self) -> Option<TaskNumber> {
+    pub(super) fn task(&self) -> Option<TaskNumber> {
         self.target.2
     }
 
     /// Returns the connection to the pool for reuse. Call this when the response has been read completely.
-    pub fn give_back(mut self) {
+    pub(super) fn give_back(mut self) {
         let Some(sender) = self.sender.take().filter(|sender| !sender.is_closed()) else { return };
         let mut known = self.tasks.known();
         if known.epoch != self.epoch {

@@ -14,7 +14,7 @@ use std::{
 const PIECE_BYTES: usize = 16 * 1024;
 
 /// Copies until either side closes its connection.
-pub async fn join(visitor: OnUpgrade, task: OnUpgrade) {
+pub(super) async fn join(visitor: OnUpgrade, task: OnUpgrade) {
     let (Ok(visitor), Ok(task)) = zip(visitor, task).await else { return };
     let (Some((mut visitor, mut up)), Some((mut task, mut down))) = (streams(visitor), streams(task)) else { return };
     let both = poll_fn(|cx| match poll_copy(&mut *visitor, &mut *task, &mut up, cx) {

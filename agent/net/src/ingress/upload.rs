@@ -14,14 +14,14 @@ use std::{
 };
 
 /// When the last part of an upload arrived. An upload has no total time limit. It times out only if no more data arrives.
-pub struct Progress {
+pub(super) struct Progress {
     begun: Instant,
     /// Milliseconds after `begun`.
     moved: AtomicU64,
 }
 
 impl Progress {
-    pub fn new() -> Arc<Progress> {
+    pub(super) fn new() -> Arc<Progress> {
         Arc::new(Progress { begun: Instant::now(), moved: AtomicU64::new(0) })
     }
 
@@ -30,7 +30,7 @@ impl Progress {
     }
 
     /// Waits until no data has arrived for the duration `limit`.
-    pub async fn until_stuck(&self, limit: Duration) {
+    pub(crate) async fn until_stuck(&self, limit: Duration) {
         loop {
             let rests = self.begun.elapsed().saturating_sub(Duration::from_millis(self.moved.load(Relaxed)));
             let Some(left) = limit.checked_sub(rests).filter(|left| !left.is_zero()) else { return };
@@ -40,7 +40,7 @@ impl Progress {
 }
 
 /// The request body that is sent to a task: the visitor's upload, or nothing. A request without a body can be sent again.
-pub enum Outgoing {
+pub(super) enum Outgoing {
     Upload(Incoming, Arc<Progress>),
     Nothing,
 }

@@ -21,7 +21,7 @@ const IDLE_MS: u64 = 5_000;
 const IDLE_MS_WHEN_FULL: u64 = 1_000;
 const LAST_PLACES: usize = 128;
 
-pub struct Visitors {
+pub(super) struct Visitors {
     begun: Instant,
     open: Mutex<Open>,
 }
@@ -35,7 +35,7 @@ struct Open {
 
 /// One connection of a visitor. It counts against the limits until its last request has ended. That can be after the HTTP connection has
 /// ended, because a WebSocket outlives the connection that started it.
-pub struct Visitor {
+pub(super) struct Visitor {
     visitors: Arc<Visitors>,
     number: u64,
     pub address: IpAddr,
@@ -46,20 +46,20 @@ pub struct Visitor {
 }
 
 /// A guard that marks the connection as busy. It is held during a request, while the response is being sent, and while a WebSocket is open.
-pub struct Request(Arc<Visitor>);
+pub(super) struct Request(Arc<Visitor>);
 
 impl Visitors {
-    pub fn new() -> Arc<Visitors> {
+    pub(super) fn new() -> Arc<Visitors> {
         Arc::new(Visitors { begun: Instant::now(), open: Mutex::default() })
     }
 
-    pub fn count(&self) -> usize {
+    pub(super) fn count(&self) -> usize {
         self.open().all.len()
     }
 
     /// Counts a new connection. When the returned receiver gets a message, the connection must close as soon as it has no request in
     /// progress. `None`: there are too many connections, in total or from this address.
-    pub fn admit(self: &Arc<Visitors>, address: IpAddr) -> Option<(Arc<Visitor>, Receiver<()>)> {
+    pub(super) fn admit(self: &Arc<Visitors>, address: IpAddr) -> Option<(Arc<Visitor>, Receiver<()>)> {
         self.admit_at(address.to_canonical(), self.now())
     }
 
@@ -108,14 +108,14 @@ impl Visitors {
 }
 
 impl Visitor {
-    pub fn begin(self: &Arc<Visitor>) -> Request {
+    pub(super) fn begin(self: &Arc<Visitor>) -> Request {
         self.requests.fetch_add(1, Relaxed);
         Request(self.clone())
     }
 
     /// Waits until the connection has no request in progress. Always waits at least `LOOK`, which gives hyper time to close the connection
     /// cleanly.
-    pub async fn until_idle(&self) {
+    pub(crate) async fn until_idle(&self) {
         loop {
             async_io::Timer::after(LOOK).await;
             if self.requests.load(Relaxed) == 0 {

@@ -22,7 +22,7 @@ use std::{
 const AGAIN: Duration = Duration::from_millis(500);
 
 /// What differs between the two processes.
-pub trait Charge: Send + Sync + 'static {
+pub(crate) trait Charge: Send + Sync + 'static {
     const ROLE: Resident;
     type Table: Send + Sync;
 
@@ -37,7 +37,7 @@ pub trait Charge: Send + Sync + 'static {
     fn lacks_process(&self, error: Option<io::Error>);
 }
 
-pub struct Keeper<C: Charge> {
+pub(crate) struct Keeper<C: Charge> {
     pub place: Arc<Place>,
     pub charge: C,
     /// `None`: the daemon has not got a table yet, and a process that it finds keeps the one that it has.
@@ -48,24 +48,24 @@ pub struct Keeper<C: Charge> {
 }
 
 impl<C: Charge> Keeper<C> {
-    pub fn spawn(place: Arc<Place>, charge: C, spawner: &Spawner) -> Arc<Keeper<C>> {
+    pub(crate) fn spawn(place: Arc<Place>, charge: C, spawner: &Spawner) -> Arc<Keeper<C>> {
         let (changed, changes) = async_channel::bounded(1);
         let keeper = Arc::new(Keeper { place, charge, table: Mutex::default(), changed, has_moved: AtomicBool::new(false) });
         spawner.0.spawn(keeper.clone().run(changes)).detach();
         keeper
     }
 
-    pub fn set(&self, table: C::Table) {
+    pub(crate) fn set(&self, table: C::Table) {
         *self.table.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(table));
         self.wake();
     }
 
-    pub fn table(&self) -> Option<Arc<C::Table>> {
+    pub(crate) fn table(&self) -> Option<Arc<C::Table>> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Connects to the current process anew.
-    pub fn follow_successor(&self) {
+    pub(crate) fn follow_successor(&self) {
         self.has_moved.store(true, Relaxed);
         self.wake();
     }

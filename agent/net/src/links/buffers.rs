@@ -11,14 +11,14 @@ use std::{
 
 /// How many bytes to copy at once. A piece of this size, plus the one byte that gives the message's `Kind`, fits into one TLS record (RFC
 /// 8446, 5.1).
-pub const PIECE: usize = 16 * 1024 - 1;
+pub(super) const PIECE: usize = 16 * 1024 - 1;
 /// The maximum size of an encrypted TLS record (RFC 8446, 5.2).
-pub const RECORD_BYTES_MAX: usize = 5 + 16 * 1024 + 256;
+pub(super) const RECORD_BYTES_MAX: usize = 5 + 16 * 1024 + 256;
 /// The maximum size of an encrypted message. A message is one data record, sometimes preceded by a short record that announces a key
 /// update.
-pub const SEALED_BYTES_MAX: usize = RECORD_BYTES_MAX + 512;
+pub(super) const SEALED_BYTES_MAX: usize = RECORD_BYTES_MAX + 512;
 /// Only one connection uses the buffers at a time. So an idle connection needs no buffers of its own.
-pub struct Buffers {
+pub(super) struct Buffers {
     pub plain: Vec<u8>,
     pub sealed: Vec<u8>,
     /// An empty pipe for [`Buffers::splice`].
@@ -34,7 +34,7 @@ impl Default for Buffers {
 impl Buffers {
     /// Moves one piece between two sockets inside the kernel, without waiting. Returns the bytes that `to` could not accept yet, or `None`
     /// if `from` has reached its end.
-    pub fn splice(&mut self, mut from: &TcpStream, to: &TcpStream) -> io::Result<Option<Vec<u8>>> {
+    pub(super) fn splice(&mut self, mut from: &TcpStream, to: &TcpStream) -> io::Result<Option<Vec<u8>>> {
         // After an error, the pipe is dropped with its content, so that no other connection gets these bytes.
         let (mut reader, writer) = self.pipe.take().map_or_else(io::pipe, Ok)?;
         let unless_blocked = |moved| if moved == Err(Errno::AGAIN) { Ok(0) } else { moved };
@@ -54,7 +54,7 @@ impl Buffers {
 }
 
 /// Writes without waiting. Returns the bytes that the socket could not accept yet.
-pub fn write_now(mut socket: &TcpStream, mut bytes: &[u8]) -> io::Result<Vec<u8>> {
+pub(crate) fn write_now(mut socket: &TcpStream, mut bytes: &[u8]) -> io::Result<Vec<u8>> {
     while !bytes.is_empty() {
         match socket.write(bytes) {
             Ok(count) => bytes = &bytes[count..],

@@ -33,10 +33,10 @@ use std::{
 /// The protocol's name in the TLS handshake (ALPN). Each protocol between nodes has its own name, so no node confuses two protocols.
 const PROTOCOL: &[u8] = b"disco-link/1";
 /// `CONNECT` is the time limit for connecting to one address. `HANDSHAKE` is the time limit for a TLS handshake.
-pub const CONNECT: Duration = Duration::from_secs(3);
+pub(crate) const CONNECT: Duration = Duration::from_secs(3);
 const HANDSHAKE: Duration = Duration::from_secs(5);
 /// How long the other node may take to answer a request. Before it answers, it has to connect to a task or to a third node.
-pub const OPENED: Duration = Duration::from_secs(5);
+pub(super) const OPENED: Duration = Duration::from_secs(5);
 /// How many bytes the other side may send during the handshake.
 const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
 /// If sent data is not acknowledged within this time, the connection is considered broken, for example because a cable was pulled.
@@ -44,7 +44,7 @@ const UNCONFIRMED_MS: u32 = 15_000;
 /// How many messages may wait in `waiting`.
 const WAITING_MAX: usize = 4;
 
-pub struct Carrier {
+pub(super) struct Carrier {
     pub socket: Async<TcpStream>,
     /// The node at the other end.
     pub node: NodeId,
@@ -78,7 +78,7 @@ impl Carrier {
     ///
     /// # Errors
     /// The node cannot be reached, a different node answers, or the node's release is too old for links.
-    pub async fn connect(keys: &Keys, node: NodeId, address: &str) -> io::Result<Carrier> {
+    pub(super) async fn connect(keys: &Keys, node: NodeId, address: &str) -> io::Result<Carrier> {
         let attempt = async || {
             let socket = dial(address).await?;
             (&socket).write_all(&[LINK_GREETING]).await?;
@@ -91,7 +91,7 @@ impl Carrier {
     ///
     /// # Errors
     /// As [`Carrier::connect`].
-    pub async fn begin(keys: &Keys, node: NodeId, socket: Async<TcpStream>) -> io::Result<Carrier> {
+    pub(super) async fn begin(keys: &Keys, node: NodeId, socket: Async<TcpStream>) -> io::Result<Carrier> {
         let _turn = keys.outgoing.acquire().await;
         let handshake = async {
             let mut settings: ClientConfig = (*keys.trust()?.client_tls(Expected::Node(node))).clone();
@@ -108,7 +108,7 @@ impl Carrier {
     ///
     /// # Errors
     /// The handshake fails, or the other side is not a node of this cluster.
-    pub async fn accept(keys: &Keys, socket: Async<TcpStream>) -> io::Result<Carrier> {
+    pub(super) async fn accept(keys: &Keys, socket: Async<TcpStream>) -> io::Result<Carrier> {
         let _stranger = keys.admit(socket.get_ref().peer_addr()?.ip()).ok_or(ErrorKind::ConnectionRefused)?;
         // Wait for data first: a connection that sends nothing must not block the handshakes of others.
         within(CONNECT, (&socket).read_exact(&mut [0])).await?;
@@ -119,7 +119,7 @@ impl Carrier {
     ///
     /// # Errors
     /// As [`Carrier::accept`].
-    pub async fn answer(keys: &Keys, socket: Async<TcpStream>) -> io::Result<Carrier> {
+    pub(super) async fn answer(keys: &Keys, socket: Async<TcpStream>) -> io::Result<Carrier> {
         within(CONNECT, socket.readable()).await?;
         let _turn = keys.incoming.acquire().await;
         let answer = async {
@@ -152,7 +152,7 @@ impl Carrier {
     ///
     /// # Errors
     /// The carrier still holds unread data from the other side.
-    pub fn into_socket(self) -> io::Result<Async<TcpStream>> {
+    pub(crate) fn into_socket(self) -> io::Result<Async<TcpStream>> {
         let is_read = self.begun.borrow().is_empty() && self.waiting.borrow().is_empty();
         if is_read { Ok(self.socket) } else { Err(ErrorKind::InvalidData.into()) }
     }
@@ -162,7 +162,7 @@ impl Carrier {
     ///
     /// # Errors
     /// The connection is broken.
-    pub fn send(&self, message: &[u8], sealed: &mut [u8]) -> io::Result<()> {
+    pub(super) fn send(&self, message: &[u8], sealed: &mut [u8]) -> io::Result<()> {
         let mut length = 0;
         loop {
             let done = match &mut *self.tls.borrow_mut() {
@@ -190,7 +190,7 @@ impl Carrier {
     ///
     /// # Errors
     /// The connection is broken.
-    pub async fn flush(&self) -> io::Result<()> {
+    pub(super) async fn flush(&self) -> io::Result<()> {
         while !self.unsent.borrow().is_empty() {
             self.socket.writable().await?;
             let mut unsent = self.unsent.borrow_mut();
@@ -203,7 +203,7 @@ impl Carrier {
     ///
     /// # Errors
     /// The connection is broken.
-    pub async fn tell(&self, buffers: &RefCell<Buffers>, kind: Kind, bytes: &[u8]) -> io::Result<()> {
+    pub(super) async fn tell(&self, buffers: &RefCell<Buffers>, kind: Kind, bytes: &[u8]) -> io::Result<()> {
         let message = [&[kind as u8], bytes].concat();
         self.send(&message, &mut buffers.borrow_mut().sealed)?;
         self.flush().await
@@ -214,7 +214,11 @@ impl Carrier {
     ///
     /// # Errors
     /// The connection is broken, or the other side has closed it.
-    pub async fn receive(&self, buffers: &RefCell<Buffers>, mut take: impl FnMut(Kind, &[u8]) -> io::Result<bool>) -> io::Result<bool> {
+    pub(super) async fn receive(
+        &self,
+        buffers: &RefCell<Buffers>,
+        mut take: impl FnMut(Kind, &[u8]) -> io::Result<bool>,
+    ) -> io::Result<bool> {
         let mut has_ended = false;
         while let Some(message) = self.next_waiting() {
             has_ended = handle(&message, &mut take)?;
@@ -277,7 +281,7 @@ impl Carrier {
     ///
     /// # Errors
     /// As [`Carrier::receive`].
-    pub async fn next(&self, buffers: &RefCell<Buffers>) -> io::Result<(Kind, Vec<u8>)> {
+    pub(super) async fn next(&self, buffers: &RefCell<Buffers>) -> io::Result<(Kind, Vec<u8>)> {
         let mut found = None;
         while found.is_none() {
             let take = |kind, bytes: &[u8]| {
@@ -299,7 +303,7 @@ fn handle(message: &[u8], take: &mut impl FnMut(Kind, &[u8]) -> io::Result<bool>
 ///
 /// # Errors
 /// As connect(2), for the last address.
-pub async fn dial(address: &str) -> io::Result<Async<TcpStream>> {
+pub(super) async fn dial(address: &str) -> io::Result<Async<TcpStream>> {
     let addresses: Vec<SocketAddr> = match address.parse() {
         Ok(address) => vec![address],
         Err(_) => {
@@ -322,14 +326,14 @@ pub async fn dial(address: &str) -> io::Result<Async<TcpStream>> {
 ///
 /// # Errors
 /// As setsockopt(2).
-pub fn without_delay(socket: Async<TcpStream>) -> io::Result<Async<TcpStream>> {
+pub(crate) fn without_delay(socket: Async<TcpStream>) -> io::Result<Async<TcpStream>> {
     socket.get_ref().set_nodelay(true)?;
     Ok(socket)
 }
 
 /// # Errors
 /// The error of `work`, or `TimedOut` if `work` takes longer than `time`.
-pub async fn within<T>(time: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+pub(crate) async fn within<T>(time: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late = async {
         async_io::Timer::after(time).await;
         Err(io::Error::new(ErrorKind::TimedOut, format!("no answer within {} s", time.as_secs())))

@@ -23,7 +23,7 @@ const AGAIN: Duration = Duration::from_millis(50);
 
 /// The nodes to which carriers are being opened.
 #[derive(Default)]
-pub struct Dialing(RefCell<BTreeMap<NodeId, Weak<Queue>>>);
+pub(super) struct Dialing(RefCell<BTreeMap<NodeId, Weak<Queue>>>);
 
 /// What the attempts to reach one node know together. Each node has its own turns, so that a dead node does not delay the others.
 struct Queue {
@@ -40,7 +40,7 @@ impl Dialing {
     /// # Errors
     /// The error of `attempt`, or of an earlier attempt that found the node out of reach while this one waited. Otherwise each waiting
     /// connection would need its own timeout, one after the other.
-    pub async fn open<T>(&self, node: NodeId, attempt: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+    pub(super) async fn open<T>(&self, node: NodeId, attempt: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
         let queue = self.queue_of(node);
         let _turn = queue.turns.acquire().await;
         if let Some((kind, why)) = queue.failure.borrow().clone() {

@@ -35,13 +35,13 @@ const AGAIN: Duration = Duration::from_millis(100);
 const ALIVE: Duration = Duration::from_secs(3600);
 
 /// The connection to a task.
-pub enum Upstream {
+pub(crate) enum Upstream {
     Socket(Async<TcpStream>),
     Carrier(Rc<Carrier>),
 }
 
 /// Connects the caller to a task of the service `target`. `service`: the full name of the calling service, or empty for a visitor.
-pub async fn serve(shared: Rc<Shared>, caller: Async<TcpStream>, service: &str, target: &str, port: u16) {
+pub(super) async fn serve(shared: Rc<Shared>, caller: Async<TcpStream>, service: &str, target: &str, port: u16) {
     let served = match Counted::new(&shared, service.is_empty()) {
         Some(_counted) => connect(&shared, &caller, service, target, port).await,
         None => {
@@ -82,7 +82,7 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
 ///
 /// # Errors
 /// No task has accepted the connection.
-pub async fn connect_upstream(
+pub(crate) async fn connect_upstream(
     shared: &Shared,
     service: &str,
     target: &str,

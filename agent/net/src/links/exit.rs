@@ -36,7 +36,7 @@ const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
 ///
 /// # Errors
 /// The carrier is broken. This is normal when a node or a task ends.
-pub async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<()> {
+pub(super) async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<()> {
     // Box the futures of the short-lived steps, so that their memory is freed while the connection stays open.
     let carrier = Box::pin(Carrier::accept(&shared.keys, socket)).await?;
     let first = within(UNUSED, carrier.next(&shared.buffers)).await?;
@@ -55,7 +55,7 @@ pub async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<(
 ///
 /// # Errors
 /// As [`serve`].
-pub async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, Vec<u8>)) -> io::Result<()> {
+pub(super) async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, Vec<u8>)) -> io::Result<()> {
     loop {
         let (Kind::Open, open) = message else { return Err(ErrorKind::InvalidData.into()) };
         let open: Open = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
@@ -96,7 +96,7 @@ fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
 ///
 /// # Errors
 /// The task does not run here, or does not listen on the port.
-pub async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream>> {
+pub(super) async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream>> {
     let setting = shared.setting();
     let endpoints = setting.table.targets.get(&open.target).into_iter().flat_map(|target| &target.endpoints);
     let endpoint = endpoints.into_iter().find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);

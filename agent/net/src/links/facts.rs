@@ -52,26 +52,26 @@ struct Counts {
 
 /// The facts about all links. Only declared links have an entry, so the number of entries is limited.
 #[derive(Default)]
-pub struct Facts(BTreeMap<(String, String), Counts>);
+pub(super) struct Facts(BTreeMap<(String, String), Counts>);
 
 impl Facts {
     fn of(&mut self, service: &str, target: &str) -> &mut Counts {
         self.0.entry((service.to_owned(), target.to_owned())).or_default()
     }
 
-    pub fn opened(&mut self, service: &str, target: &str) {
+    pub(super) fn opened(&mut self, service: &str, target: &str) {
         let counts = self.of(service, target);
         (counts.open, counts.opened) = (counts.open + 1, counts.opened + 1);
         counts.failing_since = None;
     }
 
-    pub fn closed(&mut self, service: &str, target: &str) {
+    pub(super) fn closed(&mut self, service: &str, target: &str) {
         let counts = self.of(service, target);
         counts.open = counts.open.saturating_sub(1);
     }
 
     /// Records a failed attempt to connect to a task. `is_last`: no other task was left to try.
-    pub fn failed(&mut self, service: &str, target: &str, why: &str, is_last: bool) {
+    pub(super) fn failed(&mut self, service: &str, target: &str, why: &str, is_last: bool) {
         let counts = self.of(service, target);
         counts.failed += u64::from(is_last);
         counts.failing_since = counts.failing_since.or(is_last.then(Instant::now));
@@ -81,12 +81,12 @@ impl Facts {
     }
 
     /// Forgets the links that do not exist any more.
-    pub fn keep_only(&mut self, exists: impl Fn(&str, &str) -> bool) {
+    pub(super) fn keep_only(&mut self, exists: impl Fn(&str, &str) -> bool) {
         self.0.retain(|(service, target), counts| counts.open > 0 || exists(service, target));
     }
 
     /// The facts about each link in the table, even if it was never used.
-    pub fn list(&mut self, table: &LinkTable) -> Vec<LinkFacts> {
+    pub(super) fn list(&mut self, table: &LinkTable) -> Vec<LinkFacts> {
         let links = table.links.iter().map(|link| (link.service.as_str(), link.target.as_str()));
         let published = table.published.iter().map(|port| &port.target).chain(&table.ingress).map(|target| ("", target.as_str()));
         for (service, target) in links.chain(published) {

@@ -23,7 +23,7 @@ use std::{
 ///
 /// # Errors
 /// `node` or `third` does not answer, or `third` refuses.
-pub async fn connect(shared: &Shared, third: &Relay, node: NodeId) -> io::Result<Carrier> {
+pub(super) async fn connect(shared: &Shared, third: &Relay, node: NodeId) -> io::Result<Carrier> {
     let carrier = Carrier::connect(&shared.keys, third.node, &third.address).await?;
     carrier.tell(&shared.buffers, Kind::Through, &codec::encode(&node)).await?;
     match within(OPENED, carrier.next(&shared.buffers)).await? {
@@ -38,7 +38,7 @@ pub async fn connect(shared: &Shared, third: &Relay, node: NodeId) -> io::Result
 ///
 /// # Errors
 /// The caller's connection is broken.
-pub async fn serve(shared: &Rc<Shared>, caller: Carrier, wanted: &[u8]) -> io::Result<()> {
+pub(super) async fn serve(shared: &Rc<Shared>, caller: Carrier, wanted: &[u8]) -> io::Result<()> {
     let counted = Counted::new(shared, true);
     let wanted: NodeId = codec::decode(wanted).map_err(|_| ErrorKind::InvalidData)?;
     let found = if counted.is_none() {

@@ -20,7 +20,7 @@ const OWN_HANDSHAKES_MAX: usize = 8;
 /// Limits on connections that have not presented a certificate yet: in total, and from one address.
 const STRANGERS_MAX: usize = 128;
 const STRANGERS_PER_ADDRESS_MAX: usize = 8;
-pub struct Keys {
+pub(super) struct Keys {
     pub incoming: Semaphore,
     pub outgoing: Semaphore,
     pub dialing: Dialing,
@@ -34,7 +34,7 @@ pub struct Keys {
 
 impl Keys {
     /// `folder`: the daemon's data dir.
-    pub fn new(folder: &Path) -> Keys {
+    pub(super) fn new(folder: &Path) -> Keys {
         Keys {
             incoming: Semaphore::new(HANDSHAKES_MAX),
             outgoing: Semaphore::new(OWN_HANDSHAKES_MAX),
@@ -49,7 +49,7 @@ impl Keys {
 
     /// Counts a connection that has not presented a certificate yet, until the returned guard is dropped. Returns `None` if there are too
     /// many such connections.
-    pub fn admit(&self, from: IpAddr) -> Option<Stranger<'_>> {
+    pub(super) fn admit(&self, from: IpAddr) -> Option<Stranger<'_>> {
         let mut strangers = self.strangers.borrow_mut();
         let same = strangers.iter().filter(|address| **address == from).count();
         (strangers.len() < STRANGERS_MAX && same < STRANGERS_PER_ADDRESS_MAX).then(|| {
@@ -62,7 +62,7 @@ impl Keys {
     ///
     /// # Errors
     /// The files cannot be read.
-    pub fn trust(&self) -> io::Result<&Arc<Trust>> {
+    pub(super) fn trust(&self) -> io::Result<&Arc<Trust>> {
         let written = fs::metadata(&self.certificate)?.modified()?;
         if self.read.get() != Some(written) {
             let (certificates, known) = self.files.all_certificates().map_err(io::Error::other)?;
@@ -75,7 +75,7 @@ impl Keys {
 }
 
 /// A connection that has not shown a certificate yet.
-pub struct Stranger<'a> {
+pub(super) struct Stranger<'a> {
     keys: &'a Keys,
     from: IpAddr,
 }

@@ -28,7 +28,7 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 type LinkPort = (u8, u16);
 
 #[derive(Default)]
-pub struct Listeners {
+pub(super) struct Listeners {
     tasks: BTreeMap<TaskNumber, Opened>,
 }
 
@@ -45,7 +45,7 @@ enum Opened {
 impl Listeners {
     /// Opens and closes ports, as the table says. Returns whether something failed and must be tried again soon, for example because a task
     /// has not started yet.
-    pub async fn follow(&mut self, shared: &Rc<Shared>) -> bool {
+    pub(super) async fn follow(&mut self, shared: &Rc<Shared>) -> bool {
         let setting = shared.setting();
         let mut wanted: BTreeMap<TaskNumber, BTreeSet<LinkPort>> = BTreeMap::new();
         for link in &setting.table.links {

@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 
 /// A message from the daemon. The first message of a connection says what the connection is for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Message {
+pub(crate) enum Message {
     /// The newest table. More tables can follow on the same connection.
     #[n(0)]
     Table(#[n(0)] Box<Setting>),
@@ -70,7 +70,7 @@ pub enum Visited {
 
 /// What the process must do.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Setting {
+pub(crate) struct Setting {
     #[n(0)]
     pub node: NodeId,
     /// The host name or address at which others reach this node.
@@ -82,7 +82,7 @@ pub struct Setting {
 
 /// The type of a message on a carrier. It is sent as the first byte of the TLS record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(super) enum Kind {
     /// Data of the forwarded connection.
     Data = 0,
     /// The sender has no more data to send.
@@ -104,7 +104,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub fn of(byte: u8) -> Option<Kind> {
+    pub(super) fn of(byte: u8) -> Option<Kind> {
         let all = [Kind::Data, Kind::End, Kind::Open, Kind::Opened, Kind::Refused, Kind::Offer, Kind::Through, Kind::Join];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }
@@ -112,7 +112,7 @@ impl Kind {
 
 /// Asks the process on the other node for a connection to one of its tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Open {
+pub(super) struct Open {
     /// The full name of the service that calls; empty for a visitor of a public port.
     #[n(0)]
     pub service: String,

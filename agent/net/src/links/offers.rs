@@ -27,11 +27,11 @@ const RENEWED: Duration = KEPT_FOR.saturating_sub(Duration::from_secs(10));
 
 /// The async tasks that offer carriers, one for each node and address.
 #[derive(Default)]
-pub struct Offers(BTreeMap<(NodeId, String), Task<()>>);
+pub(crate) struct Offers(BTreeMap<(NodeId, String), Task<()>>);
 
 impl Offers {
     /// Offers carriers to the nodes in the table, and to no others.
-    pub fn follow(&mut self, shared: &Rc<Shared>) {
+    pub(super) fn follow(&mut self, shared: &Rc<Shared>) {
         let setting = shared.setting();
         self.0.retain(|(node, address), _| setting.table.calls.get(node) == Some(address));
         for (node, address) in &setting.table.calls {

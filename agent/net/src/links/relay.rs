@@ -27,7 +27,7 @@ const PIECES_IN_A_ROW: u32 = 8;
 ///
 /// # Errors
 /// One side is broken.
-pub async fn between_sockets(buffers: &RefCell<Buffers>, first: &Async<TcpStream>, second: &Async<TcpStream>) -> io::Result<()> {
+pub(crate) async fn between_sockets(buffers: &RefCell<Buffers>, first: &Async<TcpStream>, second: &Async<TcpStream>) -> io::Result<()> {
     try_zip(copy(buffers, first, second), copy(buffers, second, first)).await.map(drop)
 }
 
@@ -50,7 +50,7 @@ async fn copy(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, to: &Async<Tc
 ///
 /// # Errors
 /// The socket or the carrier is broken.
-pub async fn over_carrier(buffers: &RefCell<Buffers>, socket: &Async<TcpStream>, carrier: &Carrier) -> io::Result<()> {
+pub(crate) async fn over_carrier(buffers: &RefCell<Buffers>, socket: &Async<TcpStream>, carrier: &Carrier) -> io::Result<()> {
     try_zip(into_carrier(buffers, socket, carrier), out_of_carrier(buffers, carrier, socket)).await.map(drop)
 }
 

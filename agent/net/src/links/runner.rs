@@ -13,7 +13,7 @@ use std::{
 ///
 /// # Errors
 /// The runner does not answer, or refuses. After a refusal, the error's text is the runner's reason.
-pub async fn ask(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>)> {
+pub(crate) async fn ask(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>)> {
     begin(runner, request).await.map(|(answer, socket, _)| (answer, socket))
 }
 
@@ -21,7 +21,7 @@ pub async fn ask(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer,
 ///
 /// # Errors
 /// As [`ask`].
-pub async fn begin(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>, Async<UnixStream>)> {
+pub(crate) async fn begin(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>, Async<UnixStream>)> {
     let stream = resident::connect(runner).await?;
     frame::send(&mut &stream, &Request::Link(request)).await?;
     match frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)? {

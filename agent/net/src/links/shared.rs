@@ -15,7 +15,7 @@ use std::{
 /// An idle carrier (a TLS connection to another node) stays open for reuse. These constants limit the number of idle carriers per node, and
 /// their idle time.
 const KEPT_PER_NODE_MAX: usize = 8;
-pub const KEPT_FOR: Duration = Duration::from_secs(60);
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(60);
 /// A node that accepts no incoming connections opens carriers to this node instead: it "offers" them. `OFFERED` is how long to wait
 /// for such a carrier, and `LOOK` is the polling interval.
 const OFFERED: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ const AVOIDED: Duration = Duration::from_secs(5);
 /// An idle carrier, and the time at which it became idle.
 type Kept = (Rc<Carrier>, Instant);
 
-pub struct Shared {
+pub(super) struct Shared {
     pub setting: RefCell<Rc<Setting>>,
     /// The runner's socket.
     pub runner: PathBuf,
@@ -54,7 +54,7 @@ pub struct Shared {
 
 impl Shared {
     /// `changed`: gets a message when the listeners may have to change.
-    pub fn new(setting: Setting, folder: &Path, runner: PathBuf, changed: Sender<()>) -> Shared {
+    pub(super) fn new(setting: Setting, folder: &Path, runner: PathBuf, changed: Sender<()>) -> Shared {
         Shared {
             setting: RefCell::new(Rc::new(setting)),
             runner,
@@ -75,7 +75,7 @@ impl Shared {
     }
 
     /// Wakes the loop that updates the listeners from the table.
-    pub fn has_changed(&self) {
+    pub(super) fn has_changed(&self) {
         // If the channel is full, a wake-up is already pending, and it covers this change too.
         let _ = self.changed.try_send(());
     }
@@ -83,7 +83,7 @@ impl Shared {
     /// Installs a new table. Immediately closes the public ports that are no longer in the table, because the runner may be waiting for
     /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
     /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
-    pub fn follow(&self, setting: Setting) {
+    pub(super) fn follow(&self, setting: Setting) {
         self.published.borrow_mut().retain(|port, _| setting.table.published.contains(port));
         if setting.table.is_empty() {
             // A node whose offered carrier is closed offers a new one, which a successor gets.
@@ -93,12 +93,12 @@ impl Shared {
         self.has_changed();
     }
 
-    pub fn setting(&self) -> Rc<Setting> {
+    pub(super) fn setting(&self) -> Rc<Setting> {
         self.setting.borrow().clone()
     }
 
     /// Takes an unused carrier to the node, if there is one.
-    pub fn take_kept(&self, node: NodeId) -> Option<Rc<Carrier>> {
+    pub(crate) fn take_kept(&self, node: NodeId) -> Option<Rc<Carrier>> {
         let mut kept = self.kept.borrow_mut();
         let (carrier, since) = kept.get_mut(&node)?.pop()?;
         // Do not use an older carrier: the other node closes it shortly after `KEPT_FOR`.
@@ -106,7 +106,7 @@ impl Shared {
     }
 
     /// Takes an idle carrier to the node. If there is none but the node offers carriers, waits for its next offer.
-    pub async fn existing(&self, node: NodeId) -> Option<Rc<Carrier>> {
+    pub(super) async fn existing(&self, node: NodeId) -> Option<Rc<Carrier>> {
         let begun = Instant::now();
         loop {
             let kept = self.take_kept(node);
@@ -119,7 +119,7 @@ impl Shared {
         }
     }
 
-    pub fn keep(&self, node: NodeId, carrier: Rc<Carrier>) {
+    pub(super) fn keep(&self, node: NodeId, carrier: Rc<Carrier>) {
         let mut kept = self.kept.borrow_mut();
         let of_node = kept.entry(node).or_default();
         of_node.retain(|(_, since)| since.elapsed() < KEPT_FOR);
@@ -131,7 +131,7 @@ impl Shared {
     }
 
     /// Stores a carrier that another node has offered.
-    pub fn take_offer(&self, carrier: Carrier) {
+    pub(crate) fn take_offer(&self, carrier: Carrier) {
         let mut offered = self.offered.borrow_mut();
         offered.retain(|_, since| since.elapsed() < KEPT_FOR);
         offered.insert(carrier.node, Instant::now());
@@ -139,12 +139,12 @@ impl Shared {
     }
 
     /// Whether `node` has recently offered a carrier. If so, this node does not need to open a carrier to `node`.
-    pub fn gets_offers(&self, node: NodeId) -> bool {
+    pub(crate) fn gets_offers(&self, node: NodeId) -> bool {
         self.offered.borrow().get(&node).is_some_and(|since| since.elapsed() < KEPT_FOR)
     }
 
     /// Closes carriers that have been unused for too long.
-    pub fn close_unused(&self) {
+    pub(crate) fn close_unused(&self) {
         self.kept.borrow_mut().retain(|_, carriers| {
             carriers.retain(|(_, since)| since.elapsed() < KEPT_FOR);
             !carriers.is_empty()
@@ -153,23 +153,23 @@ impl Shared {
 
     /// Closes the unused carriers to a node that does not answer. Otherwise a new connection would try each of these carriers, and wait for
     /// a timeout every time.
-    pub fn close_kept(&self, node: NodeId) {
+    pub(crate) fn close_kept(&self, node: NodeId) {
         self.kept.borrow_mut().remove(&node);
     }
 
-    pub fn avoid(&self, node: NodeId) {
+    pub(super) fn avoid(&self, node: NodeId) {
         let mut avoided = self.avoided.borrow_mut();
         avoided.retain(|_, since| since.elapsed() < AVOIDED);
         avoided.insert(node, Instant::now());
     }
 
-    pub fn is_avoided(&self, node: NodeId) -> bool {
+    pub(crate) fn is_avoided(&self, node: NodeId) -> bool {
         self.avoided.borrow().get(&node).is_some_and(|since| since.elapsed() < AVOIDED)
     }
 }
 
 /// A guard that counts one connection until the guard is dropped.
-pub struct Counted {
+pub(super) struct Counted {
     shared: Rc<Shared>,
     is_foreign: bool,
 }
@@ -178,7 +178,7 @@ impl Counted {
     /// Returns `None` if the connection limit is reached. `is_foreign` means that the connection belongs to a visitor, or is relayed
     /// between two other nodes. Foreign connections may use at most half of the limit, so that they cannot block the connections between
     /// services.
-    pub fn new(shared: &Rc<Shared>, is_foreign: bool) -> Option<Counted> {
+    pub(super) fn new(shared: &Rc<Shared>, is_foreign: bool) -> Option<Counted> {
         let (all, foreign) = (shared.connections.get() + 1, shared.foreign.get() + usize::from(is_foreign));
         (all <= LINK_CONNECTIONS_MAX && foreign <= LINK_CONNECTIONS_MAX / 2).then(|| {
             shared.connections.set(all);

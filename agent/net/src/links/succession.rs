@@ -14,7 +14,7 @@ const OPENS_WITHIN: Duration = Duration::from_secs(2);
 const YOUNG: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub struct Succession {
+pub(super) struct Succession {
     /// When this process was made a successor, and later when it got ready.
     since: Cell<Option<Instant>>,
     is_ready: Cell<bool>,
@@ -23,21 +23,21 @@ pub struct Succession {
 }
 
 impl Succession {
-    pub fn begin(&self) {
+    pub(super) fn begin(&self) {
         self.since.set(Some(Instant::now()));
         self.is_ready.set(false);
     }
 
-    pub fn inherit(&self, listener: TcpListener) {
+    pub(super) fn inherit(&self, listener: TcpListener) {
         self.inherited.borrow_mut().push(listener);
     }
 
-    pub fn take_inherited(&self, address: SocketAddr) -> Option<TcpListener> {
+    pub(crate) fn take_inherited(&self, address: SocketAddr) -> Option<TcpListener> {
         self.inherited.borrow_mut().extract_if(.., |listener| listener.local_addr().is_ok_and(|at| at == address)).next()
     }
 
     /// `lacks_some`: not all ports could be opened.
-    pub fn has_followed_table(&self, lacks_some: bool) {
+    pub(crate) fn has_followed_table(&self, lacks_some: bool) {
         if self.is_ready() || lacks_some && self.since.get().is_some_and(|since| since.elapsed() < OPENS_WITHIN) {
             return;
         }
@@ -47,24 +47,24 @@ impl Succession {
         self.inherited.take();
     }
 
-    pub fn is_ready(&self) -> bool {
+    pub(super) fn is_ready(&self) -> bool {
         self.is_ready.get()
     }
 
     /// Whether a predecessor still does this process's work too, or did so a moment ago.
-    pub fn is_young(&self) -> bool {
+    pub(super) fn is_young(&self) -> bool {
         self.since.get().is_some_and(|since| !self.is_ready() || since.elapsed() < YOUNG)
     }
 
     /// Remembers a socket for a successor, as long as it is open.
-    pub fn keep(&self, listener: Async<TcpListener>) -> Rc<Async<TcpListener>> {
+    pub(super) fn keep(&self, listener: Async<TcpListener>) -> Rc<Async<TcpListener>> {
         let (listener, mut open) = (Rc::new(listener), self.open.borrow_mut());
         open.retain(|other| other.strong_count() > 0);
         open.push(Rc::downgrade(&listener));
         listener
     }
 
-    pub fn listeners(&self) -> Vec<Rc<Async<TcpListener>>> {
+    pub(super) fn listeners(&self) -> Vec<Rc<Async<TcpListener>>> {
         self.open.borrow().iter().filter_map(Weak::upgrade).collect()
     }
 }

@@ -19,7 +19,7 @@ use std::{
 ///
 /// # Errors
 /// The other process has closed the connection.
-pub async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> {
+pub(super) async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> {
     loop {
         let answer = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
         let Some(visit) = frame::receive(&mut &stream).await? else { return Ok(()) };

@@ -25,7 +25,8 @@ pub use fork_exec::{Apart, ExecFailure, HeldChild, Identity, Program, Status, St
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
 pub use memory::{CODE_KEPT, give_back_memory, release_code_pages, release_stack, trim_allocator, tune_memory};
-pub use namespaces::{leave_namespaces, new_user_namespace};
+pub use namespaces::leave_namespaces;
+pub(crate) use namespaces::new_user_namespace;
 
 use rustix::{
     event::{self, PollFd, PollFlags, Timespec},
@@ -321,7 +322,7 @@ pub fn ignore_file_size_signal() {
 }
 
 /// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of ending the process. Normally std does this when a program starts.
-pub fn ignore_broken_pipes() {
+pub(crate) fn ignore_broken_pipes() {
     // SAFETY: SIG_IGN is a disposition that runs no code of ours.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }

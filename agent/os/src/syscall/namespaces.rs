@@ -19,7 +19,7 @@ pub fn leave_namespaces() -> io::Result<()> {
 ///
 /// # Errors
 /// As unshare(2).
-pub fn new_user_namespace() -> io::Result<()> {
+pub(crate) fn new_user_namespace() -> io::Result<()> {
     // SAFETY: as in `leave_namespaces`, the flags do not include UnshareFlags::FILES.
     Ok(unsafe { unshare_unsafe(UnshareFlags::NEWUSER) }?)
 }

@@ -4,21 +4,21 @@ use super::{super::ProviderError, AwsConfig};
 use sigv4_ec2::{Client, Error, ErrorCode};
 
 const LAUNCH: &str = "launch an instance";
-pub const LIST_DISKS: &str = "look for disks";
-pub const CREATE_DISK: &str = "create a disk";
-pub const ATTACH_DISK: &str = "attach a disk";
-pub const DETACH_DISK: &str = "detach a disk";
-pub const DELETE_DISK: &str = "delete a disk";
+pub(crate) const LIST_DISKS: &str = "look for disks";
+pub(crate) const CREATE_DISK: &str = "create a disk";
+pub(crate) const ATTACH_DISK: &str = "attach a disk";
+pub(crate) const DETACH_DISK: &str = "detach a disk";
+pub(crate) const DELETE_DISK: &str = "delete a disk";
 
 /// For `map_err`: `what` is the operation that failed.
-pub fn aws_error(what: impl Into<String>, source: Error) -> ProviderError {
+pub(crate) fn aws_error(what: impl Into<String>, source: Error) -> ProviderError {
     ProviderError::Cloud { what: what.into(), is_final: false, source: Box::new(source) }
 }
 
 /// Classifies a launch error. If EC2 refuses the launch's parameters or has no capacity, the error is final, and the leader decides
 /// about a new launch, perhaps with other parameters. If EC2 did not answer, refused the caller, or has a temporary problem, the leader
 /// repeats the same launch.
-pub fn launch_error(source: Error) -> ProviderError {
+pub(crate) fn launch_error(source: Error) -> ProviderError {
     use ErrorCode::{
         ImageMalformed, ImageNotFound, InstanceTypeInvalid, InvalidParameterCombination, InvalidParameterValue, KeyPairNotFound,
         MissingParameter, SubnetNotFound, Unsupported,
@@ -60,7 +60,7 @@ pub fn is_launch(what: &str) -> bool {
 }
 
 /// Whether this is the error of a call in `disks.rs`.
-pub fn is_about_disks(what: &str) -> bool {
+pub(crate) fn is_about_disks(what: &str) -> bool {
     [LIST_DISKS, CREATE_DISK, ATTACH_DISK, DETACH_DISK, DELETE_DISK].contains(&what)
 }
 
@@ -88,7 +88,7 @@ pub fn remedy(error: &Error) -> Option<String> {
     Some(format!("{why} ({}): {remedy}", code.as_str()))
 }
 
-pub fn is_unknown_instance(error: &Error) -> bool {
+pub(crate) fn is_unknown_instance(error: &Error) -> bool {
     matches!(error.code(), Some(ErrorCode::InstanceNotFound | ErrorCode::InstanceMalformed))
 }
 
@@ -98,7 +98,7 @@ pub fn is_denied(error: &ProviderError) -> bool {
 }
 
 /// A client whose credentials come from the environment, a profile, or the machine's role.
-pub fn client(config: &AwsConfig) -> Result<Client, Error> {
+pub(super) fn client(config: &AwsConfig) -> Result<Client, Error> {
     let mut builder = Client::builder(&config.region);
     if let Some(endpoint) = &config.endpoint {
         builder = builder.endpoint(endpoint);

@@ -15,7 +15,7 @@ const DISK_KIND: &str = "gp3";
 ///
 /// # Errors
 /// A parameter is missing or invalid.
-pub fn request(
+pub(super) fn request(
     operation: OperationId,
     ordinal: u32,
     cluster_name: &str,

@@ -13,7 +13,8 @@ pub mod site;
 pub mod tags;
 mod user_data;
 
-pub use error::{is_about_disks, is_denied, is_launch, is_too_early, remedy};
+pub(crate) use error::is_about_disks;
+pub use error::{is_denied, is_launch, is_too_early, remedy};
 pub use user_data::{section, user_data};
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, first_operation};
@@ -41,7 +42,7 @@ pub mod parameter {
     pub const ARCHITECTURE: &str = "architecture";
     pub const INSTANCE_TYPE: &str = "instance_type";
     /// The device name of the image's root disk, for example `/dev/sda1`.
-    pub const ROOT_DEVICE: &str = "root_device";
+    pub(crate) const ROOT_DEVICE: &str = "root_device";
     /// Size of the root disk in GiB; if missing, the disk is as large as the image.
     pub const DISK: &str = "disk_gib";
     /// Becomes part of the client token when the same operation is launched again with other parameters (on demand instead of spot). This

@@ -6,8 +6,8 @@ use sigv4_ec2::Tags;
 /// The cluster that a resource belongs to. Everything that we create has this tag.
 pub const CLUSTER: &str = "disco:cluster-id";
 /// The operation that launched the instance.
-pub const OPERATION: &str = "disco:operation";
-pub const ORDINAL: &str = "disco:ordinal";
+pub(crate) const OPERATION: &str = "disco:operation";
+pub(crate) const ORDINAL: &str = "disco:ordinal";
 /// The number of the volume that a disk belongs to. The root disks of machines do not have this tag.
 pub const VOLUME: &str = "disco:volume";
 /// The name that Amazon's console shows.
@@ -19,7 +19,7 @@ pub fn of_cluster(cluster: ClusterId, name: &str) -> Tags {
 }
 
 /// The tags of an instance and its disk.
-pub fn of_instance(operation: OperationId, ordinal: u32, cluster_name: &str) -> Tags {
+pub(crate) fn of_instance(operation: OperationId, ordinal: u32, cluster_name: &str) -> Tags {
     let mut tags = of_cluster(operation.cluster, &format!("{cluster_name} n{ordinal}"));
     tags.insert(OPERATION.into(), operation.to_string());
     tags.insert(ORDINAL.into(), ordinal.to_string());

@@ -26,17 +26,17 @@ use std::{
 };
 
 /// How names from an archive are resolved.
-pub const INSIDE: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
+pub(super) const INSIDE: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 const PIECE: usize = 64 * 1024;
 
 /// A callback that asks the parent process to finish a folder. This process cannot do that work itself, because it lacks the privileges or
 /// cannot see the lower layers.
-pub type Report<'a> = &'a mut dyn FnMut(Mark) -> io::Result<()>;
+pub(super) type Report<'a> = &'a mut dyn FnMut(Mark) -> io::Result<()>;
 
 /// What must be done with a folder of the layer. The bytes are its path.
 #[derive(Clone, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
-pub enum Mark {
+pub(super) enum Mark {
     /// The folder must hide the contents of the same folder in the lower layers.
     #[n(0)]
     Opaque(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
@@ -47,7 +47,7 @@ pub enum Mark {
 }
 
 /// The folder of one layer.
-pub struct Tree<'a> {
+pub(super) struct Tree<'a> {
     root: OwnedFd,
     /// Whether to give files the owners recorded in the archive. Only root can do this; otherwise the files belong to this process's user.
     owners: bool,
@@ -63,12 +63,12 @@ pub struct Tree<'a> {
 }
 
 impl<'a> Tree<'a> {
-    pub fn new(root: OwnedFd, report: Report<'a>) -> Tree<'a> {
+    pub(super) fn new(root: OwnedFd, report: Report<'a>) -> Tree<'a> {
         let owners = rustix::process::geteuid().is_root();
         Tree { root, owners, is_layer: true, report, last: None, folders: BTreeMap::from([(Vec::new(), None)]) }
     }
 
-    pub fn of_volume(root: OwnedFd, report: Report<'a>) -> Tree<'a> {
+    pub(crate) fn of_volume(root: OwnedFd, report: Report<'a>) -> Tree<'a> {
         Tree { is_layer: false, ..Tree::new(root, report) }
     }
 
@@ -76,7 +76,7 @@ impl<'a> Tree<'a> {
     ///
     /// # Errors
     /// The archive is damaged or has an entry that is not allowed, or a file cannot be written.
-    pub fn fill(mut self, from: impl Read) -> io::Result<()> {
+    pub(super) fn fill(mut self, from: impl Read) -> io::Result<()> {
         let mut tar = Tar::new(from);
         let mut buffer = vec![0; PIECE];
         let mut entries = 0;
@@ -255,7 +255,7 @@ impl<'a> Tree<'a> {
 ///
 /// # Errors
 /// As openat2(2), which needs Linux 5.6.
-pub fn open_inside(root: impl AsFd, path: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
+pub(crate) fn open_inside(root: impl AsFd, path: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
     fs::openat2(root, if path.is_empty() { b"." } else { path }, flags | OFlags::CLOEXEC, Mode::empty(), INSIDE)
 }
 

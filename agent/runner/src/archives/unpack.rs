@@ -330,7 +330,7 @@ pub(super) struct Limited<R> {
 }
 
 impl<R> Limited<R> {
-    pub fn new(from: R, disk: File, most: u64) -> Limited<R> {
+    pub(super) fn new(from: R, disk: File, most: u64) -> Limited<R> {
         Limited { from, bytes: 0, most, disk, checked: 0 }
     }
 }

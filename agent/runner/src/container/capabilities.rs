@@ -64,13 +64,13 @@ const USUAL: [&str; 13] = [
 ];
 
 /// All capabilities, including those of newer kernels.
-pub const ALL: u64 = u64::MAX;
+pub(super) const ALL: u64 = u64::MAX;
 
 /// The capabilities of a container: one bit for each.
 ///
 /// # Errors
 /// There is no capability of that name.
-pub fn set(added: &[String], dropped: &[String]) -> Result<u64, String> {
+pub(super) fn set(added: &[String], dropped: &[String]) -> Result<u64, String> {
     let bits = |names: &[String]| names.iter().filter(|name| *name != "ALL").try_fold(0, |set, name| Ok::<u64, String>(set | bit(name)?));
     let has_all = |names: &[String]| names.iter().any(|name| name == "ALL");
     let (add, drop) = (bits(added)?, bits(dropped)?);
@@ -85,7 +85,7 @@ pub fn set(added: &[String], dropped: &[String]) -> Result<u64, String> {
 ///
 /// # Errors
 /// There is no capability of that name.
-pub fn bit(name: &str) -> Result<u64, String> {
+pub(super) fn bit(name: &str) -> Result<u64, String> {
     let number = NAMES.iter().position(|known| *known == name);
     number.map(|number| 1 << number).ok_or_else(|| format!("there is no capability `{name}`: see capabilities(7), and leave out `CAP_`"))
 }

@@ -26,7 +26,7 @@ const ERRAND_BYTES_MAX: usize = 1 << 20;
 
 /// What the child has to do.
 #[derive(Debug, Encode, Decode)]
-pub enum Errand {
+pub(super) enum Errand {
     /// Build the container from the inside, and then execute the container's program.
     #[n(0)]
     Build(#[n(0)] Box<Plan>),
@@ -59,7 +59,7 @@ pub enum Errand {
 
 /// What the relay of one container does.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct RelayOrder {
+pub(super) struct RelayOrder {
     /// The first process of the container.
     #[n(0)]
     pub first: u32,
@@ -72,7 +72,7 @@ pub struct RelayOrder {
 
 /// A port of the node that leads to a port of the container.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct RelayPort {
+pub(super) struct RelayPort {
     /// Address and port on the node.
     #[n(0)]
     pub at: String,
@@ -82,24 +82,24 @@ pub struct RelayPort {
     pub inside: u16,
 }
 
-pub fn send(mut to: &UnixStream, errand: &Errand) -> io::Result<()> {
+pub(super) fn send(mut to: &UnixStream, errand: &Errand) -> io::Result<()> {
     frame::blocking::send(&mut to, errand)
 }
 
 /// # Errors
 /// The runner is gone.
-pub fn receive(mut from: &UnixStream) -> io::Result<Errand> {
+pub(super) fn receive(mut from: &UnixStream) -> io::Result<Errand> {
     frame::blocking::receive_up_to(&mut from, ERRAND_BYTES_MAX)?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }
 
 /// The child sends this byte when the container's files are complete. No error message begins with it.
-pub const BUILT: u8 = 0;
+pub(crate) const BUILT: u8 = 0;
 
 /// Waits until the child has built the container. There is no time limit: filling a volume takes as long as its data needs.
 ///
 /// # Errors
 /// The reason why the child has failed.
-pub async fn built(from: &Async<UnixStream>) -> Result<(), String> {
+pub(super) async fn built(from: &Async<UnixStream>) -> Result<(), String> {
     let mut text = vec![0];
     if (&*from).read_exact(&mut text).await.is_err() {
         return Err("the process that builds it has ended".into());
@@ -116,7 +116,7 @@ pub async fn built(from: &Async<UnixStream>) -> Result<(), String> {
 ///
 /// # Errors
 /// The reason why the child has failed.
-pub async fn answer(from: UnixStream) -> Result<(), String> {
+pub(super) async fn answer(from: UnixStream) -> Result<(), String> {
     let mut text = Vec::new();
     if let Ok(from) = Async::new(from) {
         let read = async {

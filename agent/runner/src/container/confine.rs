@@ -33,7 +33,7 @@ const RESOURCES: [Resource; LIMITS.len()] = {
 const NO_CHILD: u32 = i32::MAX.cast_unsigned();
 
 /// Returns only if something fails.
-pub fn become_process(process: &Process) -> String {
+pub(crate) fn become_process(process: &Process) -> String {
     let who = match confine(process) {
         Ok(who) => who,
         Err(why) => return why,

@@ -25,10 +25,10 @@ const ASIDE: &str = ".before-merge";
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// An open mount, attached at a path of its own for as long as this value lives.
-pub struct Seen(PathBuf);
+pub(super) struct Seen(PathBuf);
 
 impl Seen {
-    pub fn new(mount: &OwnedFd) -> io::Result<Seen> {
+    pub(super) fn new(mount: &OwnedFd) -> io::Result<Seen> {
         let path = PathBuf::from(format!("/dev/.disco-{}", mount.as_raw_fd()));
         if File::from(mount.try_clone()?).metadata()?.is_dir() {
             fs::create_dir(&path)?
@@ -58,14 +58,14 @@ impl Drop for Seen {
 
 /// Copies the content of a folder into another one. A different file that is there already is renamed, not replaced. Leaves out
 /// folders on other devices, because only the image's own files belong in a volume.
-pub fn folder(from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn folder(from: &Path, to: &Path) -> io::Result<()> {
     let about = fs::metadata(from)?;
     content(from, to, about.dev(), &mut BTreeMap::new())?;
     attributes(&from.join("."), &to.join("."), &about)
 }
 
 /// Like [`folder`], but the folder `to` keeps its own owner and mode.
-pub fn entries(from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn entries(from: &Path, to: &Path) -> io::Result<()> {
     content(from, to, fs::metadata(from)?.dev(), &mut BTreeMap::new())
 }
 
@@ -93,7 +93,7 @@ fn content(from: &Path, to: &Path, device: u64, linked: &mut BTreeMap<(u64, u64)
 }
 
 /// Copies a file or a link to a path at which there is nothing.
-pub fn one(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
+pub(super) fn one(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
     if about.is_symlink() {
         symlink(fs::read_link(from)?, to)?;
     } else {
@@ -103,7 +103,7 @@ pub fn one(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
 }
 
 /// Makes sure that there is a real folder at this path. Returns whether it is new.
-pub fn make_folder(path: &Path) -> io::Result<bool> {
+pub(crate) fn make_folder(path: &Path) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Ok(about) if about.is_dir() => return Ok(false),
         Ok(_) => set_aside(path)?,
@@ -114,7 +114,7 @@ pub fn make_folder(path: &Path) -> io::Result<bool> {
 
 /// Clears the path `to` for a copy of `from`. What is there is renamed, unless `from` has all of it: it is equal, or is what an
 /// interrupted copy has left.
-pub fn make_way(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn make_way(from: &Path, to: &Path) -> io::Result<()> {
     let there = match fs::symlink_metadata(to) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         there => there?,
@@ -151,7 +151,7 @@ fn set_aside(path: &Path) -> io::Result<()> {
 }
 
 /// Gives a file or folder, and all in it, to another user and group. With `owner`, only what belongs to that user changes.
-pub fn give(path: &Path, owner: Option<u32>, (uid, gid): (u32, u32)) -> io::Result<()> {
+pub(super) fn give(path: &Path, owner: Option<u32>, (uid, gid): (u32, u32)) -> io::Result<()> {
     let about = fs::symlink_metadata(path)?;
     if about.is_dir() {
         fs::read_dir(path)?.try_for_each(|entry| give(&entry?.path(), owner, (uid, gid)))?;
@@ -161,7 +161,7 @@ pub fn give(path: &Path, owner: Option<u32>, (uid, gid): (u32, u32)) -> io::Resu
 }
 
 /// Waits until the files are on the disk. Does not use syncfs(2), because that call also waits for everything that other programs write.
-pub fn sync(path: &Path) -> io::Result<()> {
+pub(super) fn sync(path: &Path) -> io::Result<()> {
     let about = fs::symlink_metadata(path)?;
     if about.is_dir() {
         fs::read_dir(path)?.try_for_each(|entry| sync(&entry?.path()))?;
@@ -170,7 +170,7 @@ pub fn sync(path: &Path) -> io::Result<()> {
 }
 
 /// Gives `to` the owner, the mode, the extended attributes and the times of `from`.
-pub fn attributes(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
+pub(super) fn attributes(from: &Path, to: &Path, about: &Metadata) -> io::Result<()> {
     // chown(2) clears setuid and capabilities, so it comes first.
     lchown(to, Some(about.uid()), Some(about.gid()))?;
     if !about.is_symlink() {

@@ -52,10 +52,10 @@ struct Entry {
 
 /// What a file or folder holds, by relative paths. The empty path is the file or folder itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Listing(#[n(0)] BTreeMap<ByteVec, Entry>);
+pub(super) struct Listing(#[n(0)] BTreeMap<ByteVec, Entry>);
 
 impl Listing {
-    pub fn of(top: &Path) -> io::Result<Listing> {
+    pub(super) fn of(top: &Path) -> io::Result<Listing> {
         let (mut listing, mut open) = (Listing::default(), vec![PathBuf::new()]);
         while let Some(name) = open.pop() {
             let path = join(top, &name);
@@ -74,23 +74,23 @@ impl Listing {
     }
 
     /// Whether both have the same content, whatever its rights are.
-    pub fn is_like(&self, other: &Listing) -> bool {
+    pub(super) fn is_like(&self, other: &Listing) -> bool {
         self.0.len() == other.0.len() && self.0.keys().all(|name| self.content(name) == other.content(name))
     }
 
     /// The listing of a file or folder inside this one.
-    pub fn part(&self, below: &Path) -> Listing {
+    pub(super) fn part(&self, below: &Path) -> Listing {
         let inside = |(name, entry): (&ByteVec, &Entry)| Some((key(path_of(name).strip_prefix(below).ok()?), entry.clone()));
         Listing(self.0.iter().filter_map(inside).collect())
     }
 
     /// Puts the entries of `part` at `below`, in place of those with the same paths.
-    pub fn add(&mut self, below: &Path, part: Listing) {
+    pub(super) fn add(&mut self, below: &Path, part: Listing) {
         self.0.extend(part.0.into_iter().map(|(name, entry)| (key(&join(below, path_of(&name))), entry)));
     }
 
     /// Removes the entries at and inside `below`.
-    pub fn remove(&mut self, below: &Path) {
+    pub(super) fn remove(&mut self, below: &Path) {
         self.0.retain(|name, _| !path_of(name).starts_with(below));
     }
 
@@ -101,7 +101,7 @@ impl Listing {
 }
 
 /// One delivery. `from` holds the files of `new`.
-pub struct Delivery<'a> {
+pub(crate) struct Delivery<'a> {
     pub from: &'a Path,
     pub to: &'a Path,
     pub last: &'a Listing,
@@ -115,7 +115,7 @@ impl Delivery<'_> {
     }
 
     /// Adds to `last` what the marks in the volume tell about the new files: the user has not changed one, or the service has not.
-    pub fn recognize(&self, last: &mut Listing) -> io::Result<()> {
+    pub(crate) fn recognize(&self, last: &mut Listing) -> io::Result<()> {
         for (name, entry) in &self.new.0 {
             let Some(folder) = path_of(name).parent() else { continue };
             let mut marks = [0; 4096];
@@ -128,7 +128,7 @@ impl Delivery<'_> {
     }
 
     /// This delivery was interrupted. Notes in `last` those of its changes that have arrived, so that they do not pass for the service's.
-    pub fn note_arrived(&self, last: &mut Listing) -> io::Result<()> {
+    pub(crate) fn note_arrived(&self, last: &mut Listing) -> io::Result<()> {
         for name in self.changed() {
             if self.now(path_of(name))?.as_ref() == self.new.content(name) {
                 last.0.remove(name);
@@ -139,7 +139,7 @@ impl Delivery<'_> {
     }
 
     /// The paths at which the delivery would destroy something that only the volume has.
-    pub fn losses(&self) -> io::Result<Vec<PathBuf>> {
+    pub(super) fn losses(&self) -> io::Result<Vec<PathBuf>> {
         let (mut lost, mut deleted) = (Vec::new(), Vec::new());
         for name in self.changed() {
             let (last, new, now) = (self.last.content(name), self.new.content(name), self.now(path_of(name))?);
@@ -190,7 +190,7 @@ impl Delivery<'_> {
     }
 
     /// Carries the delivery out, whatever it destroys. It can be repeated after an interruption.
-    pub fn carry_out(&self) -> io::Result<()> {
+    pub(super) fn carry_out(&self) -> io::Result<()> {
         let changed = self.changed();
         for name in changed.iter().rev().filter(|name| self.new.content(name).is_none()).map(|name| path_of(name)) {
             match self.now(name)? {
@@ -301,7 +301,7 @@ fn path_of(name: &ByteVec) -> &Path {
 }
 
 /// Like `Path::join`, which would add a slash for an empty `name`.
-pub fn join(top: &Path, name: &Path) -> PathBuf {
+pub(super) fn join(top: &Path, name: &Path) -> PathBuf {
     if name.as_os_str().is_empty() { top.to_owned() } else { top.join(name) }
 }
 

@@ -30,14 +30,14 @@ const LINKS: [(&str, &str); 6] = [
 ];
 
 /// A device, or a folder with devices, and its path.
-pub struct Device {
+pub(super) struct Device {
     tree: OwnedFd,
     path: String,
     is_folder: bool,
 }
 
 /// Opens the devices of the node.
-pub fn open(root: &Root) -> Result<Vec<Device>, String> {
+pub(super) fn open(root: &Root) -> Result<Vec<Device>, String> {
     let mut paths: Vec<String> = USUAL.iter().map(|path| (*path).to_owned()).chain(root.devices.iter().cloned()).collect();
     if root.privileged {
         paths.extend(all());
@@ -65,7 +65,7 @@ fn all() -> impl Iterator<Item = String> {
 
 /// Puts the devices into the container's /dev. Unless the container is privileged, the mounts are read-only: a program can read and write
 /// the devices, but cannot change the permissions of the node's device files.
-pub fn attach(devices: Vec<Device>, privileged: bool) -> Result<(), String> {
+pub(super) fn attach(devices: Vec<Device>, privileged: bool) -> Result<(), String> {
     for Device { tree, path, is_folder } in devices {
         make_place(Path::new(&path), is_folder)?;
         move_mount(&tree, "", CWD, &*path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot(format!("attach {path}")))?;

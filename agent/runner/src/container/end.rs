@@ -5,7 +5,7 @@ use super::{firewall, tables};
 use crate::record::TaskFile;
 
 /// The name of a task's nftables tables.
-pub fn table_of(task: &TaskFile) -> String {
+pub(crate) fn table_of(task: &TaskFile) -> String {
     format!("disco-{}-{}", task.node, task.number().0)
 }
 

@@ -30,7 +30,7 @@ use std::{
 ///
 /// # Errors
 /// The container has ended, or has no terminals.
-pub fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
+pub(crate) fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
     let root = File::open(format!("/proc/{}/root", task.pid))?;
     // Resolve the path inside the container only. Otherwise the container's root user could replace a part of the path with a symbolic link
     // to a file of the node.
@@ -44,7 +44,7 @@ pub fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
 
 /// Starts an additional program in a container. The program gets the same user, working directory, environment and capabilities that the
 /// container's main program started with. Returns the new program's process id.
-pub fn start_beside(
+pub(crate) fn start_beside(
     node: &NodeInfo,
     task: &TaskFile,
     order: &ExecOrder,

@@ -11,16 +11,16 @@ use std::{
 };
 
 /// Families of tables: for IPv4, for IPv6, and for the packets that one interface receives.
-pub const IPV4: u8 = 2;
-pub const IPV6: u8 = 10;
-pub const DEVICES: u8 = 5;
+pub(crate) const IPV4: u8 = 2;
+pub(crate) const IPV6: u8 = 10;
+pub(crate) const DEVICES: u8 = 5;
 /// Hooks: the points in the kernel's packet path at which a chain can be attached.
-pub const PREROUTING: u32 = 0;
-pub const FORWARD: u32 = 2;
-pub const OUTPUT: u32 = 3;
-pub const POSTROUTING: u32 = 4;
+pub(crate) const PREROUTING: u32 = 0;
+pub(super) const FORWARD: u32 = 2;
+pub(super) const OUTPUT: u32 = 3;
+pub(crate) const POSTROUTING: u32 = 4;
 /// For the family `DEVICES`.
-pub const INGRESS: u32 = 0;
+pub(super) const INGRESS: u32 = 0;
 
 /// Types of messages.
 const NEW_TABLE: u16 = 0;
@@ -49,7 +49,7 @@ const PARTS: [u32; 2] = [8, 9];
 ///
 /// # Errors
 /// As netlink(7).
-pub fn carry_out(mut changes: Vec<Message>) -> io::Result<()> {
+pub(super) fn carry_out(mut changes: Vec<Message>) -> io::Result<()> {
     let batch = |kind| Message::new(kind, 0, Attributes::after(&[0, 0, 0, SUBSYSTEM as u8]));
     changes.insert(0, batch(BATCH_BEGIN));
     changes.push(batch(BATCH_END));
@@ -60,22 +60,22 @@ fn message(kind: u16, flags: u16, family: u8, attributes: impl FnOnce(Attributes
     Message::new(SUBSYSTEM << 8 | kind, flags, attributes(Attributes::after(&[family, 0, 0, 0])))
 }
 
-pub fn table(family: u8, name: &str) -> Message {
+pub(super) fn table(family: u8, name: &str) -> Message {
     message(NEW_TABLE, CREATE, family, |table| table.text(1, name))
 }
 
-pub fn no_table(family: u8, name: &str) -> Message {
+pub(crate) fn no_table(family: u8, name: &str) -> Message {
     message(DELETE_TABLE, 0, family, |table| table.text(1, name))
 }
 
 /// An empty set of IPv4 addresses with ports. See [`Rule::among`].
-pub fn set_of_ports(table: &str, name: &str) -> Message {
+pub(crate) fn set_of_ports(table: &str, name: &str) -> Message {
     const KEY_BYTES: u32 = 8;
     message(NEW_SET, CREATE, IPV4, |set| set.text(1, table).text(2, name).number(3, 0).number(4, 0).number(5, KEY_BYTES).number(10, 1))
 }
 
 /// Replaces the elements of a set that [`set_of_ports`] has created.
-pub fn replace_ports(table: &str, name: &str, ports: &[SocketAddrV4]) -> Vec<Message> {
+pub(crate) fn replace_ports(table: &str, name: &str, ports: &[SocketAddrV4]) -> Vec<Message> {
     let element = |port: &SocketAddrV4| {
         let key = [&port.ip().octets()[..], &port.port().to_be_bytes(), &[0, 0]].concat();
         Attributes::default().nest(1, Attributes::default().with(1, &key))
@@ -90,18 +90,18 @@ pub fn replace_ports(table: &str, name: &str, ports: &[SocketAddrV4]) -> Vec<Mes
 }
 
 /// Inserts a rule at the start of a chain. `iptables` and `nft` show the comment.
-pub fn first_rule(family: u8, table: &str, chain: &str, rule: Rule, comment: &str) -> Message {
+pub(crate) fn first_rule(family: u8, table: &str, chain: &str, rule: Rule, comment: &str) -> Message {
     let length = u8::try_from(comment.len() + 1).expect("comments are short");
     let comment = [&[0, length], comment.as_bytes(), &[0]].concat();
     message(NEW_RULE, CREATE, family, |rest| rest.text(1, table).text(2, chain).nest(4, rule.expressions).with(7, &comment))
 }
 
-pub fn no_rule(family: u8, table: &str, chain: &str, handle: &[u8]) -> Message {
+pub(crate) fn no_rule(family: u8, table: &str, chain: &str, handle: &[u8]) -> Message {
     message(DELETE_RULE, 0, family, |attributes| attributes.text(1, table).text(2, chain).with(3, handle))
 }
 
 /// Replaces all rules of a chain.
-pub fn only_rule(family: u8, table: &str, chain: &str, rule: Rule) -> [Message; 2] {
+pub(crate) fn only_rule(family: u8, table: &str, chain: &str, rule: Rule) -> [Message; 2] {
     [
         message(DELETE_RULE, 0, family, |attributes| attributes.text(1, table).text(2, chain)),
         message(NEW_RULE, CREATE, family, |attributes| attributes.text(1, table).text(2, chain).nest(4, rule.expressions)),
@@ -112,7 +112,7 @@ pub fn only_rule(family: u8, table: &str, chain: &str, rule: Rule) -> [Message; 
 ///
 /// # Errors
 /// As netlink(7).
-pub fn all_chains() -> io::Result<Vec<Vec<u8>>> {
+pub(crate) fn all_chains() -> io::Result<Vec<Vec<u8>>> {
     list(NETFILTER, message(GET_CHAIN, 0, 0, |all| all))
 }
 
@@ -120,13 +120,13 @@ pub fn all_chains() -> io::Result<Vec<Vec<u8>>> {
 ///
 /// # Errors
 /// As netlink(7).
-pub fn all_rules(family: u8, table: &str, chain: &str) -> io::Result<Vec<Vec<u8>>> {
+pub(crate) fn all_rules(family: u8, table: &str, chain: &str) -> io::Result<Vec<Vec<u8>>> {
     list(NETFILTER, message(GET_RULE, 0, family, |all| all.text(1, table).text(2, chain)))
 }
 
 /// A chain with its rules. `device` is the interface to attach the chain to, and is used only with the family `DEVICES`.
 #[expect(clippy::too_many_arguments, reason = "the calls read like the lines of a table")]
-pub fn chain(
+pub(super) fn chain(
     family: u8,
     table: &str,
     name: &str,
@@ -148,14 +148,14 @@ pub fn chain(
 
 /// The expressions of a rule.
 #[derive(Clone, Debug)]
-pub struct Rule {
+pub(super) struct Rule {
     expressions: Attributes,
     is_ipv6: bool,
 }
 
 impl Rule {
     /// `family`: which kind of addresses the rule reads.
-    pub fn new(family: u8) -> Rule {
+    pub(super) fn new(family: u8) -> Rule {
         Rule { expressions: Attributes::default(), is_ipv6: family == IPV6 }
     }
 
@@ -171,12 +171,12 @@ impl Rule {
     }
 
     /// The name of the interface through which the packet leaves.
-    pub fn interface_out(self) -> Rule {
+    pub(crate) fn interface_out(self) -> Rule {
         self.about_packet(7)
     }
 
     /// The name of the interface through which the packet arrived.
-    pub fn interface_in(self) -> Rule {
+    pub(crate) fn interface_in(self) -> Rule {
         self.about_packet(6)
     }
 
@@ -185,31 +185,31 @@ impl Rule {
         self.add("payload", Attributes::default().number(1, FIRST).number(2, base).number(3, offset).number(4, length))
     }
 
-    pub fn source(self) -> Rule {
+    pub(super) fn source(self) -> Rule {
         if self.is_ipv6 { self.bytes(1, 8, 16) } else { self.bytes(1, 12, 4) }
     }
 
-    pub fn destination(self) -> Rule {
+    pub(crate) fn destination(self) -> Rule {
         if self.is_ipv6 { self.bytes(1, 24, 16) } else { self.bytes(1, 16, 4) }
     }
 
     /// The packet's destination port.
-    pub fn port(self) -> Rule {
+    pub(super) fn port(self) -> Rule {
         self.bytes(2, 2, 2)
     }
 
     /// The packet's source port.
-    pub fn source_port(self) -> Rule {
+    pub(crate) fn source_port(self) -> Rule {
         self.bytes(2, 0, 2)
     }
 
     /// The sequence number of a TCP packet.
-    pub fn sequence_number(self) -> Rule {
+    pub(crate) fn sequence_number(self) -> Rule {
         self.bytes(2, 4, 4)
     }
 
     /// The destination address and port of an IPv4 packet.
-    pub fn destination_and_port(self) -> Rule {
+    pub(crate) fn destination_and_port(self) -> Rule {
         let load = |rule: Rule, register, base, offset, length| {
             rule.add("payload", Attributes::default().number(1, register).number(2, base).number(3, offset).number(4, length))
         };
@@ -219,11 +219,11 @@ impl Rule {
     // ---- comparisons
 
     /// Matches if the set contains the value that `destination_and_port` has loaded.
-    pub fn among(self, set: &str) -> Rule {
+    pub(super) fn among(self, set: &str) -> Rule {
         self.add("lookup", Attributes::default().text(1, set).number(2, PARTS[0]))
     }
 
-    pub fn masked(self, mask: [u8; 4]) -> Rule {
+    pub(crate) fn masked(self, mask: [u8; 4]) -> Rule {
         let zero = Attributes::default().with(1, &[0; 4]);
         let data = Attributes::default().number(1, FIRST).number(2, FIRST).number(3, 4);
         self.add("bitwise", data.nest(4, Attributes::default().with(1, &mask)).nest(5, zero))
@@ -233,38 +233,38 @@ impl Rule {
         self.add("cmp", Attributes::default().number(1, FIRST).number(2, differs.into()).nest(3, Attributes::default().with(1, value)))
     }
 
-    pub fn is(self, value: &[u8]) -> Rule {
+    pub(super) fn is(self, value: &[u8]) -> Rule {
         self.compare(false, value)
     }
 
     /// Matches an interface name. It compares only the name and its terminating zero, as iptables does, so that iptables can display this
     /// rule.
-    pub fn equals_interface(self, name: &str) -> Rule {
+    pub(crate) fn equals_interface(self, name: &str) -> Rule {
         self.compare(false, &[name.as_bytes(), &[0]].concat())
     }
 
     /// Matches an interface name, padded with zeros to its full 16 bytes.
-    pub fn equals_name(self, name: &str) -> Rule {
+    pub(crate) fn equals_name(self, name: &str) -> Rule {
         self.compare(false, &padded(name))
     }
 
-    pub fn differs_from_name(self, name: &str) -> Rule {
+    pub(crate) fn differs_from_name(self, name: &str) -> Rule {
         self.compare(true, &padded(name))
     }
 
     /// 6: TCP; 17: UDP.
-    pub fn transport_is(self, protocol: u8) -> Rule {
+    pub(crate) fn transport_is(self, protocol: u8) -> Rule {
         self.about_packet(16).is(&[protocol])
     }
 
     /// Matches if the packet's protocol (IPv4 or IPv6) is the family of this rule.
-    pub fn of_family(self) -> Rule {
+    pub(crate) fn of_family(self) -> Rule {
         let protocol = if self.is_ipv6 { [0x86, 0xdd] } else { [8, 0] };
         self.about_packet(1).is(&protocol)
     }
 
     /// Matches if the packet is addressed to this machine.
-    pub fn destination_is_local(self) -> Rule {
+    pub(crate) fn destination_is_local(self) -> Rule {
         const ADDRESS_TYPE: u32 = 3;
         const OF_DESTINATION: u32 = 2;
         const LOCAL: u32 = 2;
@@ -276,12 +276,12 @@ impl Rule {
         self.add("ct", Attributes::default().number(1, FIRST).number(2, key)).masked(bit.to_ne_bytes()).compare(has, &[0; 4])
     }
 
-    pub fn connection_is_new(self) -> Rule {
+    pub(crate) fn connection_is_new(self) -> Rule {
         self.connection_has(0, 1 << 3, true)
     }
 
     /// Whether the connection's destination was changed (DNAT).
-    pub fn connection_was_redirected(self, was: bool) -> Rule {
+    pub(crate) fn connection_was_redirected(self, was: bool) -> Rule {
         self.connection_has(2, 1 << 5, was)
     }
 
@@ -291,17 +291,17 @@ impl Rule {
         self.add("immediate", Attributes::default().number(1, register).nest(2, Attributes::default().with(1, value)))
     }
 
-    pub fn drop(self) -> Rule {
+    pub(super) fn drop(self) -> Rule {
         self.verdict(0)
     }
 
     /// Answers a TCP packet as if no program listened on its port.
-    pub fn refuse(self) -> Rule {
+    pub(super) fn refuse(self) -> Rule {
         const TCP_RESET: u32 = 1;
         self.add("reject", Attributes::default().number(1, TCP_RESET).with(2, &[0]))
     }
 
-    pub fn accept(self) -> Rule {
+    pub(super) fn accept(self) -> Rule {
         self.verdict(1)
     }
 
@@ -311,16 +311,16 @@ impl Rule {
     }
 
     /// Source NAT: replaces the packet's source address with the address of the outgoing interface. The kernel translates replies back.
-    pub fn masquerade(self) -> Rule {
+    pub(crate) fn masquerade(self) -> Rule {
         self.add("masq", Attributes::default())
     }
 
-    pub fn mark_connection(self, mark: u32) -> Rule {
+    pub(crate) fn mark_connection(self, mark: u32) -> Rule {
         self.set(FIRST, &mark.to_ne_bytes()).add("ct", Attributes::default().number(2, 3).number(4, FIRST))
     }
 
     /// Sends the connection to another address and port.
-    pub fn redirect(self, to: IpAddr, port: u16) -> Rule {
+    pub(super) fn redirect(self, to: IpAddr, port: u16) -> Rule {
         let (family, to) = match to {
             IpAddr::V4(to) => (IPV4, self.set(FIRST, &to.octets())),
             IpAddr::V6(to) => (IPV6, self.set(FIRST, &to.octets())),

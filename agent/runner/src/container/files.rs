@@ -15,7 +15,7 @@ const PUBLIC: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 const PUBLIC_6: [&str; 2] = ["2001:4860:4860::8888", "2001:4860:4860::8844"];
 
 /// What the files will contain.
-pub struct Texts {
+pub(super) struct Texts {
     host_name: String,
     hosts: String,
     resolv: String,
@@ -23,7 +23,7 @@ pub struct Texts {
 
 impl Texts {
     /// Reads the node's files. Call it before `pivot_root`.
-    pub fn new(root: &Root) -> Texts {
+    pub(super) fn new(root: &Root) -> Texts {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let (mut hosts, resolv) = match &root.network {
             Network::Node => (read("/etc/hosts"), read("/etc/resolv.conf")),
@@ -46,7 +46,7 @@ impl Texts {
     }
 
     /// Writes the files and sets the host name. The new files replace those of the image, which are often broken links.
-    pub fn write(&self) -> Result<(), String> {
+    pub(super) fn write(&self) -> Result<(), String> {
         fs::create_dir_all("/etc").map_err(cannot("make /etc"))?;
         let name = format!("{}\n", self.host_name);
         for (path, text) in [("/etc/hosts", &self.hosts), ("/etc/hostname", &name), ("/etc/resolv.conf", &self.resolv)] {

@@ -28,7 +28,7 @@ impl Chain {
 
 /// Adds rules that accept the packets of a container's interface, and marks the rules with `comment`. Returns a hint for the user if a
 /// firewall may still refuse the packets.
-pub fn let_through(interface: &str, comment: &str) -> Option<String> {
+pub(crate) fn let_through(interface: &str, comment: &str) -> Option<String> {
     let (known, others): (Vec<Chain>, Vec<Chain>) = all().into_iter().filter(|chain| chain.refuses).partition(Chain::is_known);
     for chain in known {
         let rule =
@@ -55,7 +55,7 @@ pub fn let_through(interface: &str, comment: &str) -> Option<String> {
 }
 
 /// Removes the rules with this comment, even from chains that no longer refuse packets.
-pub fn forget(comment: &str) {
+pub(super) fn forget(comment: &str) {
     let comment = [comment.as_bytes(), &[0]].concat();
     for Chain { family, table, name: chain, .. } in all().iter().filter(|chain| chain.is_known()) {
         for rule in nft::all_rules(*family, table, chain).unwrap_or_default() {

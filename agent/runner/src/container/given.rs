@@ -13,7 +13,7 @@ use std::{
 const FOLDER: &str = "/dev/.disco-files";
 
 /// Attaches the files. No user in the container can change them, as with Docker's secrets. Call it after `pivot_root`.
-pub fn attach(files: &[GivenFile], who: Option<&Who>) -> Result<(), String> {
+pub(super) fn attach(files: &[GivenFile], who: Option<&Who>) -> Result<(), String> {
     if files.is_empty() {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use disco_model::{
 use std::{fs, io::ErrorKind};
 
 /// After a restart of the service: moves the own files of the predecessor into the task's folder, unless the task has some already.
-pub fn take_files(tasks: &Tasks, order: &TaskOrder) -> Result<(), String> {
+pub(crate) fn take_files(tasks: &Tasks, order: &TaskOrder) -> Result<(), String> {
     let folder = tasks.folder(order.number);
     for name in [COPIES, UPPER] {
         for (before, _) in order.follows.iter().filter(|(_, what)| *what == HandOver::All) {
@@ -29,7 +29,7 @@ pub fn take_files(tasks: &Tasks, order: &TaskOrder) -> Result<(), String> {
 
 /// After an update that has added volumes: the container whose files belong in them. `None` if there is none, or if its files are gone
 /// because a runner of an earlier release has ended it.
-pub fn earlier(tasks: &Tasks, order: &TaskOrder) -> Result<Option<Earlier>, String> {
+pub(super) fn earlier(tasks: &Tasks, order: &TaskOrder) -> Result<Option<Earlier>, String> {
     let Some((number, _)) = order.follows.iter().find(|(_, what)| *what == HandOver::Volumes) else { return Ok(None) };
     let (folder, task) = (tasks.folder(*number), tasks.read(*number).map_err(cannot("read the record of its predecessor"))?);
     let Some((image, before)) = task.and_then(|task| task.image.zip(task.order.spec.container)) else { return Ok(None) };

@@ -19,13 +19,13 @@ use std::{
 const WORD: &std::ffi::CStr = c"__container";
 
 /// Returns the program, and the runner's end of the connection to it. `namespaces`: flags of clone(2).
-pub fn program(namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), String> {
+pub(super) fn program(namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), String> {
     start(if syscall::effective_uid() == 0 { mounted()? } else { copied()? }, namespaces, terminal)
 }
 
 /// Like [`program`], for a helper that stays outside the container. No program in the container can see such a helper, so its executable
 /// needs no protection.
-pub fn beside() -> Result<(Program, UnixStream), String> {
+pub(super) fn beside() -> Result<(Program, UnixStream), String> {
     let file = File::open("/proc/self/exe").map_err(|error| format!("cannot open the program of this process: {error}"))?;
     start(Arc::new(file.into()), 0, false)
 }

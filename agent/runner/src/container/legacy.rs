@@ -19,7 +19,7 @@ const SIZE: usize = 80;
 
 /// Whether the chain FORWARD drops packets by default and has no exception for us. Any rule of the table that mentions our interfaces
 /// counts as an exception.
-pub fn refuses() -> bool {
+pub(super) fn refuses() -> bool {
     // Check first whether the table exists, because asking for its rules would make the kernel create it.
     let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
     tables.lines().any(|table| table == "filter") && read().is_ok_and(|(information, entries)| drops(&information, &entries) == Some(true))

@@ -37,7 +37,7 @@ const WAITING_MAX: i32 = 256;
 ///
 /// # Errors
 /// As netlink(7).
-pub fn make() -> io::Result<()> {
+pub(crate) fn make() -> io::Result<()> {
     let lead = Rule::new(IPV4).transport_is(6).destination_and_port().among(OPEN).redirect((*SOCKET.ip()).into(), SOCKET.port());
     // Drop connections to link ports that are not open. Otherwise such a connection would reach a program in the container that listens on
     // the same port.
@@ -62,7 +62,7 @@ fn to_links() -> Rule {
 ///
 /// # Errors
 /// The container has ended, or as netlink(7).
-pub fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result<Option<OwnedFd>> {
+pub(crate) fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result<Option<OwnedFd>> {
     in_network_of(pid, || {
         // Create the socket first, so that the rules never redirect connections to a socket that does not exist yet.
         let socket = if listen { Some(listener()?) } else { None };
@@ -88,7 +88,7 @@ fn in_network_of<T: Send>(pid: u32, work: impl FnOnce() -> io::Result<T> + Send)
 ///
 /// # Errors
 /// The process has ended, or this process is not root.
-pub fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
+pub(crate) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
     const BY_FAMILY: u16 = 20;
     const TCP: u8 = 6;
     const LISTEN: u32 = 1 << 10;

@@ -30,10 +30,10 @@ use std::{
 };
 
 /// A subfolder of the task's folder. It holds the container's own copies of files from beside cluster.js.
-pub const COPIES: &str = "copies";
+pub(super) const COPIES: &str = "copies";
 
 /// All mounts of a container, with their sources on the node opened.
-pub struct Opened<'a> {
+pub(super) struct Opened<'a> {
     /// As in the plan: outer folders come first.
     pub mounts: Vec<Open<'a>>,
     volumes: BTreeMap<&'a Source, Volume>,
@@ -43,7 +43,7 @@ pub struct Opened<'a> {
     held: Option<File>,
 }
 
-pub struct Open<'a> {
+pub(super) struct Open<'a> {
     mount: &'a Attached,
     /// `None`: the image's own folder, or a part that [`fill`] has not prepared yet.
     tree: Option<OwnedFd>,
@@ -54,7 +54,7 @@ pub struct Open<'a> {
 
 impl Open<'_> {
     /// Where it will be in the container.
-    pub fn path(&self) -> &str {
+    pub(super) fn path(&self) -> &str {
         &self.mount.path
     }
 }
@@ -71,7 +71,7 @@ struct Volume {
 }
 
 /// The folders that belong to a runner and its daemon. They hold keys, and sockets that give full control of the node.
-pub fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<PathBuf> {
+pub(crate) fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<PathBuf> {
     // On a developer's machine, the folder `.disco` also has the keys of the other nodes and of the administrator.
     let project = folder.ancestors().find(|around| around.ends_with(".disco"));
     // The logs are in the folder with the daemon's data.
@@ -84,7 +84,7 @@ pub fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<PathBuf> {
 }
 
 /// Opens the sources of all mounts. Call it before `pivot_root`. `before`: the files of `Root::before`.
-pub fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -> Result<Opened<'a>, String> {
+pub(super) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -> Result<Opened<'a>, String> {
     let Root { mounts, places, .. } = root;
     // Opening a new volume locks it. The map sorts the volumes, so that all containers take these locks in the same order.
     let firsts: BTreeMap<&Source, &Attached> = mounts.iter().rev().map(|mount| (&mount.source, mount)).collect();
@@ -221,7 +221,7 @@ fn tree(source: &OwnedFd) -> Result<OwnedFd, String> {
 
 /// Fills new volumes, delivers files from beside cluster.js, and lets the container's user `who` use them. Call it after `pivot_root`,
 /// and before any mount is attached.
-pub fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> Result<(), String> {
+pub(super) fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> Result<(), String> {
     let mut held = Vec::new();
     for (source, volume) in std::mem::take(&mut opened.volumes) {
         let mut parts: Vec<_> = opened.mounts.iter_mut().filter(|open| open.mount.source == *source && open.part.is_some()).collect();
@@ -289,7 +289,7 @@ fn may_all(who: &Who, rights: u32, path: &Path) -> io::Result<bool> {
 }
 
 /// Attaches an open mount. Call it after `pivot_root`.
-pub fn attach(open: Open<'_>) -> Result<(), String> {
+pub(super) fn attach(open: Open<'_>) -> Result<(), String> {
     let Attached { path, read_only, .. } = open.mount;
     let Open { tree: Some(tree), hidden, .. } = open else {
         fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
@@ -306,7 +306,7 @@ pub fn attach(open: Open<'_>) -> Result<(), String> {
 }
 
 /// Creates a mount point (a folder or a file), if the image has none at this path.
-pub fn make_place(path: &Path, is_folder: bool) -> Result<(), String> {
+pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), String> {
     if path.exists() {
         return match path.is_dir() == is_folder {
             true => Ok(()),

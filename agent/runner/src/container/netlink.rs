@@ -7,8 +7,8 @@ use std::io::{self, ErrorKind};
 /// missing. `NEW` creates the object, and fails if it exists.
 const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
-pub const CREATE: u16 = 0x400;
-pub const NEW: u16 = 0x600;
+pub(super) const CREATE: u16 = 0x400;
+pub(super) const NEW: u16 = 0x600;
 /// An attribute that contains others.
 const NESTED: u16 = 0x8000;
 /// The message type of an acknowledgement or an error (`NLMSG_ERROR`).
@@ -17,15 +17,15 @@ const HEADER_BYTES: usize = 16;
 
 /// Attributes in the order in which they were added.
 #[derive(Clone, Debug, Default)]
-pub struct Attributes(Vec<u8>);
+pub(super) struct Attributes(Vec<u8>);
 
 impl Attributes {
     /// Starts a list of attributes that is preceded by the fixed-size structure `fixed`.
-    pub fn after(fixed: &[u8]) -> Attributes {
+    pub(super) fn after(fixed: &[u8]) -> Attributes {
         Attributes(fixed.to_vec())
     }
 
-    pub fn with(mut self, kind: u16, value: &[u8]) -> Attributes {
+    pub(super) fn with(mut self, kind: u16, value: &[u8]) -> Attributes {
         let length = u16::try_from(value.len() + 4).expect("attributes are small");
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
@@ -34,23 +34,23 @@ impl Attributes {
         self
     }
 
-    pub fn text(self, kind: u16, value: &str) -> Attributes {
+    pub(super) fn text(self, kind: u16, value: &str) -> Attributes {
         self.with(kind, &[value.as_bytes(), &[0]].concat())
     }
 
     /// Adds a number in network byte order, as nftables expects.
-    pub fn number(self, kind: u16, value: u32) -> Attributes {
+    pub(super) fn number(self, kind: u16, value: u32) -> Attributes {
         self.with(kind, &value.to_be_bytes())
     }
 
-    pub fn nest(self, kind: u16, inner: Attributes) -> Attributes {
+    pub(crate) fn nest(self, kind: u16, inner: Attributes) -> Attributes {
         self.with(kind | NESTED, &inner.0)
     }
 }
 
 /// One request.
 #[derive(Clone, Debug)]
-pub struct Message {
+pub(super) struct Message {
     kind: u16,
     flags: u16,
     attributes: Attributes,
@@ -58,7 +58,7 @@ pub struct Message {
 
 impl Message {
     /// `attributes` must begin with the fixed-size structure for this kind of message.
-    pub fn new(kind: u16, flags: u16, attributes: Attributes) -> Message {
+    pub(super) fn new(kind: u16, flags: u16, attributes: Attributes) -> Message {
         Message { kind, flags, attributes }
     }
 
@@ -77,7 +77,7 @@ impl Message {
 ///
 /// # Errors
 /// The first error that the kernel returns.
-pub fn ask(protocol: Option<Protocol>, messages: &[Message]) -> io::Result<()> {
+pub(super) fn ask(protocol: Option<Protocol>, messages: &[Message]) -> io::Result<()> {
     send(protocol, messages, messages.len())
 }
 
@@ -86,7 +86,7 @@ pub fn ask(protocol: Option<Protocol>, messages: &[Message]) -> io::Result<()> {
 ///
 /// # Errors
 /// As [`ask`].
-pub fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Result<()> {
+pub(crate) fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Result<()> {
     // Ask for only one answer, because many answers could overflow the socket's buffer.
     send(Some(protocol), messages, messages.len() - 2)
 }
@@ -126,7 +126,7 @@ fn send(protocol: Option<Protocol>, messages: &[Message], last: usize) -> io::Re
 ///
 /// # Errors
 /// As netlink(7).
-pub fn list(protocol: Protocol, mut message: Message) -> io::Result<Vec<Vec<u8>>> {
+pub(super) fn list(protocol: Protocol, mut message: Message) -> io::Result<Vec<Vec<u8>>> {
     const ALL: u16 = 0x300;
     const DONE: u16 = 3;
     let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?;
@@ -150,7 +150,7 @@ pub fn list(protocol: Protocol, mut message: Message) -> io::Result<Vec<Vec<u8>>
 }
 
 /// The attributes in an answer: their types and values.
-pub fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
+pub(super) fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
     let mut found = Vec::new();
     while let Some([low, high, first, second]) = bytes.first_chunk() {
         let length = usize::from(u16::from_ne_bytes([*low, *high]));

@@ -27,7 +27,7 @@ const DELIVERED: &str = "user.disco.delivered";
 const LISTING: &str = "listing";
 
 /// What a part needs from the node.
-pub struct OpenPart<'a> {
+pub(crate) struct OpenPart<'a> {
     pub part: &'a Part,
     /// As written in cluster.js.
     pub written: &'a str,
@@ -41,7 +41,7 @@ pub struct OpenPart<'a> {
 }
 
 /// Where the container gets a part.
-pub struct Place<'a> {
+pub(super) struct Place<'a> {
     pub volume: &'a Path,
     pub notes: &'a Path,
     /// The path in the container.
@@ -52,7 +52,7 @@ pub struct Place<'a> {
 
 impl OpenPart<'_> {
     /// Returns a mount of the part, and the changes that were not delivered.
-    pub fn prepare(self, place: &Place) -> io::Result<(OwnedFd, Option<HeldFiles>)> {
+    pub(super) fn prepare(self, place: &Place) -> io::Result<(OwnedFd, Option<HeldFiles>)> {
         let below = Path::new(&self.part.below);
         let to = join(place.volume, below);
         let folder = if self.part.is_file { below.parent().unwrap_or(below) } else { below };
@@ -152,7 +152,7 @@ fn open_inside(volume: &Path, below: &Path) -> io::Result<OwnedFd> {
 }
 
 /// A volume whose files become a folder of another one.
-pub struct OpenMerge {
+pub(crate) struct OpenMerge {
     pub name: String,
     pub files: OwnedFd,
     pub notes: OwnedFd,
@@ -161,7 +161,7 @@ pub struct OpenMerge {
 
 impl OpenMerge {
     /// Copies the files, unless the notes of the other volume say that this has happened.
-    pub fn carry_out(&self, volume: &Path, notes: &Path) -> io::Result<()> {
+    pub(super) fn carry_out(&self, volume: &Path, notes: &Path) -> io::Result<()> {
         let (done, below) = (notes.join(&self.name), Path::new(&self.below));
         if done.exists() {
             return Ok(());

@@ -33,7 +33,7 @@ const NODE: [&str; 2] = ["node", "host-gateway"];
 
 /// Everything that the first process of a container needs to know.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Plan {
+pub(super) struct Plan {
     #[n(0)]
     pub root: Root,
     #[n(1)]
@@ -42,7 +42,7 @@ pub struct Plan {
 
 /// The files, the devices and the network of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Root {
+pub(super) struct Root {
     /// The names of the unpacked layers, the top one first.
     #[n(0)]
     pub layers: Vec<String>,
@@ -83,7 +83,7 @@ pub struct Root {
 
 /// A file whose content comes from the declaration.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub struct GivenFile {
+pub(super) struct GivenFile {
     #[n(0)]
     pub path: String,
     #[cbor(n(1), with = "minicbor::bytes")]
@@ -101,7 +101,7 @@ impl fmt::Debug for GivenFile {
 
 /// Folders on the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Places {
+pub(super) struct Places {
     /// The runner's folder, with all layers.
     #[n(0)]
     pub runner: String,
@@ -117,7 +117,7 @@ pub struct Places {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Network {
+pub(super) enum Network {
     /// The container shares the node's network.
     #[n(0)]
     Node,
@@ -136,7 +136,7 @@ pub enum Network {
 
 /// A program in a container, and its rights.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Process {
+pub(super) struct Process {
     #[n(0)]
     pub command: Vec<String>,
     /// `NAME=value`.
@@ -186,7 +186,7 @@ impl Plan {
     ///
     /// # Errors
     /// The declaration or the image cannot be used. The error is a message for the user.
-    pub fn new(
+    pub(super) fn new(
         image: &ImageConfig,
         order: &TaskOrder,
         secrets: &TaskSecrets,
@@ -257,7 +257,7 @@ impl Plan {
 
     /// Adapts the plan to a node that does not run as root, where a relay passes on the connections. The links then use addresses of the
     /// node.
-    pub fn relay(&mut self, order: &TaskOrder) {
+    pub(super) fn relay(&mut self, order: &TaskOrder) {
         self.root.network = Network::Relayed;
         // `hosts` begins with one entry for each link, in the same order.
         let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
@@ -267,7 +267,7 @@ impl Plan {
     }
 
     /// Replaces the placeholders for the node in `hosts` with `gateway`, the node's address as the container sees it.
-    pub fn name_node(&mut self, gateway: &str) {
+    pub(crate) fn name_node(&mut self, gateway: &str) {
         for (address, _) in self.root.hosts.iter_mut().filter(|(address, _)| NODE.contains(&address.as_str())) {
             *address = gateway.to_owned();
         }
@@ -276,7 +276,7 @@ impl Plan {
 
 impl Process {
     /// Describes an additional program in the same container. `terminal` is the value for the program's variable TERM.
-    pub fn beside(self, command: &[String], terminal: Option<&str>, mark: &str) -> Process {
+    pub(super) fn beside(self, command: &[String], terminal: Option<&str>, mark: &str) -> Process {
         let mut environment = self.environment;
         environment.push(mark.to_owned());
         if let Some(kind) = terminal {
@@ -288,7 +288,7 @@ impl Process {
 }
 
 /// The command for a program of `disco run`: `given` takes the place of the service's command, as with `docker compose run`.
-pub fn single_command(
+pub(crate) fn single_command(
     image: &ImageConfig,
     spec: &ServiceSpec,
     secrets: &TaskSecrets,

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// A folder or file from outside of the image.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Attached {
+pub(super) struct Attached {
     #[n(0)]
     pub source: Source,
     #[n(1)]
@@ -28,7 +28,7 @@ pub struct Attached {
 
 /// What a volume gets.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Content {
+pub(super) enum Content {
     /// A new one gets what the image has at the mount's path.
     #[n(0)]
     Image,
@@ -55,7 +55,7 @@ pub enum Content {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum Source {
+pub(super) enum Source {
     #[n(0)]
     Volume {
         #[n(0)]
@@ -76,7 +76,7 @@ pub enum Source {
 
 /// The ended container whose files go into volumes of this one.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Earlier {
+pub(super) struct Earlier {
     /// Its task's folder.
     #[n(0)]
     pub folder: String,
@@ -89,7 +89,7 @@ pub struct Earlier {
 }
 
 /// Returns all mounts, sorted so that outer folders come before the folders inside them.
-pub fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &TaskOrder) -> Result<Vec<Attached>, String> {
+pub(super) fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &TaskOrder) -> Result<Vec<Attached>, String> {
     let own = |path| Ok(Attached { source: Source::Image, path, read_only: false, content: Content::Nothing, merges: Vec::new() });
     // What the image asks for comes first. If a link makes it the same place as a declared mount, the declared one then covers it.
     let (of_image, declared): (Vec<_>, Vec<_>) = container.mounts.iter().partition(|mount| mount.filling == Some(Filling::OfImage));
@@ -132,7 +132,7 @@ fn below(path: &str) -> Result<String, String> {
 }
 
 /// Checks that a path can be used as a mount point in the container.
-pub fn inside(path: &str) -> Result<String, String> {
+pub(super) fn inside(path: &str) -> Result<String, String> {
     let path = path.trim_end_matches('/');
     if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
         return Err(format!("`{path}` is not a path inside the container: it must begin with `/` and name a folder below it"));

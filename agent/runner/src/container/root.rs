@@ -54,10 +54,10 @@ const HIDDEN: [&str; 12] = [
     "/sys/firmware",
 ];
 /// The folder with a container's own files, in its task's folder.
-pub const UPPER: &str = "upper";
+pub(crate) const UPPER: &str = "upper";
 
 /// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the node except the attached ones.
-pub fn build(root: &Root, process: &Process) -> Result<(), String> {
+pub(super) fn build(root: &Root, process: &Process) -> Result<(), String> {
     let cwd = &process.cwd;
     // Make all mounts private. Otherwise the mounts that this function creates would appear on the node too.
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;

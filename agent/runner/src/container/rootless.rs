@@ -74,7 +74,7 @@ fn try_in(folder: &Path, ids: &Ids) -> Result<(), String> {
 }
 
 /// Tries out the mounts that every container needs. Runs in the namespaces of a new container.
-pub fn attempt(folder: &str) -> Result<(), String> {
+pub(super) fn attempt(folder: &str) -> Result<(), String> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
     let place = format!("{folder}/.try");
     let tried = attempt_in(&place);
@@ -102,7 +102,7 @@ fn attempt_in(place: &str) -> Result<(), String> {
 
 /// Creates the mounts for a container's `/sys` and `/proc`, but does not attach them to a path yet. An ordinary user may do this only while
 /// the file systems of the node are visible, so call it before `pivot_root`.
-pub fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], String> {
+pub(crate) fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], String> {
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     let read_only = if privileged { MountAttrFlags::empty() } else { MountAttrFlags::MOUNT_ATTR_RDONLY };
     // This mount fails if the container uses the node's network, or if something on the node covers a part of /sys. In that case, use the

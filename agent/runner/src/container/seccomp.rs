@@ -102,7 +102,7 @@ const ARCHITECTURE: u32 = 4;
 const FIRST_ARGUMENT: u32 = 16;
 
 /// The filter for a container with these capabilities.
-pub fn filter(capabilities: u64) -> Vec<Instruction> {
+pub(super) fn filter(capabilities: u64) -> Vec<Instruction> {
     let has = |names: &str| names.split(' ').any(|name| bit(name).is_ok_and(|bit| capabilities & bit != 0));
     let refused = REFUSED.iter().chain(&REFUSED_HERE).filter(|(_, _, allow)| !has(allow));
     let (calls, mut calls_32): (Vec<u32>, Vec<u32>) = refused.map(|(call, call_32, _)| (number(*call), *call_32)).unzip();

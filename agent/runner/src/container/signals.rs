@@ -27,7 +27,7 @@ const THREADS_MAX: usize = 64;
 
 /// Returns the signal with which to stop this task. If `asked` is the default (SIGTERM) and the image names its own stop signal, the
 /// image's signal is used.
-pub fn to_end(task: &TaskFile, asked: i32) -> i32 {
+pub(crate) fn to_end(task: &TaskFile, asked: i32) -> i32 {
     let image = task.image.as_ref().filter(|_| asked == SIGTERM).and_then(|image| parse(&image.stop_signal));
     image.and_then(|signal| i32::try_from(signal).ok()).unwrap_or(asked)
 }
@@ -40,7 +40,7 @@ fn parse(text: &str) -> Option<u32> {
 }
 
 /// Whether a process handles this signal, or waits for signals.
-pub fn hears(pid: u32, signal: i32) -> bool {
+pub(crate) fn hears(pid: u32, signal: i32) -> bool {
     // SIGKILL needs no handler, so return `true`, which makes the caller send it to the first process. If we killed the container's other
     // processes before the first process, the first process would briefly keep running without them.
     if signal == libc::SIGKILL {

@@ -17,7 +17,7 @@ use std::{io, net::IpAddr};
 
 /// A port of the node that leads to a port of the container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Door {
+pub(super) struct Door {
     /// The unspecified address (0.0.0.0 or ::) means all addresses of the node.
     pub address: IpAddr,
     pub port: u16,
@@ -35,7 +35,7 @@ fn mark_of(number: u16) -> u32 {
 ///
 /// # Errors
 /// As netlink(7). In that case, no table has been created.
-pub fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
+pub(super) fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
     let outside = name_of(link.number);
     let mut changes = vec![nft::table(nft::DEVICES, name)];
     let destination = |family| Rule::new(family).of_family().destination();
@@ -91,7 +91,7 @@ fn to_container(door: &Door, rule: Rule, number: u16, own: IpAddr) -> Rule {
 
 /// Removes the tables, if they exist. Also removes the kernel's tracking entries for connections through the container's ports. Otherwise
 /// the kernel would send further packets of these connections to an address that no longer exists or now belongs to another container.
-pub fn remove(name: &str, number: u16) {
+pub(super) fn remove(name: &str, number: u16) {
     for family in [nft::IPV4, nft::IPV6, nft::DEVICES] {
         // The kernel refuses this if there is no such table.
         let _ = nft::carry_out(vec![nft::no_table(family, name)]);

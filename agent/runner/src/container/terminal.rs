@@ -22,7 +22,7 @@ use rustix::{
 use std::{convert::Infallible, fs::File, io, process::exit};
 
 /// Makes a terminal for the task's program, and starts the process that reads it.
-pub fn connect(stage: &mut Stage) -> Result<(), String> {
+pub(super) fn connect(stage: &mut Stage) -> Result<(), String> {
     let (ours, theirs) = open().map_err(cannot("make its terminal"))?;
     let (program, control) = helper::beside()?;
     let child = stage.fork_beside(&program, Some(&ours))?;
@@ -50,7 +50,7 @@ fn open() -> io::Result<(File, File)> {
 }
 
 /// Copies standard input, which is the terminal, to standard output, which is the task's log.
-pub fn read() -> Result<Infallible, String> {
+pub(super) fn read() -> Result<Infallible, String> {
     if let Fork::Child = syscall::fork().map_err(cannot("start the reader of its terminal"))? {
         let _ = set_name(c"disco-terminal");
         syscall::give_back_memory();

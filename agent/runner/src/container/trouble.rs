@@ -3,6 +3,6 @@
 use std::{fmt::Display, io};
 
 /// For `map_err`: says what could not be done, and why.
-pub fn cannot<E: Into<io::Error>>(what: impl Display) -> impl FnOnce(E) -> String {
+pub(super) fn cannot<E: Into<io::Error>>(what: impl Display) -> impl FnOnce(E) -> String {
     move |error| format!("cannot {what}: {}", error.into())
 }

@@ -9,7 +9,7 @@ const USERS_BYTES_MAX: u64 = 1 << 20;
 
 /// The user and groups that a container's program runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Who {
+pub(super) struct Who {
     pub uid: u32,
     pub gid: u32,
     /// All groups of the user, including `gid`.
@@ -22,7 +22,7 @@ impl Who {
     ///
     /// # Errors
     /// A message for the user.
-    pub fn of(process: &Process) -> Result<Who, String> {
+    pub(super) fn of(process: &Process) -> Result<Who, String> {
         let read = |path| match plain_file::read(Path::new(path), USERS_BYTES_MAX) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(cannot(format!("read the image's {path}"))(error)),
             read => Ok(String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()),
@@ -36,7 +36,7 @@ impl Who {
     }
 
     /// Whether the user has these rights (4: read, 2: write, 1: enter) for a file with this owner, group and mode.
-    pub fn may(&self, rights: u32, (uid, gid, mode): (u32, u32, u32)) -> bool {
+    pub(super) fn may(&self, rights: u32, (uid, gid, mode): (u32, u32, u32)) -> bool {
         let shift = if uid == self.uid { 6 } else { 3 * u32::from(self.groups.contains(&gid)) };
         self.uid == 0 || mode >> shift & rights == rights
     }
@@ -47,7 +47,7 @@ impl Who {
 ///
 /// # Errors
 /// The files do not contain that name. The error is a message for the user.
-pub fn find(wanted: &str, passwd: &str, group: &str) -> Result<Who, String> {
+pub(super) fn find(wanted: &str, passwd: &str, group: &str) -> Result<Who, String> {
     let (user, named_group) = wanted.split_once(':').map_or((wanted, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };
     // name:password:uid:gid:comment:home:shell (passwd(5))

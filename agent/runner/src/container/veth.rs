@@ -19,12 +19,12 @@ use std::{
 };
 
 /// The address of the node's end of each pair. It is the only address that a container reaches without routing.
-pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
+pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
 /// The possible /16 prefixes of the containers' addresses. Containers get the first prefix that the node does not use itself.
 const RANGES: [[u8; 2]; 4] = [[10, 77], [10, 177], [172, 29], [192, 168]];
 /// The address of a cloud's metadata service, which hands out the machine's credentials. Containers must not reach it.
-pub const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
-pub const METADATA_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+pub(crate) const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
+pub(crate) const METADATA_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 /// As `GATEWAY`, for IPv6.
 const GATEWAY_6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const TRIES: u16 = 256;
@@ -41,7 +41,7 @@ const NAMESPACE_OF_PID: u16 = 19;
 
 /// The node's end of a pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Link {
+pub(super) struct Link {
     pub number: u16,
     /// The address of the container.
     pub address: Ipv4Addr,
@@ -50,14 +50,14 @@ pub struct Link {
 }
 
 /// The name of the node's end.
-pub fn name_of(number: u16) -> String {
+pub(super) fn name_of(number: u16) -> String {
     format!("disco{number:04x}")
 }
 
 impl Link {
     /// Connects the network namespace of process `pid` to that of this process. Uses the interface number `wanted` if it is free.
     /// `host`: the node's address.
-    pub fn connect(pid: u32, wanted: u16, host: IpAddr) -> Result<Link, String> {
+    pub(super) fn connect(pid: u32, wanted: u16, host: IpAddr) -> Result<Link, String> {
         for number in (0..TRIES).map(|more| wanted.wrapping_add(more)).filter(|number| ![0, u16::MAX].contains(number)) {
             match make_pair(pid, number) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
@@ -86,7 +86,7 @@ impl Link {
         Ok(())
     }
 
-    pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
+    pub(super) fn addresses(self) -> impl Iterator<Item = IpAddr> {
         [IpAddr::V4(self.address)].into_iter().chain(self.address_6.map(IpAddr::V6))
     }
 }
@@ -135,7 +135,7 @@ fn leads_out_6(routes: &str) -> bool {
 ///
 /// # Errors
 /// As netlink(7).
-pub fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()> {
+pub(super) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()> {
     let up = |index| Message::new(NEW_LINK, 0, Attributes::after(&interface(index, true)));
     // Bring up `lo`. It is the first interface of a new namespace, so its index is 1.
     ask(None, &[up(1)])?;
@@ -157,7 +157,7 @@ pub fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()> {
 ///
 /// # Errors
 /// As netlink(7).
-pub fn configure_alone(own: Ipv4Addr) -> io::Result<()> {
+pub(crate) fn configure_alone(own: Ipv4Addr) -> io::Result<()> {
     let up = Message::new(NEW_LINK, 0, Attributes::after(&interface(1, true)));
     let everywhere = route(1, Ipv4Addr::UNSPECIFIED.into(), None);
     ask(None, &[up, address(1, own.into()), address(1, GATEWAY.into()), everywhere, refuse(METADATA.into())])

@@ -28,7 +28,7 @@ use std::{
 };
 
 /// The folder with the volumes of the first project, which has no name.
-pub const NO_PROJECT: &str = "_";
+pub(crate) const NO_PROJECT: &str = "_";
 
 /// A volume that has not yet been filled or given its final name.
 pub struct Unfilled {
@@ -58,7 +58,7 @@ pub fn path_of(runner: &Path, cluster: ClusterId, name: &str, number: u64) -> Re
 ///
 /// # Errors
 /// The name is malformed. The error is a message for the user.
-pub fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), String> {
+pub(crate) fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), String> {
     let (project, short) = name.split_once('/').unwrap_or((NO_PROJECT, name));
     if !is_name(project) || !is_name(short) {
         return Err(format!("`{name}` is not a valid volume name"));
@@ -151,7 +151,7 @@ impl Unfilled {
 }
 
 /// Opens the folder in which the node notes what it has brought into a volume from beside cluster.js. No container sees it.
-pub fn open_notes(volumes: &str, project: &str, name: &str) -> Result<OwnedFd, String> {
+pub(crate) fn open_notes(volumes: &str, project: &str, name: &str) -> Result<OwnedFd, String> {
     let path = paths::beside(&Path::new(volumes).join(project).join(name), paths::NOTES);
     let opened = fs::create_dir_all(&path).and_then(|()| fs::File::open(&path));
     opened.map(OwnedFd::from).map_err(cannot(format!("open {}", path.display())))

@@ -17,7 +17,7 @@ const COUNT_FOR: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// Nothing is at its path. The message is meant for the user. The path comes last, because the status shortens long messages.
-pub async fn check_present(name: String, path: PathBuf) -> Result<(), String> {
+pub(crate) async fn check_present(name: String, path: PathBuf) -> Result<(), String> {
     helpers::unblock(move || match fs::symlink_metadata(&path) {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(

@@ -13,6 +13,9 @@ mod resize;
 pub mod sized;
 mod tool;
 
-pub use look::{check_present, look};
-pub use paths::{COPY_LOCK, LOST, beside, delete};
-pub use resize::{is_awaited, prepare};
+pub(crate) use look::check_present;
+pub use look::look;
+pub(crate) use paths::COPY_LOCK;
+pub use paths::{LOST, beside, delete};
+pub(crate) use resize::is_awaited;
+pub use resize::prepare;

@@ -8,11 +8,11 @@ use std::{
 };
 
 /// Extension of the lock file that a process holds while it copies the volume.
-pub const COPY_LOCK: &str = "lock";
+pub(crate) const COPY_LOCK: &str = "lock";
 /// Extension of the list of the files that a restore from a damaged copy has left out.
 pub const LOST: &str = "lost";
 /// Extension of the folder in which the node notes what it has brought into the volume from beside cluster.js.
-pub const NOTES: &str = "notes";
+pub(crate) const NOTES: &str = "notes";
 /// Extension of the file that the runner locks while it checks or changes the volume's size.
 pub(super) const SIZE_LOCK: &str = "size-lock";
 /// Extension of the second copy that exists while a volume is created or resized. The new volume is written under this name. After the two

@@ -58,7 +58,7 @@ pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u
 
 /// Whether a task is waiting for this lock. A process holds the lock while it copies the volume (see [`COPY_LOCK`]). A waiting task makes
 /// the lock file non-empty, to ask that process to stop.
-pub fn is_awaited(copy_lock: &File) -> bool {
+pub(crate) fn is_awaited(copy_lock: &File) -> bool {
     copy_lock.metadata().is_ok_and(|about| about.len() > 0)
 }
 

@@ -121,7 +121,7 @@ fn device_for(path: &Path) -> io::Result<File> {
 }
 
 /// Whether the volume has a file system of its own, which a process must mount: it has a size or a disk.
-pub fn needs_mount(path: &Path) -> bool {
+pub(crate) fn needs_mount(path: &Path) -> bool {
     path.is_file() || path.is_symlink()
 }
 

@@ -7,13 +7,13 @@ use std::{
 };
 
 /// The path through which a program can reopen its standard input.
-pub const INPUT: &str = "/proc/self/fd/0";
+pub(super) const INPUT: &str = "/proc/self/fd/0";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// How many bytes of a program's stderr are included in an error message.
 const SAID_BYTES_MAX: u64 = 300;
 
 /// `line`: a program and its arguments, with spaces between them.
-pub fn command(line: &str) -> Command {
+pub(super) fn command(line: &str) -> Command {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap_or_default());
     command.args(words).env_clear().env("PATH", PATH);
@@ -25,7 +25,7 @@ pub fn command(line: &str) -> Command {
 ///
 /// # Errors
 /// The program is missing, or its exit code is greater than the argument `fine`. The message is meant for the user.
-pub fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
+pub(super) fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
     code(command, input, fine).map(drop)
 }
 
@@ -33,7 +33,7 @@ pub fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
 ///
 /// # Errors
 /// As [`run`].
-pub fn code(mut command: Command, input: &File, fine: i32) -> io::Result<i32> {
+pub(super) fn code(mut command: Command, input: &File, fine: i32) -> io::Result<i32> {
     let name = command.get_program().display().to_string();
     let started = command.stdin(input.try_clone()?).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     let mut child = started.map_err(|error| match error.kind() {
@@ -57,7 +57,7 @@ pub fn code(mut command: Command, input: &File, fine: i32) -> io::Result<i32> {
 ///
 /// # Errors
 /// As [`run`], or e2fsck could not repair all errors.
-pub fn check(input: &File, flags: &str) -> io::Result<()> {
+pub(super) fn check(input: &File, flags: &str) -> io::Result<()> {
     // An exit code of up to 3 means that no uncorrected errors remain (e2fsck(8)).
     run(command(&format!("e2fsck {flags} {INPUT}")), input, 3)
 }

@@ -44,7 +44,7 @@ use disco_model::{
 };
 
 /// The state that all native functions share. There is one per process, and it is stored in Boa's context, where each function looks it up.
-pub struct Bridge {
+pub(super) struct Bridge {
     pub jobs: Rc<Jobs>,
     pub line: Line,
     pub mode: Cell<Mode>,
@@ -66,7 +66,14 @@ struct Request {
 }
 
 impl Bridge {
-    pub fn new(jobs: Rc<Jobs>, line: Line, events: Sender<Event>, home: Option<Home>, commands_max: usize, rehearsal: bool) -> Bridge {
+    pub(super) fn new(
+        jobs: Rc<Jobs>,
+        line: Line,
+        events: Sender<Event>,
+        home: Option<Home>,
+        commands_max: usize,
+        rehearsal: bool,
+    ) -> Bridge {
         Bridge {
             jobs,
             line,
@@ -84,12 +91,12 @@ impl Bridge {
     }
 
     /// Whether the script is waiting for an answer from the host, or for the result of a `fetch` or `run`.
-    pub fn waits_for_requests(&self) -> bool {
+    pub(crate) fn waits_for_requests(&self) -> bool {
         !self.requests.borrow().is_empty()
     }
 
     /// Resolves or rejects the promise of request `id`. Does nothing if the request was forgotten meanwhile.
-    pub fn settle(&self, id: u64, result: Result<Value, String>, context: &mut Context) -> JsResult<()> {
+    pub(super) fn settle(&self, id: u64, result: Result<Value, String>, context: &mut Context) -> JsResult<()> {
         let Some(Request { resolvers, .. }) = self.requests.borrow_mut().remove(&id) else { return Ok(()) };
         let (function, value) = match result {
             Ok(value) => (resolvers.resolve, JsValue::from_json(&value, context)?),
@@ -99,11 +106,11 @@ impl Bridge {
     }
 
     /// Forgets all open requests, so that `settle` ignores later answers to them.
-    pub fn forget_requests(&self) {
+    pub(crate) fn forget_requests(&self) {
         self.requests.take();
     }
 
-    pub fn show(&self, lines: console::Lines) {
+    pub(super) fn show(&self, lines: console::Lines) {
         for (level, text) in lines {
             self.line.send(&ToHost::Console { level: level.to_owned(), text });
         }
@@ -134,7 +141,7 @@ fn bridge(context: &Context) -> Rc<Bridge> {
 }
 
 /// Creates the object `native` for `prelude.js`.
-pub fn native(context: &mut Context) -> JsResult<JsObject> {
+pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
     let native = JsObject::with_object_proto(context.intrinsics());
     let functions: [(&str, Native); 14] = [
         ("host", host),
@@ -322,7 +329,7 @@ fn json(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<Value
 
 /// # Errors
 /// The value is nested deeper than [`SCRIPT_VALUE_DEPTH_MAX`].
-pub fn check_depth(value: &Value, depth: usize) -> Result<(), String> {
+pub(crate) fn check_depth(value: &Value, depth: usize) -> Result<(), String> {
     if depth > SCRIPT_VALUE_DEPTH_MAX {
         return Err(format!("a value is nested deeper than {SCRIPT_VALUE_DEPTH_MAX} levels"));
     }

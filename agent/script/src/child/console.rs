@@ -13,7 +13,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 
 /// The output of one run.
 #[derive(Debug, Default)]
-pub struct Console {
+pub(super) struct Console {
     window_start: Option<Instant>,
     in_window: usize,
     dropped: u64,
@@ -22,10 +22,10 @@ pub struct Console {
 }
 
 /// Lines to print, in order.
-pub type Lines = Vec<(&'static str, String)>;
+pub(super) type Lines = Vec<(&'static str, String)>;
 
 impl Console {
-    pub fn handle_line(&mut self, level: &'static str, mut text: String, now: Instant) -> Lines {
+    pub(crate) fn handle_line(&mut self, level: &'static str, mut text: String, now: Instant) -> Lines {
         let mut lines = Lines::new();
         if self.window_end().is_none_or(|end| now >= end) {
             if !self.full {
@@ -55,16 +55,16 @@ impl Console {
     }
 
     /// The time at which `handle_tick` will have a line to print.
-    pub fn poll_deadline(&self) -> Option<Instant> {
+    pub(super) fn poll_deadline(&self) -> Option<Instant> {
         if self.dropped > 0 && !self.full { self.window_end() } else { None }
     }
 
-    pub fn handle_tick(&mut self, now: Instant) -> Lines {
+    pub(crate) fn handle_tick(&mut self, now: Instant) -> Lines {
         if self.poll_deadline().is_some_and(|at| now >= at) { self.take_dropped() } else { Lines::new() }
     }
 
     /// Ends this run; the next one starts with fresh limits.
-    pub fn finish(&mut self) -> Lines {
+    pub(super) fn finish(&mut self) -> Lines {
         let last = self.take_dropped();
         *self = Console::default();
         last
@@ -84,7 +84,7 @@ impl Console {
 }
 
 /// If the text is longer than `bytes_max` bytes, cuts it to at most that length and appends `…`.
-pub fn truncate(text: &mut String, bytes_max: usize) {
+pub(super) fn truncate(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         let mut end = bytes_max;
         while !text.is_char_boundary(end) {

@@ -31,7 +31,7 @@ use disco_model::limits::SCRIPT_PRINTED_BYTES_MAX;
 
 const PRELUDE: &str = include_str!("prelude.js");
 
-pub struct Engine {
+pub(super) struct Engine {
     context: Context,
     bridge: Rc<Bridge>,
     loader: Rc<Loader>,
@@ -52,7 +52,7 @@ struct Prelude {
 }
 
 /// The state of a load or a call.
-pub enum Progress {
+pub(super) enum Progress {
     Running,
     Returned(JsValue),
     Failed(Trouble),
@@ -61,7 +61,7 @@ pub enum Progress {
 impl Engine {
     /// # Errors
     /// `prelude.js` has a bug (which the tests should catch).
-    pub fn new(bridge: Rc<Bridge>, modules: Modules) -> JsResult<Engine> {
+    pub(super) fn new(bridge: Rc<Bridge>, modules: Modules) -> JsResult<Engine> {
         let loader = Rc::new(Loader::new(modules));
         let mut context = ContextBuilder::new()
             .job_executor(Rc::clone(&bridge.jobs))
@@ -97,7 +97,7 @@ impl Engine {
     ///
     /// # Errors
     /// The file cannot be read or parsed, or a timer's function has thrown an exception.
-    pub fn load(&mut self, file: &str) -> Result<JsPromise, Trouble> {
+    pub(super) fn load(&mut self, file: &str) -> Result<JsPromise, Trouble> {
         let module = self.loader.load(file, &mut self.context).map_err(|e| describe(e, &mut self.context))?;
         let promise = module.load_link_evaluate(&mut self.context);
         self.exports = None;
@@ -114,7 +114,7 @@ impl Engine {
     ///
     /// # Errors
     /// The exported `project` is not a string, or does not name the project to which cluster.js was applied.
-    pub fn check_project(&mut self) -> Result<(), Trouble> {
+    pub(crate) fn check_project(&mut self) -> Result<(), Trouble> {
         let (Some(home), Some(exports)) = (self.bridge.home.clone(), &self.exports) else { return Ok(()) };
         let exported = exports.get(js_string!("project"), &mut self.context).map_err(|e| describe(e, &mut self.context))?;
         let exported = match exported.as_string() {
@@ -131,7 +131,7 @@ impl Engine {
     }
 
     /// Names of the exported functions of the loaded module.
-    pub fn hooks(&mut self) -> Vec<String> {
+    pub(super) fn hooks(&mut self) -> Vec<String> {
         let Some(exports) = self.exports.clone() else { return Vec::new() };
         let keys = exports.own_property_keys(&mut self.context).unwrap_or_default();
         let mut is_function = |key: &PropertyKey| exports.get(key.clone(), &mut self.context).is_ok_and(|v| v.is_callable());
@@ -143,7 +143,7 @@ impl Engine {
     /// # Errors
     /// A required function is missing, there is no cluster to pass, the expression cannot be parsed, or a function that is not `async` has
     /// thrown an exception.
-    pub fn call(&mut self, target: &Target, args: Vec<Arg>, mode: Mode) -> Result<JsPromise, Trouble> {
+    pub(super) fn call(&mut self, target: &Target, args: Vec<Arg>, mode: Mode) -> Result<JsPromise, Trouble> {
         let function = match target {
             Target::Hook(name) => match self.exported(name)? {
                 None if name == "init" && self.is_further_project() => return self.known_cluster(),
@@ -234,7 +234,7 @@ impl Engine {
 
     /// Runs everything that can run now, then reports the state of `own`, the promise of the current load or call. Also reports `Failed` if
     /// another promise was rejected and has no handler.
-    pub fn progress(&mut self, own: &JsPromise) -> Progress {
+    pub(super) fn progress(&mut self, own: &JsPromise) -> Progress {
         if let Err(trouble) = self.run_jobs() {
             return Progress::Failed(trouble);
         }
@@ -255,7 +255,7 @@ impl Engine {
     ///
     /// # Errors
     /// init() returned something other than a cluster, or the value cannot be written as JSON.
-    pub fn result(&mut self, target: &Target, value: JsValue, mode: Mode) -> Result<Value, Trouble> {
+    pub(super) fn result(&mut self, target: &Target, value: JsValue, mode: Mode) -> Result<Value, Trouble> {
         let is_init = matches!(target, Target::Hook(name) if name == "init");
         let encoder = match target {
             Target::Hook(_) if is_init => &self.prelude.options_of,
@@ -286,7 +286,7 @@ impl Engine {
     }
 
     /// Resolves or rejects the promise of request `id`.
-    pub fn settle(&mut self, id: u64, result: Result<Value, String>) -> Result<(), Trouble> {
+    pub(super) fn settle(&mut self, id: u64, result: Result<Value, String>) -> Result<(), Trouble> {
         let bridge = Rc::clone(&self.bridge);
         bridge.settle(id, result, &mut self.context).map_err(|e| describe(e, &mut self.context))
     }

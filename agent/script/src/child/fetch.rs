@@ -18,7 +18,7 @@ struct Request {
 }
 
 /// Starts the request that `prelude.js` described. `done` is called with `{ status, body }`, or with the reason why the request failed.
-pub fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
+pub(super) fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
     let spare = done.clone();
     let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
         let (url, result) = match serde_json::from_value::<Request>(request) {

@@ -34,7 +34,7 @@ use disco_model::limits::SCRIPT_TIMERS_MAX;
 const REJECTIONS_KEPT: usize = 64;
 
 #[derive(Default)]
-pub struct Jobs {
+pub(super) struct Jobs {
     reactions: RefCell<VecDeque<PromiseJob>>,
     generic: RefCell<VecDeque<GenericJob>>,
     loads: RefCell<VecDeque<NativeAsyncJob>>,
@@ -67,7 +67,7 @@ impl Jobs {
     ///
     /// # Errors
     /// A timer's callback threw an exception. The script cannot catch such an exception outside the callback.
-    pub fn run(&self, context: &mut Context) -> JsResult<()> {
+    pub(super) fn run(&self, context: &mut Context) -> JsResult<()> {
         loop {
             self.run_ready(context)?;
             let Some(due) = self.take_due() else { return Ok(()) };
@@ -105,7 +105,7 @@ impl Jobs {
     ///
     /// # Errors
     /// A `RangeError` if too many timers are pending.
-    pub fn set_timer(&self, body: JsFunction, delay: Duration, now: Instant) -> JsResult<u32> {
+    pub(crate) fn set_timer(&self, body: JsFunction, delay: Duration, now: Instant) -> JsResult<u32> {
         let mut timers = self.timers.borrow_mut();
         if timers.len() == SCRIPT_TIMERS_MAX {
             return Err(JsNativeError::range().with_message(format!("more than {SCRIPT_TIMERS_MAX} timers are pending")).into());
@@ -116,11 +116,11 @@ impl Jobs {
         Ok(id)
     }
 
-    pub fn clear_timer(&self, id: u32) {
+    pub(crate) fn clear_timer(&self, id: u32) {
         self.timers.borrow_mut().retain(|(_, known), _| *known != id);
     }
 
-    pub fn poll_deadline(&self) -> Option<Instant> {
+    pub(super) fn poll_deadline(&self) -> Option<Instant> {
         self.timers.borrow().keys().next().map(|(at, _)| *at)
     }
 
@@ -134,7 +134,7 @@ impl Jobs {
 
     /// If a promise was rejected and has no handler, returns the rejection reason. Call this only when no pending job could still add a
     /// handler. Skips the promise `own`, because the caller checks it.
-    pub fn take_unhandled(&self, own: Option<&JsPromise>) -> Option<JsValue> {
+    pub(crate) fn take_unhandled(&self, own: Option<&JsPromise>) -> Option<JsValue> {
         self.rejections.take().into_iter().map(JsObject::upcast).find_map(|object| {
             let promise = JsPromise::from_object(object).ok()?;
             if own.is_some_and(|own| JsObject::equals(own, &promise)) {
@@ -148,7 +148,7 @@ impl Jobs {
     }
 
     /// Deletes all jobs. Called when a load or a call has ended, so that none of its jobs runs during the next one.
-    pub fn clear(&self) {
+    pub(super) fn clear(&self) {
         self.reactions.take();
         self.generic.take();
         self.loads.take();
@@ -168,7 +168,7 @@ fn poll_load(job: NativeAsyncJob, context: &mut Context) -> JsResult<()> {
 }
 
 /// Tells [`Jobs`] about rejected promises. If a handler is added later, the promise is removed from the list of rejections.
-pub struct Hooks(pub Rc<Jobs>);
+pub(crate) struct Hooks(pub Rc<Jobs>);
 
 impl HostHooks for Hooks {
     fn promise_rejection_tracker(&self, promise: &JsObject<Promise>, operation: OperationType, _: &mut Context) {

@@ -9,7 +9,7 @@ type Job = Box<dyn FnOnce()>;
 
 /// Starts up to `max` jobs at once. The caller must call `handle_finished` when a job has finished. The queue needs no limit of its own,
 /// because each job belongs to a request of the script, and `Bridge` limits the number of open requests.
-pub struct Lane {
+pub(super) struct Lane {
     max: usize,
     running: Cell<usize>,
     waiting: RefCell<VecDeque<Job>>,
@@ -17,11 +17,11 @@ pub struct Lane {
 
 impl Lane {
     /// With `max` 0, one job runs at a time.
-    pub fn new(max: usize) -> Lane {
+    pub(super) fn new(max: usize) -> Lane {
         Lane { max: max.max(1), running: Cell::new(0), waiting: RefCell::default() }
     }
 
-    pub fn start(&self, job: Job) {
+    pub(super) fn start(&self, job: Job) {
         if self.running.get() == self.max {
             self.waiting.borrow_mut().push_back(job);
         } else {
@@ -30,7 +30,7 @@ impl Lane {
         }
     }
 
-    pub fn handle_finished(&self) {
+    pub(crate) fn handle_finished(&self) {
         let next = self.waiting.borrow_mut().pop_front();
         match next {
             Some(job) => job(),
@@ -39,7 +39,7 @@ impl Lane {
     }
 
     /// Drops the jobs that have not started.
-    pub fn clear(&self) {
+    pub(super) fn clear(&self) {
         self.waiting.take();
     }
 }

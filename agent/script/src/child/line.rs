@@ -12,7 +12,7 @@ use crate::{
 use disco_os::process::end_session;
 
 /// An event that lets the script continue.
-pub enum Event {
+pub(super) enum Event {
     Frame(ToChild),
     Fetched { id: u64, result: Result<Value, String> },
     Ran { id: u64, result: Result<Value, String> },
@@ -20,21 +20,21 @@ pub enum Event {
 
 /// The stack size of all threads except the main thread. It is enough for a TLS connection, but small compared with the process's memory
 /// limit.
-pub const THREAD_STACK_BYTES: usize = 512 * 1024;
+pub(crate) const THREAD_STACK_BYTES: usize = 512 * 1024;
 
 /// The socket to the host, and whether the host currently believes that the script is running.
-pub struct Line {
+pub(super) struct Line {
     socket: UnixStream,
     busy: Cell<bool>,
 }
 
 impl Line {
-    pub fn new(socket: UnixStream) -> Line {
+    pub(super) fn new(socket: UnixStream) -> Line {
         Line { socket, busy: Cell::new(true) }
     }
 
     /// Sends a frame that is known to be within the size limit. If the host is gone, ends this process, because nothing is left to do.
-    pub fn send(&self, frame: &ToHost) {
+    pub(super) fn send(&self, frame: &ToHost) {
         if self.try_send(frame).is_err() {
             end_all();
         }
@@ -42,7 +42,7 @@ impl Line {
 
     /// # Errors
     /// The frame is too large.
-    pub fn try_send(&self, frame: &ToHost) -> io::Result<()> {
+    pub(super) fn try_send(&self, frame: &ToHost) -> io::Result<()> {
         let bytes = frame::encode(frame)?;
         if io::Write::write_all(&mut &self.socket, &bytes).is_err() {
             end_all();
@@ -50,16 +50,16 @@ impl Line {
         Ok(())
     }
 
-    pub fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         self.busy.get()
     }
 
     /// Like `set_busy`, but sends no frame, because the host already knows the new state.
-    pub fn note_busy(&self, busy: bool) {
+    pub(crate) fn note_busy(&self, busy: bool) {
         self.busy.set(busy);
     }
 
-    pub fn set_busy(&self, busy: bool) {
+    pub(crate) fn set_busy(&self, busy: bool) {
         if self.busy.replace(busy) != busy {
             self.send(if busy { &ToHost::Busy } else { &ToHost::Waiting });
         }
@@ -67,7 +67,7 @@ impl Line {
 }
 
 /// Ends this process and the programs that it started.
-pub fn end_all() -> ! {
+pub(super) fn end_all() -> ! {
     end_session(process::id());
     process::exit(0)
 }

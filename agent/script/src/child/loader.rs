@@ -19,14 +19,14 @@ use crate::{
 };
 use disco_model::limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX};
 
-pub struct Loader {
+pub(super) struct Loader {
     source: Modules,
     loaded: RefCell<BTreeMap<String, Module>>,
     bytes: Cell<usize>,
 }
 
 impl Loader {
-    pub fn new(source: Modules) -> Loader {
+    pub(super) fn new(source: Modules) -> Loader {
         Loader { source, loaded: RefCell::default(), bytes: Cell::new(0) }
     }
 
@@ -34,7 +34,7 @@ impl Loader {
     ///
     /// # Errors
     /// One of the object's getters threw an exception.
-    pub fn register(&self, name: &str, exports: &JsObject, context: &mut Context) -> JsResult<()> {
+    pub(super) fn register(&self, name: &str, exports: &JsObject, context: &mut Context) -> JsResult<()> {
         let keys = exports.own_property_keys(context)?;
         let names: Vec<JsString> = keys.iter().map(|key| JsString::from(key.to_string().as_str())).collect();
         let steps = SyntheticModuleInitializer::from_copy_closure_with_captures(
@@ -57,7 +57,7 @@ impl Loader {
     /// # Errors
     /// A `TypeError` if the file cannot be read; the message names the file and the reason. A `SyntaxError` if it cannot be parsed; the
     /// message begins with the location.
-    pub fn load(&self, name: &str, context: &mut Context) -> JsResult<Module> {
+    pub(super) fn load(&self, name: &str, context: &mut Context) -> JsResult<Module> {
         if let Some(module) = self.loaded.borrow().get(name) {
             return Ok(module.clone());
         }
@@ -70,7 +70,7 @@ impl Loader {
 
     /// Searches module `name` for `word` as a whole word, starting at the line and column `from`. Returns the line and column of the first
     /// match, both counted from 1.
-    pub fn find(&self, name: &str, word: &str, from: (usize, usize)) -> Option<(usize, usize)> {
+    pub(super) fn find(&self, name: &str, word: &str, from: (usize, usize)) -> Option<(usize, usize)> {
         let text = self.text(name).ok()?;
         let is_part = |c: char| c.is_alphanumeric() || c == '_' || c == '$' || c == '.';
         for (number, line) in (1..).zip(text.lines()).skip_while(|(number, _)| *number < from.0) {

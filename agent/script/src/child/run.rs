@@ -45,7 +45,7 @@ struct Request {
 }
 
 /// Starts the program that `prelude.js` described. `done` gets `{ status, signal, stdout, stderr }`, or the reason why there is no result.
-pub fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
+pub(super) fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
     let request: Request = match serde_json::from_value(request) {
         Ok(request) => request,
         Err(e) => return done(Err(format!("run(): {e}"))),

@@ -5,29 +5,29 @@ use boa_engine::{Context, JsError, JsObject, js_string};
 use super::{console, loader::Loader};
 
 /// The file name of `prelude.js` in stack traces. We use it to tell the prelude's lines from the user's.
-pub const PRELUDE_NAME: &str = "disco:prelude";
+pub(crate) const PRELUDE_NAME: &str = "disco:prelude";
 /// The file name of an expression that `disco eval` runs.
-pub const EXPRESSION_NAME: &str = "disco:eval";
+pub(crate) const EXPRESSION_NAME: &str = "disco:eval";
 /// A thrown string may be megabytes long; show only this much of it.
 const MESSAGE_BYTES_MAX: usize = 4096;
 const STACK_LINES_SHOWN: usize = 12;
 
 /// The part of an exception that the user sees.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trouble {
+pub(super) struct Trouble {
     pub message: String,
     /// The stack lines that refer to the user's own files, innermost first; may be empty.
     pub stack: String,
 }
 
 impl Trouble {
-    pub fn new(message: impl Into<String>) -> Trouble {
+    pub(super) fn new(message: impl Into<String>) -> Trouble {
         Trouble { message: message.into(), stack: String::new() }
     }
 }
 
 /// The message, like `TypeError: x is not a function`, and the stack lines that refer to the user's own files.
-pub fn describe(error: JsError, context: &mut Context) -> Trouble {
+pub(super) fn describe(error: JsError, context: &mut Context) -> Trouble {
     let value = match error.into_opaque(context) {
         Ok(value) => value,
         // An error of the engine itself, such as the recursion limit, cannot become a JavaScript value. Its text already includes the
@@ -105,7 +105,7 @@ fn without_name(line: &str) -> String {
     }
 }
 
-pub fn shortened(mut text: String) -> String {
+pub(super) fn shortened(mut text: String) -> String {
     console::truncate(&mut text, MESSAGE_BYTES_MAX);
     text
 }

@@ -17,7 +17,7 @@ const STARVED_FACTOR: u32 = 6;
 
 /// Time limits of one load or hook.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub(super) struct Bounds {
     /// How much CPU time the script may use without a pause.
     pub busy: Duration,
     /// How much CPU time the script may use in total.
@@ -30,7 +30,7 @@ pub struct Bounds {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub(super) enum Verdict {
     Hung,
     Greedy,
     TooLong,
@@ -62,14 +62,14 @@ impl Watch {
 
 /// A measurement of the executor at one moment.
 #[derive(Clone, Copy, Debug)]
-pub struct Look {
+pub(super) struct Look {
     pub now: Instant,
     /// The CPU time that the process has used since it started.
     pub cpu: Duration,
 }
 
 #[derive(Clone, Debug)]
-pub struct Clock {
+pub(super) struct Clock {
     bounds: Bounds,
     /// When the script last started or resumed running; `None` while the script waits.
     turn: Option<Look>,
@@ -81,18 +81,18 @@ pub struct Clock {
 
 impl Clock {
     /// Creates a clock for a script that is currently running.
-    pub fn new(bounds: Bounds, look: Look) -> Clock {
+    pub(super) fn new(bounds: Bounds, look: Look) -> Clock {
         let whole = Watch { spent: Duration::ZERO, since: Some(look.now) };
         Clock { bounds, turn: Some(look), spent: Duration::ZERO, last: look, whole }
     }
 
     /// Call this when the script reports that it is running, or when the host has sent it a message that wakes it.
-    pub fn handle_busy(&mut self, look: Look) {
+    pub(crate) fn handle_busy(&mut self, look: Look) {
         self.last = look;
         self.turn.get_or_insert(look);
     }
 
-    pub fn handle_waiting(&mut self, look: Look) {
+    pub(crate) fn handle_waiting(&mut self, look: Look) {
         self.last = look;
         if let Some(turn) = self.turn.take() {
             self.spent += look.cpu.saturating_sub(turn.cpu);
@@ -100,20 +100,20 @@ impl Clock {
     }
 
     /// `asked`: whether the script is waiting for an answer from the host.
-    pub fn handle_asked(&mut self, asked: bool, now: Instant) {
+    pub(crate) fn handle_asked(&mut self, asked: bool, now: Instant) {
         if asked && !self.bounds.asking_counts { self.whole.stop(now) } else { self.whole.start(now) }
     }
 
     /// Whether a limit is really exceeded. Reaching the deadline does not prove this, because the script may have used less CPU time than
     /// the wall time that has passed.
-    pub fn is_over(&mut self, look: Look) -> bool {
+    pub(super) fn is_over(&mut self, look: Look) -> bool {
         self.last = look;
         self.poll_deadline().is_some_and(|(at, _)| at <= look.now)
     }
 
     /// The earliest time at which the script can exceed a limit, and which limit that is. This assumes that the script has a processor to
     /// itself from now on.
-    pub fn poll_deadline(&self) -> Option<(Instant, Verdict)> {
+    pub(super) fn poll_deadline(&self) -> Option<(Instant, Verdict)> {
         let Look { now, cpu } = self.last;
         let running = self.turn.map(|turn| {
             let so_far = cpu.saturating_sub(turn.cpu);

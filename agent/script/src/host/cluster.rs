@@ -22,7 +22,7 @@ use crate::{
 };
 use disco_model::script::RegistrationKind;
 
-pub const FILE: &str = "cluster.js";
+pub(super) const FILE: &str = "cluster.js";
 
 impl ScriptHost {
     /// Creates a host for cluster.js. Starts no process yet.

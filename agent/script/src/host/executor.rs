@@ -36,7 +36,7 @@ const STDERR_BYTES_MAX: usize = 4096;
 /// What the executor has done so far. If a caller drops a call before it is done, the state stays `Working`, and the executor cannot be
 /// used any more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub(super) enum State {
     /// No module is loaded yet.
     Fresh,
     Loaded,
@@ -48,7 +48,7 @@ pub enum State {
 }
 
 /// The process and the socket to it.
-pub struct Executor {
+pub(super) struct Executor {
     child: Child,
     /// The exit status, once we have reaped the process.
     ended: Option<ExitStatus>,
@@ -58,7 +58,7 @@ pub struct Executor {
 }
 
 /// Why the executor must be killed and reaped.
-pub enum Ended {
+pub(super) enum Ended {
     Gone,
     Bound(Verdict),
     Talk(io::Error),
@@ -84,7 +84,7 @@ type Operation<'a> = (u64, Pin<Box<dyn Future<Output = Result<Value, String>> + 
 impl Executor {
     /// # Errors
     /// The script's folder does not exist, or the process cannot be started.
-    pub fn spawn(options: &ScriptOptions) -> io::Result<Executor> {
+    pub(super) fn spawn(options: &ScriptOptions) -> io::Result<Executor> {
         let (own_end, child_end) = UnixStream::pair()?;
         let mut command = Command::new(&options.exe);
         command.arg("__script").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -107,12 +107,12 @@ impl Executor {
         Ok(Executor { child: command.spawn()?, ended: None, socket, decoder: Decoder::default(), state: State::Fresh })
     }
 
-    pub fn pid(&self) -> u32 {
+    pub(super) fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// The current time, and the CPU time used so far.
-    pub fn look(&self) -> Look {
+    pub(super) fn look(&self) -> Look {
         Look { now: Instant::now(), cpu: syscall::processor_time(self.pid()).unwrap_or_default() }
     }
 
@@ -120,7 +120,7 @@ impl Executor {
     ///
     /// # Errors
     /// The executor died, or took longer than `START_MAX`.
-    pub async fn handshake(&mut self, start: &ToChild) -> io::Result<()> {
+    pub(super) async fn handshake(&mut self, start: &ToChild) -> io::Result<()> {
         let hello = async {
             self.send(start).await?;
             match self.next_frame().await? {
@@ -136,7 +136,7 @@ impl Executor {
     }
 
     /// Resolves when the executor has closed its end of the socket.
-    pub async fn gone(&mut self) {
+    pub(super) async fn gone(&mut self) {
         while self.next_frame().await.is_ok_and(|frame| frame.is_some()) {}
     }
 
@@ -144,7 +144,7 @@ impl Executor {
     ///
     /// # Errors
     /// The executor cannot be used any more: it must be killed and reaped.
-    pub async fn serve<'a>(&mut self, request: &ToChild, clock: &mut Clock, ops: &'a dyn HostOps) -> Result<ToHost, Ended> {
+    pub(super) async fn serve<'a>(&mut self, request: &ToChild, clock: &mut Clock, ops: &'a dyn HostOps) -> Result<ToHost, Ended> {
         let mut operations: Vec<Operation<'a>> = Vec::new();
         self.send_in_time(request).await?;
         loop {
@@ -220,7 +220,7 @@ impl Executor {
     }
 
     /// Kills the whole session. Returns the executor's exit status and the end of its output on stderr.
-    pub fn reap(mut self) -> (ExitStatus, String) {
+    pub(super) fn reap(mut self) -> (ExitStatus, String) {
         let status = self.end();
         let mut words = Vec::new();
         if let Some(mut stderr) = self.child.stderr.take() {

@@ -40,7 +40,7 @@ impl ScriptOptions {
     }
 
     /// This process's own binary, even after an upgrade has replaced the file.
-    pub fn this_binary() -> PathBuf {
+    pub(crate) fn this_binary() -> PathBuf {
         PathBuf::from("/proc/self/exe")
     }
 }

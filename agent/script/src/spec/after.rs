@@ -4,7 +4,7 @@ use super::fields::{Fields, cut, one_of, shown};
 use disco_model::{health::Milestone, service::ServiceSpec};
 use serde_json::Value;
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(value) = fields.get("after") else { return Ok(()) };
     let Value::Object(entries) = value else {
         return Err(format!("`after` must be an object like {{ db: \"healthy\" }}, not {}", shown(value)));

@@ -20,7 +20,7 @@ const KEY: &str = "s3";
 ///
 /// # Errors
 /// A sentence that names the option and its allowed values.
-pub fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
+pub(crate) fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
     let mut backups =
         declared.get("backups").map(target).transpose().map_err(|why| format!("cluster.backups(): {why}"))?.unwrap_or_default();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {

@@ -17,7 +17,7 @@ use disco_model::{
 };
 
 /// The fields that only a service with an image may have.
-pub const KNOWN: &[&str] = &[
+pub(super) const KNOWN: &[&str] = &[
     "image",
     "build",
     "entrypoint",
@@ -93,7 +93,7 @@ const CAPABILITIES: &[&str] = &[
     "WAKE_ALARM",
 ];
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let name = match (fields.read("image", image)?, fields.read("build", beside)?) {
         (Some(_), Some(_)) => return Err("`build` makes the image, so leave out `image`".into()),
         (Some(name), None) | (None, Some(name)) => name,

@@ -12,13 +12,13 @@ const SHOWN_CHARS_MAX: usize = 60;
 
 /// An object inside a service's spec, with the path that error messages use for it. The path is a prefix like `stop.`, and is empty for the
 /// spec itself.
-pub struct Fields<'a> {
+pub(super) struct Fields<'a> {
     values: &'a Map<String, Value>,
     path: String,
 }
 
 impl<'a> Fields<'a> {
-    pub fn of(value: &'a Value, path: &str, known: &[&str], unsupported: &[&str]) -> Result<Fields<'a>, String> {
+    pub(super) fn of(value: &'a Value, path: &str, known: &[&str], unsupported: &[&str]) -> Result<Fields<'a>, String> {
         let what = || if path.is_empty() { "the spec".to_owned() } else { format!("`{}`", path.trim_end_matches('.')) };
         let Value::Object(values) = value else {
             return Err(format!("{} must be an object with {}, not {}", what(), known.join(", "), shown(value)));
@@ -34,20 +34,20 @@ impl<'a> Fields<'a> {
         Ok(Fields { values, path: path.to_owned() })
     }
 
-    pub fn get(&self, field: &str) -> Option<&'a Value> {
+    pub(super) fn get(&self, field: &str) -> Option<&'a Value> {
         self.values.get(field)
     }
 
-    pub fn read<T>(&self, field: &str, parse: impl FnOnce(&str, &'a Value) -> Result<T, String>) -> Result<Option<T>, String> {
+    pub(super) fn read<T>(&self, field: &str, parse: impl FnOnce(&str, &'a Value) -> Result<T, String>) -> Result<Option<T>, String> {
         self.get(field).map(|value| parse(&format!("{}{field}", self.path), value)).transpose()
     }
 
-    pub fn inner(&self, field: &str, known: &[&str], unsupported: &[&str]) -> Result<Option<Fields<'a>>, String> {
+    pub(super) fn inner(&self, field: &str, known: &[&str], unsupported: &[&str]) -> Result<Option<Fields<'a>>, String> {
         self.get(field).map(|value| Fields::of(value, &format!("{}{field}.", self.path), known, unsupported)).transpose()
     }
 }
 
-pub fn text(at: &str, value: &Value) -> Result<String, String> {
+pub(super) fn text(at: &str, value: &Value) -> Result<String, String> {
     match value.as_str() {
         // The kernel treats NUL as the end of an argument or environment variable (execve(2)).
         Some(text) if text.contains('\0') => Err(format!("`{at}` contains a NUL character, which a program cannot receive")),
@@ -56,19 +56,19 @@ pub fn text(at: &str, value: &Value) -> Result<String, String> {
     }
 }
 
-pub fn texts(at: &str, value: &Value) -> Result<Vec<String>, String> {
+pub(super) fn texts(at: &str, value: &Value) -> Result<Vec<String>, String> {
     let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of strings, not {}", shown(value))) };
     items.iter().enumerate().map(|(i, item)| text(&format!("{at}[{i}]"), item)).collect()
 }
 
-pub fn map(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
+pub(super) fn map(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     let Value::Object(entries) = value else {
         return Err(format!("`{at}` must be an object whose values are strings, not {}", shown(value)));
     };
     entries.iter().map(|(name, value)| Ok((name.clone(), text(&format!("{at}.{}", cut(name)), value)?))).collect()
 }
 
-pub fn integer<T: TryFrom<u64> + Into<u64> + Copy>(at: &str, value: &Value, min: T, max: T) -> Result<T, String> {
+pub(super) fn integer<T: TryFrom<u64> + Into<u64> + Copy>(at: &str, value: &Value, min: T, max: T) -> Result<T, String> {
     let (least, most): (u64, u64) = (min.into(), max.into());
     let number = whole(value).filter(|number| (least..=most).contains(number));
     let number = number.and_then(|number| T::try_from(number).ok());
@@ -81,31 +81,31 @@ fn whole(value: &Value) -> Option<u64> {
 }
 
 /// An absolute path inside the container.
-pub fn inside(at: &str, path: &str) -> Result<String, String> {
+pub(super) fn inside(at: &str, path: &str) -> Result<String, String> {
     match path.starts_with('/') && path != "/" && !path.split('/').any(|part| part == "..") {
         true => Ok(path.trim_end_matches('/').to_owned()),
         false => Err(format!("`{at}`: `{}` is not an absolute path inside the container", cut(path))),
     }
 }
 
-pub fn boolean(at: &str, value: &Value) -> Result<bool, String> {
+pub(super) fn boolean(at: &str, value: &Value) -> Result<bool, String> {
     value.as_bool().ok_or_else(|| format!("`{at}` must be true or false, not {}", shown(value)))
 }
 
-pub fn one_of<'a>(at: &str, value: &Value, choices: &[&'a str]) -> Result<&'a str, String> {
+pub(super) fn one_of<'a>(at: &str, value: &Value, choices: &[&'a str]) -> Result<&'a str, String> {
     let found = choices.iter().find(|choice| value.as_str() == Some(choice));
     let listed: Vec<String> = choices.iter().map(|choice| format!("\"{choice}\"")).collect();
     found.copied().ok_or_else(|| format!("`{at}` must be one of {}, not {}", listed.join(", "), shown(value)))
 }
 
 /// Reads a duration, and returns it in milliseconds.
-pub fn duration(at: &str, value: &Value) -> Result<u64, String> {
+pub(super) fn duration(at: &str, value: &Value) -> Result<u64, String> {
     let ms = value.as_f64().or_else(|| duration_ms(value.as_str()?).map(|ms| ms as f64)).filter(|ms| (0.0..=DURATION_MS_MAX).contains(ms));
     ms.map(|ms| ms.round() as u64)
         .ok_or_else(|| format!("`{at}` must be a duration like \"30s\" or a number of milliseconds, not {}", shown(value)))
 }
 
-pub fn with_unit(text: &str, units: &[(&str, f64)]) -> Option<f64> {
+pub(crate) fn with_unit(text: &str, units: &[(&str, f64)]) -> Option<f64> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
     let (number, unit) = text.split_at(end);
     let (_, factor) = units.iter().find(|(name, _)| *name == unit)?;
@@ -113,7 +113,7 @@ pub fn with_unit(text: &str, units: &[(&str, f64)]) -> Option<f64> {
     (number.starts_with(|c: char| c.is_ascii_digit()) && !number.ends_with('.')).then(|| number.parse::<f64>().ok())?.map(|n| n * factor)
 }
 
-pub fn shown(value: &Value) -> String {
+pub(super) fn shown(value: &Value) -> String {
     match value {
         Value::Object(_) => "an object".into(),
         Value::Array(_) => "a list".into(),
@@ -121,7 +121,7 @@ pub fn shown(value: &Value) -> String {
     }
 }
 
-pub fn cut(text: &str) -> String {
+pub(super) fn cut(text: &str) -> String {
     let mut shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
     if shown.len() < text.len() {
         shown.push('…');

@@ -17,7 +17,7 @@ const FAILURES_MAX: u32 = 10_000;
 const EVERY_MS_MIN: u64 = 100;
 const PATH_BYTES_MAX: usize = 1_024;
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     if fields.get("health") == Some(&Value::Bool(false)) {
         spec.health = Some(Health { check: Some(Check::Off), ..Health::default() });
         return Ok(());

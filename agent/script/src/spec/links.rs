@@ -15,7 +15,7 @@ use disco_model::{
 /// The fields that an external service cannot have, because it runs nothing.
 const OF_TASKS: [&str; 5] = ["command", "image", "build", "replicas", "links"];
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.links = fields.read("links", links)?.filter(|links| !links.is_empty());
     spec.external = fields.read("external", address)?;
     if spec.external.is_some() {

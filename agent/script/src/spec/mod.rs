@@ -6,7 +6,7 @@
 //! then checks the spec again. Each part of a spec has its own file.
 
 mod after;
-pub mod backups;
+pub(crate) mod backups;
 mod container;
 mod fields;
 mod health;
@@ -62,7 +62,7 @@ pub fn read_service(name: &str, value: &Value) -> Result<ServiceSpec, SpecError>
 
 /// # Errors
 /// The spec is invalid. The message names the service, the field, and the field's allowed values.
-pub fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
+pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
     if !service::is_new_name(name) {
         let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
         return Err(format!("a service's name must have {rule}, not `{}`", cut(name)));
@@ -77,7 +77,7 @@ pub fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
 
 /// # Errors
 /// The key is invalid. The message says which keys are allowed.
-pub fn check_key(key: &str) -> Result<(), String> {
+pub(crate) fn check_key(key: &str) -> Result<(), String> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
         return Err(format!("a key must have 1 to {KEY_BYTES_MAX} printable bytes, not `{}`", cut(&key.escape_debug().to_string())));
     }
@@ -86,7 +86,7 @@ pub fn check_key(key: &str) -> Result<(), String> {
 
 /// # Errors
 /// The value is too long.
-pub fn check_value(key: &str, value: &str) -> Result<(), String> {
+pub(crate) fn check_value(key: &str, value: &str) -> Result<(), String> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(format!("key `{}`: a value may have at most {VALUE_BYTES_MAX} bytes, not {}", cut(key), value.len()));
     }

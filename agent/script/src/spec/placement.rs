@@ -10,7 +10,7 @@ use disco_model::{
     service::{Replicas, ServiceSpec},
 };
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.replicas = fields.read("replicas", replicas)?.unwrap_or(spec.replicas);
     let Some(place) = fields.inner("place", &["labels", "spread", "avoid"], &[])? else { return Ok(()) };
     spec.labels = place.read("labels", labels)?.unwrap_or_default();

@@ -10,7 +10,7 @@ const PORTS_MAX: usize = 64;
 /// Call this after `env` has been read, because this function also checks `env.PORT`. A service with ports must not set `PORT`, because the
 /// node sets it to the port that it assigns. The exception is a service with an image: it may set `PORT`, because inside a container the
 /// program listens on the declared port.
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let has_image = fields.get("image").or(fields.get("build")).is_some();
     spec.ports = fields.read("ports", |at, value| ports(at, value, has_image))?.unwrap_or_default();
     let sets_port = spec.env.contains_key("PORT") || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));

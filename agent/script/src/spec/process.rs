@@ -14,7 +14,7 @@ use disco_model::{
     service::{STOP_SIGNALS, ServiceSpec},
 };
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     // `command` is optional in two cases: an image has a default command, and an external service runs no program.
     let has_image = fields.get("image").or(fields.get("build")).or(fields.get("external")).is_some();
     match fields.get("command") {

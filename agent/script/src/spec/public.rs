@@ -11,7 +11,7 @@ use disco_model::{
 };
 
 /// Call this after `ports` has been read.
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.public = fields.read("public", public)?.map(Box::new);
     if spec.public.is_some() && spec.external.is_none() && !spec.ports.iter().any(|port| !port.udp) {
         return Err("`public` needs `ports`, like `ports: [8080]`: visitors reach the first port".into());

@@ -7,7 +7,7 @@ use disco_model::service::{Reserve, ServiceSpec};
 
 const CPUS_MAX: f64 = 1024.0;
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.memory = fields.read("memory", size)?;
     spec.cpus_milli = fields.read("cpus", cpus)?;
     if let Some(reserve) = fields.inner("reserve", &["memory", "cpus"], &[])? {
@@ -17,7 +17,7 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
 }
 
 /// Reads a size, and returns it in bytes.
-pub fn size(at: &str, value: &Value) -> Result<u64, String> {
+pub(super) fn size(at: &str, value: &Value) -> Result<u64, String> {
     const KIB: f64 = 1024.0;
     const UNITS: [(&str, f64); 4] = [("KiB", KIB), ("MiB", KIB * KIB), ("GiB", KIB * KIB * KIB), ("TiB", KIB * KIB * KIB * KIB)];
     // Above 2^53 a JavaScript number is no longer exact.

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::fields::{Fields, duration, integer, one_of, texts};
 use disco_model::service::{Restart, RestartPolicy, ServiceSpec};
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     if let Some(word @ Value::String(_)) = fields.get("restart") {
         spec.restart.policy = policy("restart", word)?;
         return Ok(());

@@ -10,7 +10,7 @@ use disco_model::{
 };
 use serde_json::Value;
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let schedule = match fields.get("schedule") {
         None => return Ok(()),
         Some(cron @ Value::String(_)) => Schedule { cron: expression("schedule", cron)?, zone: None, overlap: false },

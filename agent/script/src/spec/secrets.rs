@@ -7,18 +7,18 @@ use serde_json::Value;
 use super::fields::{Fields, cut, shown, text};
 use disco_model::{container::Content, secret::is_secret_name};
 
-pub fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
+pub(super) fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
     let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object of strings, not {}", shown(value))) };
     entries.iter().map(|(name, value)| Ok((name.clone(), content(&format!("{at}.{}", cut(name)), value)?))).collect()
 }
 
 /// Reads a list whose items are strings or secrets.
-pub fn words(at: &str, value: &Value) -> Result<Vec<Content>, String> {
+pub(super) fn words(at: &str, value: &Value) -> Result<Vec<Content>, String> {
     let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of strings, not {}", shown(value))) };
     items.iter().enumerate().map(|(i, item)| content(&format!("{at}[{i}]"), item)).collect()
 }
 
-pub fn content(at: &str, value: &Value) -> Result<Content, String> {
+pub(super) fn content(at: &str, value: &Value) -> Result<Content, String> {
     if !value.is_object() {
         return text(at, value).map(Content::Text);
     }

@@ -12,7 +12,7 @@ use disco_model::{
 };
 
 /// Call this after `network` has been read.
-pub fn read(fields: &Fields, container: &mut ContainerSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, container: &mut ContainerSpec) -> Result<(), String> {
     let flag = |name| Ok::<_, String>(fields.read(name, boolean)?.unwrap_or(false));
     let mut around = Surroundings {
         compose: flag("compose")?,

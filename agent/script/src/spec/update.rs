@@ -7,7 +7,7 @@ use disco_model::{
     service::{ServiceSpec, Update},
 };
 
-pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     // Roll back by default only if the service declares a health check, because a failing check reliably shows that a version does not
     // work.
     spec.update.rollback = spec.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != Check::Off);

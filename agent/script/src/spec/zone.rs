@@ -21,7 +21,7 @@ const FROM_S: i64 = 1_796_083_200;
 /// They count until the year 2100. The time zone database lists none after 2087.
 const UNTIL_S: i64 = 4_102_444_800;
 
-pub fn find(name: &str) -> Result<DeclaredZone, String> {
+pub(super) fn find(name: &str) -> Result<DeclaredZone, String> {
     find_in(Path::new(ZONES), name)
 }
 

@@ -5,7 +5,7 @@ use super::super::telemetry::FILTER_ALLOWED;
 use disco_model::duration::TIME_HELP;
 use std::fmt::Write;
 
-pub struct Key {
+pub(super) struct Key {
     /// The name in `disco.toml`; `provider.kind` is `kind` in the section `[provider]`.
     pub name: &'static str,
     /// Placeholder for the value in the help text; empty for a switch.
@@ -18,7 +18,7 @@ const fn row(name: &'static str, value: &'static str, help: &'static str, allowe
     Key { name, value, help, allowed }
 }
 
-pub const KEYS: &[Key] = &[
+pub(crate) const KEYS: &[Key] = &[
     row("data_dir", "DIR", "where this node keeps its identity and state", "a path"),
     row("name", "NAME", "what people call this node (default: the machine's name)", NAME),
     row(
@@ -75,24 +75,24 @@ const NAME: &str = "1 to 64 of A-Z a-z 0-9 . _ -, starting with a letter or digi
 const TOKEN: &str = "a join token, DISCO1-…";
 
 /// Returns the key with this name.
-pub fn key_named(name: &str) -> &'static Key {
+pub(crate) fn key_named(name: &str) -> &'static Key {
     KEYS.iter().find(|key| key.name == name).expect("the config module looks up only names that are in the table")
 }
 
 impl Key {
-    pub fn flag(&self) -> String {
+    pub(super) fn flag(&self) -> String {
         self.name.replace(['_', '.'], "-")
     }
 
-    pub fn variable(&self) -> String {
+    pub(super) fn variable(&self) -> String {
         format!("DISCO_{}", self.name.replace('.', "_").to_uppercase())
     }
 
-    pub fn is_switch(&self) -> bool {
+    pub(crate) fn is_switch(&self) -> bool {
         self.value.is_empty()
     }
 
-    pub fn is_secret(&self) -> bool {
+    pub(crate) fn is_secret(&self) -> bool {
         self.name == "token"
     }
 }

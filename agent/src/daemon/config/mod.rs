@@ -11,7 +11,7 @@ mod values;
 
 pub use error::ConfigError;
 pub use keys::help;
-pub use values::seed_address;
+pub(crate) use values::seed_address;
 
 use super::telemetry::Filter;
 use disco_model::{ids::ClusterId, limits, node::PORT, spelling::nearest};
@@ -104,7 +104,7 @@ pub enum ProviderConfig {
 pub struct Secret(String);
 
 impl Secret {
-    pub fn expose(&self) -> &str {
+    pub(crate) fn expose(&self) -> &str {
         &self.0
     }
 }
@@ -180,7 +180,7 @@ impl Config {
     ///
     /// # Errors
     /// The file cannot be read, or contains no token.
-    pub fn join_token(&self) -> Result<Option<Secret>, ConfigError> {
+    pub(crate) fn join_token(&self) -> Result<Option<Secret>, ConfigError> {
         let Some(path) = &self.token_file else { return Ok(self.token.clone()) };
         let mut text = String::new();
         let read = fs::File::open(path).and_then(|f| f.take(1024).read_to_string(&mut text));

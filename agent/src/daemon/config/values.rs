@@ -5,7 +5,7 @@ use disco_model::{duration::duration_ms, ids::ClusterId, limits, node};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Raw {
+pub(crate) enum Raw {
     Text(String),
     Toml(toml::Value),
 }
@@ -16,7 +16,7 @@ const SHOWN_CHARS_MAX: usize = 80;
 
 impl Raw {
     /// The value as error messages show it.
-    pub fn shown(&self) -> String {
+    pub(super) fn shown(&self) -> String {
         let text = match self {
             Raw::Text(text) | Raw::Toml(toml::Value::String(text)) => text.clone(),
             Raw::Toml(value) => value.to_string(),
@@ -28,14 +28,14 @@ impl Raw {
         shown
     }
 
-    pub fn text(&self) -> Option<&str> {
+    pub(super) fn text(&self) -> Option<&str> {
         match self {
             Raw::Text(text) | Raw::Toml(toml::Value::String(text)) => Some(text),
             Raw::Toml(_) => None,
         }
     }
 
-    pub fn switch(&self) -> Option<bool> {
+    pub(crate) fn switch(&self) -> Option<bool> {
         match self {
             Raw::Toml(toml::Value::Boolean(on)) => Some(*on),
             Raw::Text(text) => text.parse().ok(),
@@ -44,7 +44,7 @@ impl Raw {
     }
 
     /// Returns false for `keep` and true for `stop`.
-    pub fn ends_on_stop(&self) -> Option<bool> {
+    pub(crate) fn ends_on_stop(&self) -> Option<bool> {
         match self.text()? {
             "keep" => Some(false),
             "stop" => Some(true),
@@ -60,36 +60,36 @@ impl Raw {
         }
     }
 
-    pub fn count(&self, least: u32, most: u32) -> Option<u32> {
+    pub(super) fn count(&self, least: u32, most: u32) -> Option<u32> {
         let count = u32::try_from(self.number()?).ok()?;
         (least..=most).contains(&count).then_some(count)
     }
 
-    pub fn duration_ms(&self, least: u64, most: u64) -> Option<u64> {
+    pub(crate) fn duration_ms(&self, least: u64, most: u64) -> Option<u64> {
         let text = self.text()?;
         duration_ms(text).or_else(|| old_duration_ms(text)).filter(|ms| (least..=most).contains(ms))
     }
 
-    pub fn path(&self) -> Option<PathBuf> {
+    pub(super) fn path(&self) -> Option<PathBuf> {
         self.text().filter(|text| !text.is_empty() && !text.contains('\0')).map(PathBuf::from)
     }
 
-    pub fn name(&self) -> Option<String> {
+    pub(super) fn name(&self) -> Option<String> {
         self.text().filter(|text| is_name(text) && text.starts_with(|c: char| c.is_ascii_alphanumeric())).map(str::to_owned)
     }
 
-    pub fn socket(&self) -> Option<SocketAddr> {
+    pub(super) fn socket(&self) -> Option<SocketAddr> {
         self.text()?.parse().ok()
     }
 
     /// A `host:port` that other nodes can connect to: neither an unspecified address like 0.0.0.0 nor port 0.
-    pub fn advertised(&self) -> Option<String> {
+    pub(super) fn advertised(&self) -> Option<String> {
         let text = self.text()?;
         let any = text.parse::<SocketAddr>().is_ok_and(|a| a.ip().is_unspecified());
         (!any && is_host_and_port(text)).then(|| text.to_owned())
     }
 
-    pub fn interface(&self) -> Option<String> {
+    pub(super) fn interface(&self) -> Option<String> {
         // An interface name has at most 15 bytes, because IFNAMSIZ is 16 and includes the terminating NUL (netdevice(7)).
         self.text()
             .filter(|text| (1..16).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic() && b != b'/'))
@@ -97,12 +97,12 @@ impl Raw {
     }
 
     /// The name of a cloud region, like `eu-central-1`.
-    pub fn region(&self) -> Option<String> {
+    pub(super) fn region(&self) -> Option<String> {
         let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
         self.text().filter(|text| (1..=32).contains(&text.len()) && text.bytes().all(plain)).map(str::to_owned)
     }
 
-    pub fn endpoint(&self) -> Option<String> {
+    pub(super) fn endpoint(&self) -> Option<String> {
         let text = self.text()?;
         let host = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"))?;
         (!host.is_empty() && text.len() <= URL_BYTES_MAX && text.bytes().all(|b| b.is_ascii_graphic())).then(|| text.to_owned())
@@ -117,7 +117,7 @@ impl Raw {
         }
     }
 
-    pub fn seeds(&self) -> Option<Vec<String>> {
+    pub(super) fn seeds(&self) -> Option<Vec<String>> {
         let list = self.list().filter(|list| list.len() <= limits::SEEDS_MAX)?;
         let list_of_them = |seed: &str| {
             let place = seed.strip_prefix("https://").or_else(|| seed.strip_prefix("file://").filter(|path| path.starts_with('/')))?;
@@ -126,7 +126,7 @@ impl Raw {
         list.into_iter().map(|seed| list_of_them(seed).or_else(|| seed_address(seed))).collect()
     }
 
-    pub fn labels(&self) -> Option<BTreeMap<String, String>> {
+    pub(super) fn labels(&self) -> Option<BTreeMap<String, String>> {
         let pairs: Vec<(&str, &str)> = match self {
             Raw::Toml(toml::Value::Table(table)) => table.iter().map(|(k, v)| Some((k.as_str(), v.as_str()?))).collect::<Option<_>>()?,
             Raw::Text(_) => self.list()?.into_iter().map(|pair| pair.split_once('=')).collect::<Option<_>>()?,
@@ -137,11 +137,11 @@ impl Raw {
         (well && labels.len() == pairs.len()).then_some(labels)
     }
 
-    pub fn cluster(&self) -> Option<ClusterId> {
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
         self.text()?.parse().ok()
     }
 
-    pub fn token(&self) -> Option<String> {
+    pub(super) fn token(&self) -> Option<String> {
         let text = self.text()?;
         let plain = text.len() <= 256 && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
         (plain && text.strip_prefix("DISCO1-").is_some_and(|rest| rest.contains('-'))).then(|| text.to_owned())
@@ -149,7 +149,7 @@ impl Raw {
 }
 
 /// Returns a seed as `host:port`. Adds the default port if the seed has no port.
-pub fn seed_address(seed: &str) -> Option<String> {
+pub(crate) fn seed_address(seed: &str) -> Option<String> {
     let whole = if is_host_and_port(seed) { seed.to_owned() } else { format!("{seed}:{}", node::PORT) };
     is_host_and_port(&whole).then_some(whole)
 }

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 const HUB: &str = "docker.io";
 
 /// Queries registries, using a project's registry logins.
-pub struct Registries<'a> {
+pub(super) struct Registries<'a> {
     pub images: &'a Images,
     pub replica: &'a ReplicaHandle,
     pub project: &'a Project,
@@ -61,7 +61,7 @@ impl Registries<'_> {
 ///
 /// # Errors
 /// The cluster does not have a file or an image, or a registry does not know the image. The error is a message for the user.
-pub async fn resolve<'a>(
+pub(super) async fn resolve<'a>(
     registries: &Registries<'_>,
     known: &KnownImages,
     files: &FileList,

@@ -54,18 +54,18 @@ type Key = (Project, bool);
 
 /// The handle through which the main loop submits calls.
 #[derive(Clone)]
-pub struct Script(Sender<(Option<Key>, LaneMessage)>);
+pub(super) struct Script(Sender<(Option<Key>, LaneMessage)>);
 
 impl Script {
     /// Submits a call. Its result is reported as `Input::Scripted { id }`, unless `end` cancels the call first.
-    pub fn call(&self, id: u64, call: ScriptCall) {
+    pub(super) fn call(&self, id: u64, call: ScriptCall) {
         let asked = is_plan(&call) || matches!(call.hook, Hook::Eval { .. });
         // A closed channel means that the daemon is stopping.
         let _ = self.0.try_send((Some((call.project.clone(), asked)), LaneMessage::Call { id, call }));
     }
 
     /// Cancels the running calls and ends the executors, either of one project or of all projects.
-    pub fn end(&self, project: Option<Project>) {
+    pub(super) fn end(&self, project: Option<Project>) {
         match project {
             Some(project) => {
                 [false, true].into_iter().for_each(|asked| drop(self.0.try_send((Some((project.clone(), asked)), LaneMessage::End))))
@@ -75,7 +75,7 @@ impl Script {
     }
 
     /// Ends all executors because the node needs their memory. Any running calls fail.
-    pub fn shed(&self) {
+    pub(crate) fn shed(&self) {
         if self.0.is_empty() {
             let _ = self.0.try_send((None, LaneMessage::EndForMemory));
         }
@@ -88,7 +88,7 @@ fn is_plan(call: &ScriptCall) -> bool {
 
 /// The facts about this node and its cluster that scripts need.
 #[derive(Clone)]
-pub struct NodeFacts {
+pub(super) struct NodeFacts {
     pub node: NodeId,
     /// Name of the cluster.
     pub cluster: String,
@@ -123,7 +123,7 @@ struct LoadedScript {
 }
 
 /// Returns the handle for the main loop, and a future that runs the scripts for the lifetime of the daemon.
-pub fn open<T>(replica: ReplicaHandle, node_facts: NodeFacts) -> (Script, impl Future<Output = T>) {
+pub(super) fn open<T>(replica: ReplicaHandle, node_facts: NodeFacts) -> (Script, impl Future<Output = T>) {
     let (sender, words) = async_channel::unbounded();
     let lanes = LocalExecutor::new();
     (Script(sender), async move { lanes.run(dispatch(&lanes, &words, &replica, &node_facts)).await })

@@ -35,7 +35,7 @@ const BUSY_TRIES_MAX: u32 = 20;
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Carries out the functions that the script calls during one run.
-pub struct ScriptFunctions {
+pub(super) struct ScriptFunctions {
     replica: ReplicaHandle,
     node: NodeId,
     term: u64,
@@ -53,7 +53,13 @@ pub struct ScriptFunctions {
 
 impl ScriptFunctions {
     /// `sequence` is the sequence number of the previous write request. New requests continue counting from there.
-    pub fn new(replica: ReplicaHandle, node_facts: &NodeFacts, call: &ScriptCall, request_client: u64, sequence: u64) -> ScriptFunctions {
+    pub(super) fn new(
+        replica: ReplicaHandle,
+        node_facts: &NodeFacts,
+        call: &ScriptCall,
+        request_client: u64,
+        sequence: u64,
+    ) -> ScriptFunctions {
         ScriptFunctions {
             replica,
             node: node_facts.node,
@@ -70,17 +76,17 @@ impl ScriptFunctions {
         }
     }
 
-    pub fn last_sequence(&self) -> u64 {
+    pub(crate) fn last_sequence(&self) -> u64 {
         self.sequence.get()
     }
 
     /// Numbers of the `every` timers that the script has stopped during this call.
-    pub fn take_stopped_timers(&self) -> Vec<u32> {
+    pub(crate) fn take_stopped_timers(&self) -> Vec<u32> {
         self.stopped_timers.take()
     }
 
     /// This node as scripts see it; null if the cluster's state does not contain it.
-    pub async fn this_node(&self) -> Value {
+    pub(crate) async fn this_node(&self) -> Value {
         let Ok(status) = self.status().await else { return Value::Null };
         let (nodes, id) = (json::nodes(&to_proto::status(status)), self.node.to_string());
         nodes.into_iter().find(|node| node["id"] == id).unwrap_or_default()

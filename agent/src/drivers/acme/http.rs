@@ -19,7 +19,7 @@ const REQUEST_MAX: Duration = Duration::from_secs(20);
 const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 
 #[derive(Clone)]
-pub struct Http {
+pub(super) struct Http {
     agent: Agent,
     /// The `Retry-After` header of the last response. We keep it here, because the errors of `instant_acme` do not include it.
     retry_after: Arc<Mutex<Option<Duration>>>,
@@ -30,7 +30,7 @@ impl Http {
     ///
     /// # Errors
     /// The certificate cannot be read.
-    pub fn new(root: Option<&str>) -> Result<Http, String> {
+    pub(super) fn new(root: Option<&str>) -> Result<Http, String> {
         let mut tls = TlsConfig::builder();
         if let Some(root) = root {
             let root =
@@ -43,7 +43,7 @@ impl Http {
     }
 
     /// How long the server asked us to wait in its last response.
-    pub fn retry_after(&self) -> Option<Duration> {
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
         *self.retry_after.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

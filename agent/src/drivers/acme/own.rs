@@ -12,7 +12,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-pub fn read(name: &str, source: &str, value: &SecretValue) -> Certified {
+pub(super) fn read(name: &str, source: &str, value: &SecretValue) -> Certified {
     let source = source.to_owned();
     match parse(name, value) {
         Ok((chain, key, (from_ms, until_ms))) => Certified::Brought { source, chain, key, from_ms, until_ms },

@@ -5,7 +5,7 @@ use disco_model::dns::DnsAccess;
 use instant_acme::{AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Order};
 use std::cell::RefCell;
 
-pub struct Proof<'a> {
+pub(super) struct Proof<'a> {
     access: &'a DnsAccess,
     /// The name of the record.
     record: String,
@@ -16,13 +16,13 @@ pub struct Proof<'a> {
 }
 
 impl<'a> Proof<'a> {
-    pub fn new(access: &'a DnsAccess, name: &str, evaluate: Evaluate<'a>) -> Proof<'a> {
+    pub(super) fn new(access: &'a DnsAccess, name: &str, evaluate: Evaluate<'a>) -> Proof<'a> {
         Proof { access, record: format!("_acme-challenge.{}", name.trim_start_matches("*.")), evaluate, given: RefCell::default() }
     }
 
     /// Sets the DNS records, and then asks the authority to check them. Returns whether any record had to be set. The inner error is a
     /// message for the user that says why a record cannot be set.
-    pub async fn give(&self, order: &mut Order) -> Result<Result<bool, String>, Error> {
+    pub(super) async fn give(&self, order: &mut Order) -> Result<Result<bool, String>, Error> {
         let before = self.given.borrow().len();
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
@@ -48,7 +48,7 @@ impl<'a> Proof<'a> {
     }
 
     /// Removes the records. A failure is only logged, because leftover records are harmless.
-    pub async fn remove(&self, order: &mut Order) {
+    pub(super) async fn remove(&self, order: &mut Order) {
         let mut authorizations = order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {
             let Some(challenge) = authorization.challenge(ChallengeType::Dns01) else { continue };

@@ -19,7 +19,7 @@ const ANSWER_BYTES_MAX: u64 = 8 * 1024;
 
 /// Why a name does not point to this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub(crate) struct Trouble {
     /// The reason and how to correct it, as a message for the user.
     pub why: String,
     /// True if this node could not connect to the address. The authority may still be able to connect from outside.
@@ -31,7 +31,7 @@ pub struct Trouble {
 ///
 /// # Errors
 /// An address does not give the right answer. The error names the first such address, and the DNS record to correct.
-pub fn leads_here(name: &str, thumbprint: &str) -> Result<(), Trouble> {
+pub(crate) fn leads_here(name: &str, thumbprint: &str) -> Result<(), Trouble> {
     let found = (name, PORT).to_socket_addrs().map(|addresses| addresses.map(|address| address.ip()).collect()).unwrap_or_default();
     check(name, found, PORT, thumbprint)
 }

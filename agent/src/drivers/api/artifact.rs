@@ -37,12 +37,12 @@ use std::{
 use tonic::body::Body;
 
 /// First part of the URL's path.
-pub const PATH: &str = "artifact";
+pub(super) const PATH: &str = "artifact";
 /// A valid pass has about 220 bytes.
 const PASS_BYTES_MAX: usize = 512;
 
 /// Answers one HTTP request.
-pub async fn serve(api: Arc<Api>, request: Request<Body>) -> Response<Body> {
+pub(super) async fn serve(api: Arc<Api>, request: Request<Body>) -> Response<Body> {
     // The request's body is never used.
     let request = request.map(drop);
     match answer(&api, &request).await {

@@ -55,7 +55,7 @@ impl Authorizer {
     /// happens when this node used to be a manager and is now a worker. The caller still has this node's address, but a worker has no
     /// current list of nodes. The caller learns only the leader's address. The leader then decides whether the caller still belongs to the
     /// cluster.
-    pub fn leader_for_unlisted<T>(&self, request: &Request<T>) -> Option<(NodeId, String)> {
+    pub(crate) fn leader_for_unlisted<T>(&self, request: &Request<T>) -> Option<(NodeId, String)> {
         let caller = request.extensions().get::<Caller>()?;
         matches!(self.callers.check(caller), Err(Refusal::Unknown(_))).then(|| self.leader())?
     }
@@ -64,7 +64,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// `denied`, or the reason why this node does not accept the caller at all.
-    pub fn admin_or_manager<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
+    pub(crate) fn admin_or_manager<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
         let admitted = self.check(request)?;
         match admitted.principal {
             Principal::Admin => Ok(Principal::Admin),
@@ -77,7 +77,7 @@ impl Authorizer {
 
     /// Like `admin_or_manager`, but also accepts a deploy certificate, which is limited to one project. The replica decides what
     /// the holder of such a certificate may do.
-    pub fn admin_manager_or_deployer<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
+    pub(crate) fn admin_manager_or_deployer<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
         match self.check(request)?.principal {
             deploys @ Principal::Deploy(_) => Ok(deploys),
             _ => self.admin_or_manager(request, what),
@@ -98,7 +98,7 @@ impl Authorizer {
 
     /// Whether this node has received the cluster's lists of nodes and administrators. Right after startup, the node does not have the
     /// lists yet. Until it does, a caller may belong to the cluster although this node has no entry for it.
-    pub fn has_learned(&self) -> bool {
+    pub(crate) fn has_learned(&self) -> bool {
         !self.callers.access().authorities.trusted.is_empty()
     }
 
@@ -120,7 +120,7 @@ impl Authorizer {
     }
 
     /// Like `node`, and also returns the raw public key of that node.
-    pub fn node_and_key<T>(&self, request: &Request<T>) -> Result<(NodeId, Vec<u8>), Status> {
+    pub(crate) fn node_and_key<T>(&self, request: &Request<T>) -> Result<(NodeId, Vec<u8>), Status> {
         let node = self.node(request)?;
         let access = self.callers.access();
         let key = access.nodes.iter().find(|(known, _, _)| *known == node).map(|(_, key, _)| key.clone());

@@ -4,7 +4,7 @@ use async_channel::{Receiver, Sender};
 use std::sync::{Arc, Mutex};
 
 /// How many `Watch` streams one node serves at once.
-pub const WATCHERS_MAX: usize = 32;
+pub(crate) const WATCHERS_MAX: usize = 32;
 
 /// The list of watchers. All clones share the same list.
 #[derive(Clone, Default)]
@@ -17,7 +17,7 @@ impl Changes {
     }
 
     /// Registers a watcher. `None`: there are already `WATCHERS_MAX`.
-    pub fn subscribe(&self) -> Option<Receiver<()>> {
+    pub(crate) fn subscribe(&self) -> Option<Receiver<()>> {
         let mut watchers = self.watchers();
         watchers.retain(|watcher| !watcher.is_closed());
         if watchers.len() >= WATCHERS_MAX {

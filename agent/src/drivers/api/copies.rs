@@ -109,7 +109,7 @@ pub(super) async fn delete(api: &Api, repository: u64) -> std::io::Result<()> {
 }
 
 /// Deletes a repository from its bucket, and reports the result to the replica as `VolumeDeleted`.
-pub fn delete_from_bucket(api: &Arc<Api>, number: u64, access: BucketAccess) {
+pub(crate) fn delete_from_bucket(api: &Arc<Api>, number: u64, access: BucketAccess) {
     let (api, spool) = (api.clone(), api.copies.clone());
     let spawner = api.peers.spawner().clone();
     let work = async move {

@@ -3,7 +3,7 @@
 //! Each request is first authorized, then converted from protobuf (`drivers/wire`) and sent to the replica. The answer is converted back to
 //! protobuf. If this node is a follower, it forwards the request to the leader.
 
-pub mod activity;
+pub(crate) mod activity;
 mod artifact;
 pub mod authorizer;
 pub mod backup;
@@ -20,7 +20,7 @@ mod throttle;
 pub mod volumes;
 mod watch;
 
-pub use services::unformed;
+pub(crate) use services::unformed;
 
 use self::{
     activity::Activity,

@@ -32,7 +32,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
 const AHEAD: usize = 4;
 const WITHIN_S: std::ops::RangeInclusive<u32> = 10..=3600;
 /// Refusal code: the node does not have the program. The caller can send it with `KeepProgram` and try again.
-pub const NO_PROGRAM: &str = "no_program";
+pub(crate) const NO_PROGRAM: &str = "no_program";
 
 impl Api {
     /// Receives a program and stores it.

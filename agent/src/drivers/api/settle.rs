@@ -30,7 +30,7 @@ impl Api {
     ///
     /// # Errors
     /// The request was refused. The status is `UNAVAILABLE` if no leader could be reached in time.
-    pub async fn settle(&self, principal: Principal, request: Wire) -> Result<Reply, Status> {
+    pub(crate) async fn settle(&self, principal: Principal, request: Wire) -> Result<Reply, Status> {
         let deadline = Instant::now() + Duration::from_millis(REQUEST_TIMEOUT_MS);
         loop {
             let moved = match self.try_once(&principal, &request).await {
@@ -48,7 +48,7 @@ impl Api {
     ///
     /// # Errors
     /// As [`Api::settle`].
-    pub async fn leaders_status(&self, principal: Principal) -> Result<v1::Status, Status> {
+    pub(crate) async fn leaders_status(&self, principal: Principal) -> Result<v1::Status, Status> {
         let query = v1::read_request::Query::Status(v1::StatusQuery {});
         let read = Wire::Read(v1::ReadRequest { stale: false, query: Some(query) });
         match self.settle(principal, read).await? {
@@ -75,7 +75,7 @@ impl Api {
     ///
     /// # Errors
     /// The request was refused. The error code is `elsewhere` if another node is the leader.
-    pub async fn settle_here(&self, principal: &Principal, request: &Wire) -> Result<Reply, Status> {
+    pub(crate) async fn settle_here(&self, principal: &Principal, request: &Wire) -> Result<Reply, Status> {
         let answer = self.ask_here(principal, request).await?;
         self.reply(answer).await
     }

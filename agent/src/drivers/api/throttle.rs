@@ -21,7 +21,7 @@ const SOURCES_MAX: usize = 64;
 /// How many delayed refusals may be pending at the same time.
 const REFUSALS_MAX: usize = 16;
 /// A refusal is delayed by this value, multiplied by a random factor between 1 and 2.
-pub const REFUSAL_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const REFUSAL_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) struct Throttle {
     buckets: Mutex<Buckets>,

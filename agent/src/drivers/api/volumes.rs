@@ -121,7 +121,7 @@ pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String
 }
 
 /// Tells a node to open or close a disk. Reports the result to the replica as `Provided { id }`.
-pub fn order_disk(api: &Arc<Api>, id: u64, to: (NodeId, String), order: DiskOrder) {
+pub(crate) fn order_disk(api: &Arc<Api>, id: u64, to: (NodeId, String), order: DiskOrder) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
     let work = async move {

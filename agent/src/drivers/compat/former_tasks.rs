@@ -17,7 +17,7 @@ const FORMER_AGAIN: Duration = Duration::from_secs(5);
 
 /// Ends the tasks that an earlier release started. In that release the daemon, not the service manager, started the runner, so these
 /// tasks still run with the daemon's rights.
-pub async fn end(tasks: PathBuf) {
+pub(crate) async fn end(tasks: PathBuf) {
     let end = move || {
         if !tasks.exists() {
             return Ok(());

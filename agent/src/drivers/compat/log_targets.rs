@@ -14,6 +14,6 @@ const MOVED: [(&str, &str); 9] = [
 ];
 
 /// The name that this log target had in f15b0fb3, if that was another one.
-pub fn former(target: &str) -> Option<String> {
+pub(crate) fn former(target: &str) -> Option<String> {
     MOVED.iter().find_map(|(now, then)| Some(format!("{then}{}", target.strip_prefix(now)?)))
 }

@@ -11,7 +11,7 @@ use std::{fs, io, path::Path};
 ///
 /// # Errors
 /// A folder cannot be made, or a file cannot be moved.
-pub fn take_over(tasks: &Path, logs: &Path) -> io::Result<()> {
+pub(crate) fn take_over(tasks: &Path, logs: &Path) -> io::Result<()> {
     for task in record::all_in(tasks)? {
         let from = tasks.join(task.number().0.to_string());
         if from.join("log").exists() {

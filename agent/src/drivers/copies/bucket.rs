@@ -20,7 +20,7 @@ use std::{
 const PAGES_MAX: usize = 10_000;
 const FILES_MAX: usize = 20_000;
 
-pub struct BucketFiles {
+pub(crate) struct BucketFiles {
     s3: S3,
     /// The prefix of all the repository's keys. It ends with a slash.
     prefix: String,
@@ -32,7 +32,7 @@ impl BucketFiles {
     ///
     /// # Errors
     /// The secret does not have the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`, or the path has no folder after the bucket.
-    pub fn new(BucketAccess { folder, key }: &BucketAccess, spool: PathBuf) -> io::Result<BucketFiles> {
+    pub(crate) fn new(BucketAccess { folder, key }: &BucketAccess, spool: PathBuf) -> io::Result<BucketFiles> {
         let wrong = || io::Error::other(format!("the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY", folder.key));
         let (id, secret) = key.as_login().ok_or_else(wrong)?;
         let (bucket, prefix) = folder.path.split_once('/').ok_or_else(|| io::Error::other("a repository needs a folder of its own"))?;
@@ -44,7 +44,7 @@ impl BucketFiles {
     ///
     /// # Errors
     /// The storage refuses, or cannot be reached.
-    pub fn delete_all(&self) -> io::Result<()> {
+    pub(crate) fn delete_all(&self) -> io::Result<()> {
         self.each_file("", |name, _| self.s3.delete(&self.key(name)?))
     }
 
@@ -52,7 +52,7 @@ impl BucketFiles {
     ///
     /// # Errors
     /// The storage refuses, or cannot be reached. The previous backup then stays in place.
-    pub fn put_backup(&self, mut content: &[u8]) -> io::Result<()> {
+    pub(crate) fn put_backup(&self, mut content: &[u8]) -> io::Result<()> {
         let (file, digest) = self.spooled(&mut content)?;
         self.s3.put(&format!("{}{}", self.prefix, backup::FILE), &file, &digest)
     }

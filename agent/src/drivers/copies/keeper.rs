@@ -14,12 +14,12 @@ use std::{
 };
 
 /// The folder of one repository.
-pub fn folder_of(copies: &Path, repository: u64) -> PathBuf {
+pub(crate) fn folder_of(copies: &Path, repository: u64) -> PathBuf {
     copies.join(repository.to_string())
 }
 
 /// The storage that holds the files of a repository: a local folder or a bucket.
-pub trait Store: Place {
+pub(crate) trait Store: Place {
     /// Whether to skip `put` for this file. That is necessary if the file exists and `put` could change its content.
     ///
     /// # Errors
@@ -47,7 +47,7 @@ impl Store for Folder {
 }
 
 /// Answers the requests of a copying process until `asks` is closed. This function blocks, so it needs a thread of its own.
-pub fn serve(files: &mut dyn Store, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
+pub(crate) fn serve(files: &mut dyn Store, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
     while let Ok(ask) = asks.recv_blocking() {
         let answered = match codec::decode::<FromChild>(&ask) {
             Ok(FromChild::Ask(ask)) => answer(files, ask, asks, answers),

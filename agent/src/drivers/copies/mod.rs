@@ -1,4 +1,4 @@
 //! Stores the files of the repositories that hold backups ("copies") of volumes.
 
 pub mod bucket;
-pub mod keeper;
+pub(crate) mod keeper;

@@ -22,7 +22,7 @@ const KNOWN_MAX: Duration = Duration::from_secs(90);
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 const NO_ZONE: &str = "the AWS account has no public zone for it in Route 53";
 
-pub fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]) -> Result<(), String> {
+pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]) -> Result<(), String> {
     let client = client(access)?;
     let Some(zone) = zone_of(&client, name)? else {
         return if addresses.is_empty() { Ok(()) } else { Err(NO_ZONE.into()) };
@@ -80,7 +80,7 @@ fn digest(sets: &[RecordSet]) -> String {
 
 /// Adds `text` to the values of the name's TXT record if `is_wanted`, and otherwise removes it. Keeps the other values, because other
 /// clients may be requesting certificates for the same name.
-pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool) -> Result<(), String> {
+pub(super) fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool) -> Result<(), String> {
     let client = client(access)?;
     let zone = zone_of(&client, name)?.ok_or(NO_ZONE)?;
     let known = client.record_sets(&zone, name).map_err(shown)?.into_iter().find(|set| set.kind == "TXT");

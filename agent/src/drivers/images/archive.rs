@@ -38,7 +38,7 @@ struct Contents {
 ///
 /// # Errors
 /// The archive has no such image, or it cannot be read or stored. The error is a message for the user.
-pub fn read(from: impl BufRead, store: &Store, wanted: Option<&str>) -> Result<Digest, String> {
+pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>) -> Result<Digest, String> {
     let broken = |error| format!("cannot read the archive: {error}");
     let mut tar = Tar::new(inflate(from).map_err(broken)?);
     let mut contents = Contents::default();

@@ -40,7 +40,7 @@ const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + (IMAGE_LAYERS_MAX + 8) *
 
 /// The folder with all images of this node.
 #[derive(Clone, Debug)]
-pub struct Store {
+pub(super) struct Store {
     blobs: PathBuf,
     records: PathBuf,
 }
@@ -50,22 +50,22 @@ impl Store {
     ///
     /// # Errors
     /// As mkdir(2).
-    pub fn open(folder: &Path) -> io::Result<Store> {
+    pub(super) fn open(folder: &Path) -> io::Result<Store> {
         let store = Store { blobs: folder.join("blobs"), records: folder.join("records") };
         [&store.blobs, &store.records].into_iter().try_for_each(|folder| DirBuilder::new().recursive(true).mode(0o700).create(folder))?;
         Ok(store)
     }
 
-    pub fn path(&self, digest: &Digest) -> PathBuf {
+    pub(super) fn path(&self, digest: &Digest) -> PathBuf {
         self.blobs.join(digest.hex())
     }
 
-    pub fn has(&self, blob: &Blob) -> bool {
+    pub(super) fn has(&self, blob: &Blob) -> bool {
         fs::metadata(self.path(&blob.digest)).is_ok_and(|about| about.len() == blob.bytes)
     }
 
     /// Reads a small blob; `None` if it is not here or damaged.
-    pub fn read(&self, digest: &Digest, bytes_max: usize) -> Option<Vec<u8>> {
+    pub(super) fn read(&self, digest: &Digest, bytes_max: usize) -> Option<Vec<u8>> {
         plain_file::read(&self.path(digest), bytes_max as u64).ok().filter(|bytes| digest_of(bytes) == *digest)
     }
 
@@ -73,7 +73,7 @@ impl Store {
     ///
     /// # Errors
     /// It cannot be read or deleted.
-    pub fn delete_damaged(&self, digest: &Digest) -> io::Result<bool> {
+    pub(crate) fn delete_damaged(&self, digest: &Digest) -> io::Result<bool> {
         let mut hash = Hashing::new(File::open(self.path(digest))?);
         io::copy(&mut hash, &mut io::sink())?;
         let is_damaged = hash.finish() != *digest;
@@ -87,7 +87,7 @@ impl Store {
     ///
     /// # Errors
     /// There is not enough room. The error is a message for the user.
-    pub fn check_space(&self, bytes: u64) -> Result<(), String> {
+    pub(crate) fn check_space(&self, bytes: u64) -> Result<(), String> {
         let room = File::open(&self.blobs).and_then(room::left).map_err(|error| format!("cannot read the free disk space: {error}"))?;
         match room < bytes {
             true => Err(format!(
@@ -103,7 +103,7 @@ impl Store {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn add(&self, bytes: &[u8]) -> io::Result<Blob> {
+    pub(super) fn add(&self, bytes: &[u8]) -> io::Result<Blob> {
         let blob = Blob { digest: digest_of(bytes), bytes: bytes.len() as u64 };
         replace_unsynced(&self.path(&blob.digest), bytes, 0o600)?;
         Ok(blob)
@@ -113,7 +113,7 @@ impl Store {
     ///
     /// # Errors
     /// It cannot be read, or the file cannot be written.
-    pub fn take(&self, from: impl Read) -> io::Result<Blob> {
+    pub(super) fn take(&self, from: impl Read) -> io::Result<Blob> {
         let path = self.blobs.join(format!("{}.{PART}", std::process::id()));
         let mut from = Hashing::new(from);
         let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
@@ -131,7 +131,7 @@ impl Store {
     ///
     /// # Errors
     /// As open(2) and read(2).
-    pub fn begin(&self, blob: Blob) -> io::Result<Option<Part>> {
+    pub(super) fn begin(&self, blob: Blob) -> io::Result<Option<Part>> {
         let (path, end) = (self.path(&blob.digest).with_extension(PART), self.path(&blob.digest));
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
         file.lock()?;
@@ -161,7 +161,7 @@ impl Store {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn write_record(&self, digest: &Digest, record: &ImageRecord) -> io::Result<()> {
+    pub(crate) fn write_record(&self, digest: &Digest, record: &ImageRecord) -> io::Result<()> {
         replace_unsynced(&self.records.join(digest.hex()), &codec::encode(record), 0o600)
     }
 
@@ -169,7 +169,7 @@ impl Store {
     ///
     /// # Errors
     /// A document is missing or malformed, or the record cannot be written.
-    pub fn learn(&self, digest: &Digest) -> Result<ImageRecord, String> {
+    pub(super) fn learn(&self, digest: &Digest) -> Result<ImageRecord, String> {
         let read = |document| {
             let (Document::Manifest(digest) | Document::Config(digest)) = document;
             self.read(&digest, IMAGE_MANIFEST_BYTES_MAX).ok_or_else(|| format!("the document {digest} is missing"))
@@ -180,12 +180,12 @@ impl Store {
     }
 
     /// The record of an image, or `None` if the record is missing or damaged.
-    pub fn record(&self, digest: &Digest) -> Option<ImageRecord> {
+    pub(super) fn record(&self, digest: &Digest) -> Option<ImageRecord> {
         codec::decode(&plain_file::read(&self.records.join(digest.hex()), RECORD_BYTES_MAX).ok()?).ok()
     }
 
     /// Like `record`, but also `None` if a blob of the image is missing.
-    pub fn complete(&self, digest: &Digest) -> Option<ImageRecord> {
+    pub(super) fn complete(&self, digest: &Digest) -> Option<ImageRecord> {
         self.record(digest).filter(|record| record.layers.iter().chain(&record.documents).all(|blob| self.has(blob)))
     }
 
@@ -194,7 +194,7 @@ impl Store {
     ///
     /// # Errors
     /// Some files cannot be deleted.
-    pub fn keep_only(&self, images: &[Digest]) -> io::Result<BTreeSet<Digest>> {
+    pub(crate) fn keep_only(&self, images: &[Digest]) -> io::Result<BTreeSet<Digest>> {
         let (mut blobs, mut layers) = (BTreeSet::new(), BTreeSet::new());
         for entry in fs::read_dir(&self.records)? {
             let entry = entry?;
@@ -229,7 +229,7 @@ fn is_new(entry: &DirEntry) -> bool {
 }
 
 /// A blob that is not complete yet. Only one process at a time can have it open.
-pub struct Part {
+pub(super) struct Part {
     path: PathBuf,
     end: PathBuf,
     blob: Blob,
@@ -240,12 +240,12 @@ pub struct Part {
 
 impl Part {
     /// How many bytes are stored already.
-    pub fn at(&self) -> u64 {
+    pub(super) fn at(&self) -> u64 {
         self.at
     }
 
     /// How many bytes are missing.
-    pub fn left(&self) -> u64 {
+    pub(super) fn left(&self) -> u64 {
         self.blob.bytes - self.at
     }
 
@@ -253,7 +253,7 @@ impl Part {
     ///
     /// # Errors
     /// As ftruncate(2).
-    pub fn restart(&mut self) -> io::Result<()> {
+    pub(super) fn restart(&mut self) -> io::Result<()> {
         self.file.set_len(0)?;
         io::Seek::rewind(&mut self.file)?;
         (self.at, self.hash) = (0, Context::new(&SHA256));
@@ -264,7 +264,7 @@ impl Part {
     ///
     /// # Errors
     /// The bytes cannot be written, or they exceed the blob's size.
-    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() as u64 > self.left() {
             return Err(io::Error::new(ErrorKind::InvalidData, "there are more bytes than the manifest says"));
         }
@@ -279,7 +279,7 @@ impl Part {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn finish(&mut self) -> io::Result<bool> {
+    pub(super) fn finish(&mut self) -> io::Result<bool> {
         let hash = std::mem::replace(&mut self.hash, Context::new(&SHA256));
         if self.left() > 0 || finished(hash) != self.blob.digest {
             self.restart()?;

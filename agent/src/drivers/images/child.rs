@@ -17,7 +17,7 @@ use std::{
 };
 
 /// The connection to a running child. Dropping this value kills the child.
-pub struct FetchChild {
+pub(super) struct FetchChild {
     socket: Async<UnixStream>,
     _child: Running,
 }
@@ -31,7 +31,7 @@ impl FetchChild {
     ///
     /// # Errors
     /// The process cannot be started.
-    pub async fn start(program: &Path, order: &Order, input: Stdio) -> io::Result<FetchChild> {
+    pub(super) async fn start(program: &Path, order: &Order, input: Stdio) -> io::Result<FetchChild> {
         let (own_end, child_end) = UnixStream::pair()?;
         let mut socket = Async::new(own_end)?;
         let mut command = Command::new(program);
@@ -47,7 +47,7 @@ impl FetchChild {
     ///
     /// # Errors
     /// The child has ended early.
-    pub async fn next(&mut self) -> io::Result<Report> {
+    pub(super) async fn next(&mut self) -> io::Result<Report> {
         frame::receive(&mut self.socket).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 }

@@ -7,7 +7,7 @@ use serde::Deserialize;
 /// All times are in nanoseconds, and 0 stands for the default.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Healthcheck {
+pub(crate) struct Healthcheck {
     test: Option<Vec<String>>,
     interval: i64,
     timeout: i64,
@@ -18,7 +18,7 @@ pub struct Healthcheck {
 impl Healthcheck {
     /// Converts the check to a `Health`, or returns `None` if the image has no check. `shell` is the image's shell for `CMD-SHELL`. If
     /// `shell` is empty, `/bin/sh -c` is used.
-    pub fn read(self, shell: &[String]) -> Option<Health> {
+    pub(super) fn read(self, shell: &[String]) -> Option<Health> {
         let test = self.test.unwrap_or_default();
         let (form, rest) = test.split_first()?;
         let check = match form.as_str() {

@@ -27,7 +27,7 @@ const BUFFER_BYTES: usize = 32 * 1024;
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub(super) enum Failure {
     /// Another try may succeed. `wait`: how long the server wants us to wait.
     Temporary {
         why: String,
@@ -37,14 +37,14 @@ pub enum Failure {
 }
 
 impl Failure {
-    pub fn temporary(why: impl ToString) -> Failure {
+    pub(super) fn temporary(why: impl ToString) -> Failure {
         Failure::Temporary { why: why.to_string(), wait: None }
     }
 }
 
 /// One request.
 #[derive(Clone, Copy, Debug)]
-pub struct Outgoing<'a> {
+pub(super) struct Outgoing<'a> {
     pub method: &'a Method,
     pub url: &'a str,
     pub accept: &'a str,
@@ -53,7 +53,7 @@ pub struct Outgoing<'a> {
     pub from: u64,
 }
 
-pub struct Http {
+pub(super) struct Http {
     /// An HTTP client that trusts the certificate authorities that browsers trust.
     public: Agent,
     /// Files that may contain the certificates of additional authorities.
@@ -70,7 +70,7 @@ pub struct Http {
 impl Http {
     /// `authorities` is a file with the certificates of additional authorities. If it is `None`, the certificates installed on this machine
     /// are used.
-    pub fn new(host: &str, authorities: Option<&Path>) -> Http {
+    pub(super) fn new(host: &str, authorities: Option<&Path>) -> Http {
         let is_local = is_loopback(host);
         let authorities = match authorities {
             Some(path) => vec![path.to_owned()],
@@ -89,7 +89,7 @@ impl Http {
     ///
     /// # Errors
     /// It cannot be reached, or its certificate is not trusted.
-    pub fn is_encrypted(&self, host: &str) -> Result<bool, Failure> {
+    pub(super) fn is_encrypted(&self, host: &str) -> Result<bool, Failure> {
         let url = format!("https://{host}/v2/");
         match self.run(&Outgoing { method: &Method::HEAD, url: &url, accept: "*/*", authorization: None, from: 0 }, &url) {
             Ok(_) => Ok(true),
@@ -102,7 +102,7 @@ impl Http {
     ///
     /// # Errors
     /// A server does not answer, or a redirect cannot be followed.
-    pub fn send(&self, outgoing: &Outgoing) -> Result<Response<Body>, Failure> {
+    pub(super) fn send(&self, outgoing: &Outgoing) -> Result<Response<Body>, Failure> {
         let (mut outgoing, mut url) = (*outgoing, outgoing.url.to_owned());
         for _ in 0..=REDIRECTS_MAX {
             let uri: Uri = url.parse().map_err(|_| Failure::Permanent(format!("`{url:.200}` is not a URL")))?;
@@ -188,7 +188,7 @@ fn redirect(response: &Response<Body>, from: &Uri) -> Option<Uri> {
     }
 }
 
-pub fn text(headers: &HeaderMap, name: header::HeaderName) -> Option<&str> {
+pub(super) fn text(headers: &HeaderMap, name: header::HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 

@@ -26,7 +26,7 @@ pub struct Blob {
 
 /// An operating system and a kind of processor, named as in Go, for example `linux/amd64`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct Platform {
+pub(super) struct Platform {
     os: String,
     architecture: String,
     /// The processor variant, for example `v7` for `arm`.
@@ -35,14 +35,14 @@ pub struct Platform {
 
 /// The content of an index or a manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Manifest {
+pub(super) enum Manifest {
     Index(Vec<Choice>),
     Image { config: Blob, layers: Vec<Blob> },
 }
 
 /// One image of an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Choice {
+pub(super) struct Choice {
     pub blob: Blob,
     /// `None` means that the image runs on every platform.
     pub platform: Option<Platform>,
@@ -52,7 +52,7 @@ pub struct Choice {
 
 impl Platform {
     /// The platform of this program.
-    pub fn here() -> Platform {
+    pub(super) fn here() -> Platform {
         let architecture = match ARCH {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
@@ -85,7 +85,7 @@ impl fmt::Display for Platform {
 ///
 /// # Errors
 /// There is no image for this platform. The error names the platforms that the index offers.
-pub fn choose<'a>(choices: &'a [Choice], wanted: &Platform) -> Result<&'a Choice, String> {
+pub(crate) fn choose<'a>(choices: &'a [Choice], wanted: &Platform) -> Result<&'a Choice, String> {
     let fits = |choice: &&Choice| choice.platform.as_ref().is_none_or(|platform| platform.is_like(wanted));
     let is_basic = |choice: &&Choice| choice.platform.as_ref().is_none_or(Platform::is_basic);
     choices.iter().filter(fits).find(is_basic).or_else(|| choices.iter().find(fits)).ok_or_else(|| {
@@ -123,7 +123,7 @@ impl Descriptor {
 ///
 /// # Errors
 /// The document is neither an index nor a manifest, or it has more layers than a container can have.
-pub fn parse(json: &[u8]) -> Result<Manifest, String> {
+pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Document {
@@ -160,7 +160,7 @@ pub fn parse(json: &[u8]) -> Result<Manifest, String> {
 ///
 /// # Errors
 /// The configuration is for another platform, does not match the manifest, or is too large.
-pub fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>) -> Result<ImageConfig, String> {
+pub(crate) fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>) -> Result<ImageConfig, String> {
     #[derive(Deserialize)]
     struct Document {
         os: Option<String>,

@@ -22,7 +22,7 @@ mod sending;
 
 pub use manifest::Blob;
 pub use name::ImageName;
-pub use neighbours::Neighbours;
+pub(crate) use neighbours::Neighbours;
 pub use order::Login;
 pub use pushed::NewImage;
 
@@ -115,7 +115,7 @@ impl Images {
     ///
     /// # Errors
     /// The folder cannot be made.
-    pub fn among(setting: Setting, neighbours: Option<Neighbours>) -> io::Result<Arc<Images>> {
+    pub(crate) fn among(setting: Setting, neighbours: Option<Neighbours>) -> io::Result<Arc<Images>> {
         let (store, places) = (Store::open(&setting.folder)?, Semaphore::new(IMAGES_FETCHED_MAX));
         Ok(Arc::new(Images {
             setting,

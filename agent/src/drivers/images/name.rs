@@ -31,7 +31,7 @@ impl ImageName {
     }
 
     /// What to ask the registry for: a tag or a digest.
-    pub fn reference(&self) -> String {
+    pub(crate) fn reference(&self) -> String {
         match (&self.digest, &self.tag) {
             (Some(digest), _) => digest.to_string(),
             (None, tag) => tag.clone().unwrap_or_else(|| "latest".into()),
@@ -40,7 +40,7 @@ impl ImageName {
 }
 
 /// Whether `host` names this machine. It may include a port.
-pub fn is_loopback(host: &str) -> bool {
+pub(crate) fn is_loopback(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,

@@ -36,20 +36,20 @@ const DOCUMENTS_MAX: usize = 4;
 const AHEAD: usize = 4;
 
 /// The other nodes.
-pub struct Neighbours {
+pub(crate) struct Neighbours {
     pub replica: ReplicaHandle,
     pub peers: Peers,
 }
 
 impl Neighbours {
     /// Returns the nodes that may have an image, as far as this node knows.
-    pub async fn sources(&self, image: Digest) -> ImageSources {
+    pub(crate) async fn sources(&self, image: Digest) -> ImageSources {
         // If the replica does not answer, this node is busy or is shutting down. In that case, return an empty list.
         self.replica.image_sources(image).await.unwrap_or_default()
     }
 
     /// Asks all of `nodes` concurrently. Returns the first node that can provide the image, together with the image's documents.
-    pub async fn ask(&self, image: Digest, nodes: &[(NodeId, String)], only_here: bool) -> (Option<ImageSource>, ImageDocuments) {
+    pub(crate) async fn ask(&self, image: Digest, nodes: &[(NodeId, String)], only_here: bool) -> (Option<ImageSource>, ImageDocuments) {
         let (sender, answers) = async_channel::bounded(nodes.len().max(1));
         let ask = |(node, address): &(NodeId, String)| {
             let (source, sender) = (self.peers.image_source(*node, address, image, only_here), sender.clone());

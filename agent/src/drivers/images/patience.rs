@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 const FIRST_WAIT: Duration = Duration::from_millis(200);
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
-pub struct Patience {
+pub(super) struct Patience {
     most: Duration,
     /// The time of the first failure since the download last made progress.
     since: Option<Instant>,
@@ -19,7 +19,7 @@ pub struct Patience {
 }
 
 impl Patience {
-    pub fn new(most: Duration) -> Patience {
+    pub(super) fn new(most: Duration) -> Patience {
         Patience { most, since: None, wait: FIRST_WAIT, progress: 0 }
     }
 
@@ -27,7 +27,7 @@ impl Patience {
     ///
     /// # Errors
     /// There is no point in trying again. The error is the reason for the last failure.
-    pub fn next_wait(&mut self, failure: Failure, progress: u64) -> Result<Duration, String> {
+    pub(crate) fn next_wait(&mut self, failure: Failure, progress: u64) -> Result<Duration, String> {
         let (why, wanted) = match failure {
             Failure::Permanent(why) => return Err(why),
             Failure::Temporary { why, wait } => (why, wait),

@@ -9,7 +9,7 @@ const MANIFESTS_MAX: usize = 3;
 
 /// The record of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ImageRecord {
+pub(super) struct ImageRecord {
     #[n(0)]
     pub config: ImageConfig,
     /// The layers in the form in which the registry stores them, in the order of `config.layers`.
@@ -22,7 +22,7 @@ pub struct ImageRecord {
 
 /// A document that describes an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Document {
+pub(super) enum Document {
     /// An index or a manifest.
     Manifest(Digest),
     Config(Digest),
@@ -34,7 +34,7 @@ impl ImageRecord {
     ///
     /// # Errors
     /// The documents cannot be read, or there is no image for this platform.
-    pub fn read(digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<ImageRecord, String> {
+    pub(super) fn read(digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<ImageRecord, String> {
         let platform = Platform::here();
         let (mut digest, mut documents) = (digest, Vec::new());
         for _ in 0..MANIFESTS_MAX {
@@ -69,7 +69,7 @@ impl ImageRecord {
 ///
 /// # Errors
 /// A document cannot be read, or is malformed.
-pub fn volumes_of(mut digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<Vec<String>, String> {
+pub(crate) fn volumes_of(mut digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<Vec<String>, String> {
     for _ in 0..MANIFESTS_MAX {
         match parse(&read(Document::Manifest(digest))?)? {
             Manifest::Index(choices) => digest = choose(&choices, &Platform::here()).or_else(|why| choices.first().ok_or(why))?.blob.digest,

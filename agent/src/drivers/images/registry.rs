@@ -30,7 +30,7 @@ const SMALL_ANSWER_MAX: Duration = Duration::from_secs(60);
 const ERROR_BYTES_MAX: u64 = 16 * 1024;
 
 /// A client for one image's repository in a registry.
-pub struct Registry {
+pub(super) struct Registry {
     http: Http,
     name: ImageName,
     login: Option<Login>,
@@ -54,7 +54,7 @@ impl Registry {
     ///
     /// # Errors
     /// A registry on this machine does not answer.
-    pub fn open(name: ImageName, login: Option<Login>, authorities: Option<&Path>) -> Result<Registry, Failure> {
+    pub(super) fn open(name: ImageName, login: Option<Login>, authorities: Option<&Path>) -> Result<Registry, Failure> {
         let host = name.host();
         let http = Http::new(host, authorities);
         let scheme = if is_loopback(host) && !http.is_encrypted(host)? { "http" } else { "https" };
@@ -67,7 +67,7 @@ impl Registry {
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
-    pub fn resolve(&self) -> Result<Option<Digest>, Failure> {
+    pub(super) fn resolve(&self) -> Result<Option<Digest>, Failure> {
         let response = self.ask(&Method::HEAD, &format!("manifests/{}", self.name.reference()), MANIFESTS, 0)?;
         let name = header::HeaderName::from_static("docker-content-digest");
         Ok(text(response.headers(), name).and_then(|digest| digest.parse().ok()))
@@ -77,7 +77,7 @@ impl Registry {
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
-    pub fn manifest(&self, reference: &str) -> Result<Vec<u8>, Failure> {
+    pub(super) fn manifest(&self, reference: &str) -> Result<Vec<u8>, Failure> {
         let mut response = self.ask(&Method::GET, &format!("manifests/{reference}"), MANIFESTS, 0)?;
         let most = IMAGE_MANIFEST_BYTES_MAX as u64;
         let json = read(&mut response, most + 1).map_err(Failure::temporary)?;
@@ -89,7 +89,7 @@ impl Registry {
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
-    pub fn blob(&self, digest: Digest, from: u64) -> Result<(BodyReader<'static>, u64), Failure> {
+    pub(super) fn blob(&self, digest: Digest, from: u64) -> Result<(BodyReader<'static>, u64), Failure> {
         let response = self.ask(&Method::GET, &format!("blobs/{digest}"), "*/*", from)?;
         let range = text(response.headers(), header::CONTENT_RANGE).unwrap_or_default();
         let begins = range.strip_prefix("bytes ").and_then(|range| range.split('-').next()?.parse::<u64>().ok());

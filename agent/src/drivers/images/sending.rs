@@ -15,7 +15,7 @@ impl Images {
     }
 
     /// Opens a file of an image and seeks to `offset`. Returns `None` if this node does not have the file.
-    pub async fn open_file(&self, file: Digest, offset: u64) -> Option<File> {
+    pub(crate) async fn open_file(&self, file: Digest, offset: u64) -> Option<File> {
         let path = self.store.path(&file);
         let open = move || {
             let mut file = plain_file::open(&path)?;

@@ -46,7 +46,7 @@ impl Peers {
 
     /// Returns the stream of callback requests for `node`. This manager reaches the node by callback until the receiver is dropped. If the
     /// node already has a stream, that stream is closed.
-    pub fn callback_requests(&self, node: NodeId) -> Receiver<CallbackId> {
+    pub(crate) fn callback_requests(&self, node: NodeId) -> Receiver<CallbackId> {
         let (sender, requests) = async_channel::bounded(WAITING_MAX);
         let mut nodes = locked(&self.0.callbacks.nodes);
         nodes.retain(|_, requests| !requests.is_closed());

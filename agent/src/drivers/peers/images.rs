@@ -30,7 +30,7 @@ pub struct ImageDocuments {
 
 impl Peers {
     /// `only_here`: the node must not ask others for the image.
-    pub fn image_source(&self, node: NodeId, address: &str, image: Digest, only_here: bool) -> ImageSource {
+    pub(crate) fn image_source(&self, node: NodeId, address: &str, image: Digest, only_here: bool) -> ImageSource {
         ImageSource { node, image, only_here, channel: self.channel(address, Expected::Node(node)) }
     }
 

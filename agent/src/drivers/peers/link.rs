@@ -40,7 +40,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub fn open(spawner: &Spawner, replica: ReplicaHandle, node: NodeId, address: &str, channel: Channel) -> Link {
+    pub(super) fn open(spawner: &Spawner, replica: ReplicaHandle, node: NodeId, address: &str, channel: Channel) -> Link {
         let (queue, waiting) = async_channel::bounded(QUEUE_BATCHES);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
         let carrier = Carrier { node, replica, channel: channel.clone(), waiting, queued_bytes: queued_bytes.clone() };
@@ -49,7 +49,7 @@ impl Link {
 
     /// Queues messages in batches, each small enough for one gRPC message. Returns `false` if the queue was full and at least one message
     /// was dropped.
-    pub fn push(&self, to: MemberId, messages: Vec<Vec<u8>>, clocks: Clocks) -> bool {
+    pub(super) fn push(&self, to: MemberId, messages: Vec<Vec<u8>>, clocks: Clocks) -> bool {
         let mut all_taken = true;
         let empty = || RaftBatch {
             messages: Vec::new(),

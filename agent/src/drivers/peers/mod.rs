@@ -48,7 +48,10 @@ const PROGRAM_CHECKED_WITHIN: Duration = Duration::from_secs(40);
 pub type TlsFor = Box<dyn Fn(Expected) -> Arc<ClientConfig> + Send + Sync>;
 
 /// Wraps `stream` so that `kept` (for example, the stream's channel) lives as long as the stream.
-pub fn keeping<T>(kept: impl Send + 'static, stream: impl Stream<Item = T> + Send + 'static) -> impl Stream<Item = T> + Send + 'static {
+pub(crate) fn keeping<T>(
+    kept: impl Send + 'static,
+    stream: impl Stream<Item = T> + Send + 'static,
+) -> impl Stream<Item = T> + Send + 'static {
     stream.map(move |item| {
         let _ = &kept;
         item
@@ -133,7 +136,7 @@ impl Peers {
     }
 
     /// Tells a node that it is no longer a Raft member. Reports the result as `MemberRemoved`.
-    pub fn remove_member(&self, node: NodeId, address: &str, member: MemberId) {
+    pub(crate) fn remove_member(&self, node: NodeId, address: &str, member: MemberId) {
         let mut client = self.client(node, address);
         let replica = self.0.replica.clone();
         self.spawn(async move {
@@ -243,7 +246,7 @@ impl Peers {
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
-    pub async fn volume_stream(
+    pub(crate) async fn volume_stream(
         &self,
         node: NodeId,
         address: &str,
@@ -288,7 +291,7 @@ impl Peers {
     }
 
     /// Closes the links to nodes that are no longer in the cluster.
-    pub fn keep_only(&self, access: &Access) {
+    pub(crate) fn keep_only(&self, access: &Access) {
         let known = |node: &NodeId| access.nodes.iter().any(|(known, _, _)| known == node);
         self.links().retain(|node, _| known(node));
     }

@@ -15,7 +15,7 @@ pub(super) struct Visit {
 impl Visit {
     /// A node that was already known as a manager must show its own key. Any other server must prove that it is a manager:
     /// otherwise a worker could name itself or another worker as the leader, and give orders to this node.
-    pub fn expected(&self) -> Expected {
+    pub(super) fn expected(&self) -> Expected {
         match self.way.node {
             Some(node) if self.known => Expected::Node(node),
             other => Expected::Manager(other),

@@ -68,7 +68,7 @@ enum Over {
 
 impl Client {
     /// `some_recorded`: there may be records of tasks on the disk, so the client must ask the runner for the state of these tasks.
-    pub fn new(
+    pub(super) fn new(
         place: Place,
         node: NodeInfo,
         spawner: Spawner,
@@ -103,7 +103,7 @@ impl Client {
         client
     }
 
-    pub async fn run(mut self, called: Receiver<TaskCall>) {
+    pub(super) async fn run(mut self, called: Receiver<TaskCall>) {
         if self.place.service.is_some() {
             former_tasks::end(self.place.tasks.clone()).await;
         }

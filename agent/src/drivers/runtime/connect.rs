@@ -10,7 +10,7 @@ use std::{io, os::unix::net::UnixStream};
 ///
 /// # Errors
 /// The runner cannot be started, or does not listen.
-pub async fn connect(place: &Place, node: NodeId) -> io::Result<Async<UnixStream>> {
+pub(super) async fn connect(place: &Place, node: NodeId) -> io::Result<Async<UnixStream>> {
     let socket = place.socket();
     match resident::connect(&socket).await {
         Err(_) if place.service.is_none() => {}

@@ -118,7 +118,7 @@ impl VolumeConnection {
     ///
     /// # Errors
     /// The runner or its child is gone.
-    pub async fn write_message(&self, message: &[u8]) -> io::Result<()> {
+    pub(crate) async fn write_message(&self, message: &[u8]) -> io::Result<()> {
         (&self.0).write_all(&frame::head(message.len())?).await?;
         (&self.0).write_all(message).await
     }
@@ -127,7 +127,7 @@ impl VolumeConnection {
     ///
     /// # Errors
     /// The runner or its child is gone.
-    pub async fn read_message(&self) -> io::Result<Option<Vec<u8>>> {
+    pub(crate) async fn read_message(&self) -> io::Result<Option<Vec<u8>>> {
         frame::receive_bytes(&mut &self.0).await
     }
 
@@ -155,7 +155,7 @@ impl RunnerHandle {
 
     /// If the service manager started the runner, returns the SHA-256 of the runner's program, in hex. Only root may replace the program of
     /// such a runner. Otherwise returns `None`, because this process replaces the runner's program itself.
-    pub async fn program_of_service(&self) -> Option<String> {
+    pub(crate) async fn program_of_service(&self) -> Option<String> {
         if !self.is_service {
             return None;
         }

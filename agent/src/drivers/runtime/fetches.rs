@@ -44,7 +44,7 @@ pub(super) struct Fetches {
 }
 
 impl Fetches {
-    pub fn new(images: Arc<Images>, place: Place, node: NodeInfo, spawner: Spawner, report: Report) -> Arc<Fetches> {
+    pub(super) fn new(images: Arc<Images>, place: Place, node: NodeInfo, spawner: Spawner, report: Report) -> Arc<Fetches> {
         Arc::new(Fetches {
             has_old_runner: Default::default(),
             images,
@@ -58,7 +58,7 @@ impl Fetches {
     }
 
     /// Like `begin`, for the next version of a running task. That task is stopped only once this has succeeded.
-    pub fn begin_next(self: &Arc<Fetches>, next: NextImage, login: Option<SecretValue>) {
+    pub(crate) fn begin_next(self: &Arc<Fetches>, next: NextImage, login: Option<SecretValue>) {
         if next.needs_newer_runner && self.has_old_runner.load(Ordering::Relaxed) {
             let event = TaskEvent::Next { version: next.version, image: ImageNews::Failed(OLD_RUNNER.into()) };
             return (self.report)(Input::Task { number: next.task, event });
@@ -69,7 +69,7 @@ impl Fetches {
     /// Starts to fetch an image in the background. Later reports either that the image is ready for the runner, or why the fetch failed. If
     /// `version` is set, the image is fetched in advance for that upcoming version of the task's service, not for the task itself. `files`
     /// lists additional images that the container needs; they hold files from the folder of cluster.js.
-    pub fn begin(
+    pub(super) fn begin(
         self: &Arc<Fetches>,
         number: TaskNumber,
         version: Option<u64>,
@@ -124,7 +124,7 @@ impl Fetches {
     }
 
     /// The configuration of the image, if the call starts a container.
-    pub async fn config_for(&self, call: &TaskCall) -> Option<Box<ImageConfig>> {
+    pub(crate) async fn config_for(&self, call: &TaskCall) -> Option<Box<ImageConfig>> {
         let TaskCall::Start { order, .. } = call else { return None };
         let container = order.spec.container.as_ref()?;
         self.uses(order.number, container.digests());
@@ -132,20 +132,20 @@ impl Fetches {
     }
 
     /// Records that a task needs these images.
-    pub fn uses(&self, number: TaskNumber, images: impl Iterator<Item = Digest>) {
+    pub(super) fn uses(&self, number: TaskNumber, images: impl Iterator<Item = Digest>) {
         let mut used = self.used();
         images.for_each(|digest| used.add(number, digest));
     }
 
     /// Forgets which images a task needs. Also cancels its fetches, because a node fetches only a few images at a time, and other fetches
     /// may be waiting.
-    pub fn forget(&self, number: TaskNumber) {
+    pub(crate) fn forget(&self, number: TaskNumber) {
         self.begun().retain(|(task, _), _| *task != number);
         self.used().by_task.retain(|(task, _)| *task != number);
     }
 
     /// Starts to remove unused images at regular intervals. Call this only when all tasks on this node are known.
-    pub fn begin_to_clean_up(self: &Arc<Fetches>) {
+    pub(crate) fn begin_to_clean_up(self: &Arc<Fetches>) {
         let fetches = self.clone();
         let clean_up = async move {
             loop {

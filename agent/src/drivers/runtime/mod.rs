@@ -5,7 +5,7 @@ mod connect;
 pub mod exec;
 mod fetches;
 pub mod renew;
-pub mod residents;
+pub(crate) mod residents;
 
 use self::{client::Client, exec::RunnerHandle, fetches::Fetches};
 use crate::drivers::images::Images;

@@ -38,7 +38,7 @@ impl Renewals {
     }
 
     /// Looks at the processes now, because the daemon's program is confirmed or the runner may have a new one.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         // If the channel is full, a wake-up is already pending.
         let _ = self.asked.0.try_send(());
     }
@@ -49,7 +49,7 @@ impl Renewals {
     }
 
     /// Waits for a renewal that is under way. Call this before the daemon changes to a program that knows the commands up to `kinds_known`.
-    pub async fn prepare_for(&self, kinds_known: u32) {
+    pub(crate) async fn prepare_for(&self, kinds_known: u32) {
         if let Err(error) = self.residents.lock().await.prepare_for(kinds_known).await {
             log::warn!("cannot prepare the process for links for an earlier release: {error}");
         }

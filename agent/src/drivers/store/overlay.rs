@@ -19,7 +19,7 @@ const PAGE: u64 = 4096;
 const PAGES_MAX: usize = 1024;
 
 #[derive(Debug)]
-pub struct Overlay {
+pub(super) struct Overlay {
     file: File,
     written: Mutex<Written>,
 }
@@ -36,7 +36,7 @@ struct Written {
 impl Overlay {
     /// # Errors
     /// The file's length cannot be read.
-    pub fn over(file: File) -> io::Result<Overlay> {
+    pub(super) fn over(file: File) -> io::Result<Overlay> {
         let len = file.metadata()?.len();
         Ok(Overlay { file, written: Mutex::new(Written { len, file_len: len, pages: BTreeMap::new() }) })
     }

@@ -85,15 +85,23 @@ impl End {
             links::Place { node: self.node, host: "127.0.0.1".into(), runner: folder.join("runner.sock"), folder, is_service: false };
         let links = Links::new(place, spawner);
         let ingress = Ingress::new(links.clone(), spawner);
-        let tasks = (self.runtime.logs.clone(), self.runtime.runner.clone(), self.runtime.images.clone(), links, ingress);
+        let (logs, runner, images, links, ingress) =
+            (self.runtime.logs.clone(), self.runtime.runner.clone(), self.runtime.images.clone(), links, ingress);
         let api = Api::new(
             self.node,
             self.replica.clone(),
             self.peers.clone(),
             self.trust.clone(),
             callers,
-            tasks,
-            (ProgramStore::open(self._folder.path(), 6).expect("the folder is empty"), self._folder.path().join("copies")),
+            agent::drivers::api::Drivers {
+                logs,
+                runner,
+                images,
+                links,
+                ingress,
+                programs: ProgramStore::open(self._folder.path(), 6).expect("the folder is empty"),
+                copies: self._folder.path().join("copies"),
+            },
         );
         api.authorizer.learn(Arc::new(Access {
             nodes: vec![(caller.node, caller.key.clone(), manager)],

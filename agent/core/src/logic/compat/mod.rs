@@ -2,4 +2,4 @@
 //! release that needs it. A rule that differs in one condition stays where it is, and names its kind (`kinds.rs`).
 
 mod state;
-pub mod tokens;
+pub(super) mod tokens;

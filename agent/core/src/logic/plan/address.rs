@@ -49,7 +49,7 @@ pub(super) fn problem(input: &PlanInput) -> Option<Problem> {
 }
 
 /// The launch parameters, and the addresses at which clients outside of the provider's network reach the cluster.
-pub fn provider_view(input: &PlanInput) -> ProviderView {
+pub(crate) fn provider_view(input: &PlanInput) -> ProviderView {
     let public = |node: &NodeRecord| {
         let found = input.observed.found(input.state.instance_of(node.id)?.operation)?;
         Some((node.id, found.public_address.clone().filter(|address| !address.is_empty())?))

@@ -82,7 +82,7 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
 }
 
 /// When the period that contains `at_ms` began. Never later than `at_ms`.
-pub fn period_begin(at_ms: u64, every_ms: u64, zone: &Zone) -> u64 {
+pub(crate) fn period_begin(at_ms: u64, every_ms: u64, zone: &Zone) -> u64 {
     let ahead = |at: i64| zone.minutes_ahead(at / MINUTE_MS) * MINUTE_MS;
     let [at, every] = [at_ms, every_ms].map(|ms| ms.clamp(1, 1 << 60).cast_signed());
     let begin = at - (at + ahead(at) - NIGHT_MS).rem_euclid(every);

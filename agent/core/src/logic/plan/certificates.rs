@@ -98,7 +98,7 @@ fn useless<'a>(input: &PlanInput<'a>) -> impl Iterator<Item = &'a str> {
 
 /// The command that records a failed order. `wait_ms`: how long the authority wants us to wait. The cluster also has its own wait, which
 /// grows with each failure. The longer of the two waits applies.
-pub fn order_failed(input: &PlanInput, name: &str, why: &str, wait_ms: Option<u64>) -> Command {
+pub(crate) fn order_failed(input: &PlanInput, name: &str, why: &str, wait_ms: Option<u64>) -> Command {
     let failed = input.state.certificate(name).and_then(|record| record.problem.as_ref()).map_or(0, |problem| problem.failed);
     let own_ms = input.order_waits_ms[(failed as usize).min(input.order_waits_ms.len() - 1)];
     Command::Certificate(CertificateChange::Failed {

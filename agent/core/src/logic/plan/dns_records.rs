@@ -52,7 +52,7 @@ impl DnsRecords {
     }
 
     /// Whether this leader has tried to set the records of the name, successfully or not.
-    pub fn were_tried(&self, name: &str) -> bool {
+    pub(crate) fn were_tried(&self, name: &str) -> bool {
         self.by_name.contains_key(name)
     }
 

@@ -21,12 +21,12 @@ pub(super) struct KeptData<'a> {
 }
 
 impl<'a> KeptData<'a> {
-    pub fn new(state: &'a State, project: &'a Project, declaration: &'a Declaration, merges: &'a [Merge]) -> KeptData<'a> {
+    pub(super) fn new(state: &'a State, project: &'a Project, declaration: &'a Declaration, merges: &'a [Merge]) -> KeptData<'a> {
         KeptData { state, project, declaration, merges, nodes: state.check_together(project, declaration).unwrap_or_default() }
     }
 
     /// The notes for one new or changed service of the declaration.
-    pub fn notes(&self, name: &str) -> Vec<String> {
+    pub(super) fn notes(&self, name: &str) -> Vec<String> {
         let spec = &self.declaration.services[name];
         let Some(container) = &spec.container else { return Vec::new() };
         let before = self.state.services.get(name).and_then(|service| service.spec().container.as_deref());
@@ -69,7 +69,7 @@ impl<'a> KeptData<'a> {
     }
 
     /// The folders whose files are lost with a removed service, for people.
-    pub fn lost_with(&self, name: &str) -> Option<String> {
+    pub(crate) fn lost_with(&self, name: &str) -> Option<String> {
         let container = self.state.services.get(name)?.spec().container.as_ref()?;
         self.state.tasks_of(name).find(|task| task.wanted && task.has_run())?;
         match unkept(container) {

@@ -48,7 +48,7 @@ impl Launches {
 
     /// Whether all earlier calls for this launch are certain to have reached the provider before the latest call began (at `began`).
     /// `leads_since` is the time at which this node became the leader.
-    pub fn is_last_call(&self, operation: OperationId, began: u64, leads_since: u64) -> bool {
+    pub(crate) fn is_last_call(&self, operation: OperationId, began: u64, leads_since: u64) -> bool {
         match self.0.get(&operation.index) {
             Some(Calls::None | Calls::Known) => true,
             Some(Calls::Unanswered(at)) => at + CALL_ARRIVES_WITHIN_MS <= began,

@@ -39,17 +39,20 @@ mod upgrade;
 mod users;
 mod volumes;
 
-pub use address::provider_view;
-pub use backups::{notes as copies_notes, period_begin};
-pub use certificates::{CertificateStep, order_failed, renewal_ms};
+pub(crate) use address::provider_view;
+pub use backups::notes as copies_notes;
+pub(crate) use backups::period_begin;
+pub(crate) use certificates::order_failed;
+pub use certificates::{CertificateStep, renewal_ms};
 pub use changes::changes;
 pub use disks::DISK_SLOW_MS;
 pub use members::can_change_role;
 pub use observed::{CallKey, Found, Known, Observed};
 pub use reach::unreachable;
 pub use reached::{Attempt, Reach};
-pub use services::{TASKS_MOVE_AFTER_MS, Unplaced, unplaced};
-pub use upgrade::{kinds_known, kinds_to_allow, note as upgrade_note};
+pub use services::{Unplaced, unplaced};
+pub(crate) use upgrade::note as upgrade_note;
+pub use upgrade::{kinds_known, kinds_to_allow};
 pub use users::{note as users_note, user_changes};
 
 use super::{

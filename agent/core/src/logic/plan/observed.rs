@@ -159,15 +159,15 @@ impl Observed {
     }
 
     /// When this leader last received a message from the node. If it has received none yet, the time when it began to lead.
-    pub fn heard_at(&self, node: NodeId) -> u64 {
+    pub(crate) fn heard_at(&self, node: NodeId) -> u64 {
         self.heard.get(&node).copied().unwrap_or(self.since)
     }
 
-    pub fn has_heard(&self, node: NodeId) -> bool {
+    pub(crate) fn has_heard(&self, node: NodeId) -> bool {
         self.heard.contains_key(&node)
     }
 
-    pub fn set_unreachable(&mut self, node: NodeId) {
+    pub(crate) fn set_unreachable(&mut self, node: NodeId) {
         self.reach.doubt(node);
         self.unreachable.insert(node);
     }
@@ -182,7 +182,7 @@ impl Observed {
     }
 
     /// Records whether the node can connect to this leader at the address that the leader advertises.
-    pub fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
+    pub(crate) fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
         self.reach.way_back(node, has_way_back, now);
     }
 
@@ -216,7 +216,7 @@ impl Observed {
     }
 
     /// When the set of voters last changed; `None` before the first plan.
-    pub fn voters_since(&self) -> Option<u64> {
+    pub(crate) fn voters_since(&self) -> Option<u64> {
         (!self.voters.is_empty()).then_some(self.voters_since)
     }
 
@@ -228,12 +228,12 @@ impl Observed {
     }
 
     /// The newest kind of command that every node has understood for at least this long.
-    pub fn kinds_known_for(&self, ms: u64, now: u64) -> Option<u32> {
+    pub(crate) fn kinds_known_for(&self, ms: u64, now: u64) -> Option<u32> {
         self.kinds.filter(|(_, since)| since + ms <= now).map(|(kinds, _)| kinds)
     }
 
     /// When the value passed to `watch_kinds` last changed.
-    pub fn kinds_since(&self) -> Option<u64> {
+    pub(crate) fn kinds_since(&self) -> Option<u64> {
         self.kinds.map(|(_, since)| since)
     }
 
@@ -244,16 +244,16 @@ impl Observed {
 
     /// Whether the leader must give its seat to another node that can take it. A waiting client keeps repeating its request to remove the
     /// leader's node, so the result becomes false soon after the client stops waiting.
-    pub fn was_asked_to_step_down(&self, now: u64) -> bool {
+    pub(crate) fn was_asked_to_step_down(&self, now: u64) -> bool {
         self.step_down_asked_at.is_some_and(|since| since + STEP_DOWN_FOR_MS > now)
     }
 
-    pub fn is_under_way(&self, key: CallKey) -> bool {
+    pub(crate) fn is_under_way(&self, key: CallKey) -> bool {
         self.under_way.contains_key(&key)
     }
 
     /// Whether the call may be made now: it is not under way, and its back-off has passed.
-    pub fn may_call(&self, key: CallKey, now: u64) -> bool {
+    pub(crate) fn may_call(&self, key: CallKey, now: u64) -> bool {
         !self.is_under_way(key) && self.tries.get(&key).is_none_or(|t| t.not_before <= now)
     }
 
@@ -276,12 +276,12 @@ impl Observed {
         Some(key)
     }
 
-    pub fn end_key(&mut self, key: CallKey) -> bool {
+    pub(crate) fn end_key(&mut self, key: CallKey) -> bool {
         self.under_way.remove(&key).is_some()
     }
 
     /// Delays the next attempt of a failed call: by 1 s, then 2 s, 4 s … 30 s.
-    pub fn back_off(&mut self, key: CallKey, now: u64) {
+    pub(crate) fn back_off(&mut self, key: CallKey, now: u64) {
         let tries = self.tries.entry(key).or_default();
         tries.not_before = now + tries.fail(BACKOFF_MAX_MS);
     }
@@ -367,7 +367,7 @@ impl Observed {
     }
 
     /// Machines that are being billed, but had no live record when the provider was last asked.
-    pub fn unaccounted(&self) -> &[OperationId] {
+    pub(crate) fn unaccounted(&self) -> &[OperationId] {
         &self.unaccounted
     }
 
@@ -427,7 +427,7 @@ impl Observed {
     }
 
     /// When this leader first noticed that this pushed image is unused.
-    pub fn image_unused_since(&self, name: &str) -> Option<u64> {
+    pub(crate) fn image_unused_since(&self, name: &str) -> Option<u64> {
         self.unused_images.get(name).map(|(_, since)| *since)
     }
 
@@ -450,33 +450,33 @@ impl Observed {
     }
 
     /// When this leader first saw that this version is being rolled out and no image is being fetched for it.
-    pub fn rolling_since(&self, service: &str, version: u64) -> Option<u64> {
+    pub(crate) fn rolling_since(&self, service: &str, version: u64) -> Option<u64> {
         self.rolling.get(service).filter(|(rolls, _)| *rolls == version).map(|(_, since)| *since)
     }
 
     /// The earliest time for the next step of this name's certificate order.
-    pub fn order_due(&self, name: &str) -> u64 {
+    pub(crate) fn order_due(&self, name: &str) -> u64 {
         self.orders.get(name).map_or(0, |tries| tries.not_before)
     }
 
     /// How many consecutive steps of this name's certificate order made no progress.
-    pub fn order_tries(&self, name: &str) -> u32 {
+    pub(crate) fn order_tries(&self, name: &str) -> u32 {
         self.orders.get(name).map_or(0, |tries| tries.failed)
     }
 
     /// Records that a step of the certificate order made no progress. The next step waits for `wait_ms`, or by default 1 s, then 2 s, 4 s …
     /// 2 min.
-    pub fn order_waits(&mut self, name: &str, wait_ms: Option<u64>, now: u64) {
+    pub(crate) fn order_waits(&mut self, name: &str, wait_ms: Option<u64>, now: u64) {
         let tries = self.orders.entry(name.to_owned()).or_default();
         let own_ms = tries.fail(ORDER_WAIT_MS_MAX);
         tries.not_before = now + wait_ms.unwrap_or(own_ms);
     }
 
-    pub fn order_moved(&mut self, name: &str) {
+    pub(crate) fn order_moved(&mut self, name: &str) {
         self.orders.remove(name);
     }
 
-    pub fn described_at(&self) -> Option<u64> {
+    pub(crate) fn described_at(&self) -> Option<u64> {
         self.described_at
     }
 
@@ -492,7 +492,7 @@ impl Observed {
         self.removed_members.insert(member);
     }
 
-    pub fn is_removed_member(&self, member: MemberId) -> bool {
+    pub(crate) fn is_removed_member(&self, member: MemberId) -> bool {
         self.removed_members.contains(&member)
     }
 }

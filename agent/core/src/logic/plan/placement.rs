@@ -136,7 +136,7 @@ impl<'a> FreeCapacity<'a> {
     }
 
     /// The capacity that will be free once all stopping tasks have ended.
-    pub fn after_ends(&self) -> FreeCapacity<'a> {
+    pub(crate) fn after_ends(&self) -> FreeCapacity<'a> {
         let mut room = self.clone();
         self.state.tasks.values().filter(|task| !task.wanted).for_each(|task| room.without(task));
         // By that time, the tasks of removed services will have ended, too.
@@ -148,7 +148,7 @@ impl<'a> FreeCapacity<'a> {
     ///
     /// # Errors
     /// The volumes are on different nodes, or their node does not accept tasks.
-    pub fn node_of_volumes(&self, spec: &ServiceSpec) -> Result<Option<NodeId>, String> {
+    pub(crate) fn node_of_volumes(&self, spec: &ServiceSpec) -> Result<Option<NodeId>, String> {
         let merged = self.state.merges_into(spec).map(|merge| merge.from.as_str());
         let mut found = spec.data().chain(merged).filter_map(|name| Some((name, *self.volumes.get(name)?)));
         let Some((first, node)) = found.next() else { return Ok(None) };

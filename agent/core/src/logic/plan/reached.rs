@@ -74,13 +74,13 @@ impl Reach {
     }
 
     /// Records that a call to the node has failed, so that the node is tested again after `RETRY_MS` instead of a minute.
-    pub fn doubt(&mut self, node: NodeId) {
+    pub(crate) fn doubt(&mut self, node: NodeId) {
         if let Some(known) = self.known.get_mut(&node) {
             known.is_doubted = true;
         }
     }
 
-    pub fn way_back(&mut self, node: NodeId, is_there: bool, now: u64) {
+    pub(crate) fn way_back(&mut self, node: NodeId, is_there: bool, now: u64) {
         if is_there {
             self.no_way_back.remove(&node);
         } else {
@@ -89,7 +89,7 @@ impl Reach {
     }
 
     /// Whether this leader has connected to the node, and the node also reaches the leader.
-    pub fn is_reached(&self, node: NodeId) -> bool {
+    pub(crate) fn is_reached(&self, node: NodeId) -> bool {
         self.known.get(&node).is_some_and(|known| known.is_reached) && !self.no_way_back.contains_key(&node)
     }
 

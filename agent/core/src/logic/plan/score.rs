@@ -20,9 +20,9 @@ use super::PlanInput;
 use disco_model::node::NodeRecord;
 
 /// The minimum gain that justifies a swap: as many points as a node gets for twice the memory.
-pub const CLEARLY_BETTER: i64 = 16;
+pub(crate) const CLEARLY_BETTER: i64 = 16;
 /// The minimum gain once the better node has a seat. It is set lower so that a small change does not stop a swap that has begun.
-pub const STILL_BETTER: i64 = 8;
+pub(crate) const STILL_BETTER: i64 = 8;
 /// Nodes that have the same value for this label are likely to fail together.
 pub const ZONE: &str = "zone";
 
@@ -43,7 +43,7 @@ pub fn points(input: &PlanInput, node: &NodeRecord) -> i64 {
 
 /// Returns the points that a set of voters gains if `better` replaces the voter at index `place`. The candidate could lie about its memory
 /// and its round-trip time. So a self-reported value is never counted as better than that of the voter being replaced.
-pub fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &NodeRecord) -> i64 {
+pub(crate) fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &NodeRecord) -> i64 {
     let worse = voters[place];
     let others: Vec<&NodeRecord> = voters.iter().filter(|voter| voter.id != worse.id).copied().collect();
     let known = |node: &NodeRecord| provided_memory(input, node).unwrap_or(node.memory);
@@ -82,7 +82,7 @@ fn memory_points(bytes: u64) -> i64 {
 }
 
 /// Returns the penalty for making `node` a voter. It grows with each voter in `others` that is in the same zone.
-pub fn crowding(node: &NodeRecord, others: &[&NodeRecord]) -> i64 {
+pub(crate) fn crowding(node: &NodeRecord, others: &[&NodeRecord]) -> i64 {
     let Some(zone) = node.labels.get(ZONE) else { return 0 };
     let same = others.iter().filter(|o| o.id != node.id && o.labels.get(ZONE) == Some(zone)).count();
     same as i64 * SAME_ZONE

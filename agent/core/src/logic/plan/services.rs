@@ -27,7 +27,7 @@ use disco_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
-pub const TASKS_MOVE_AFTER_MS: u64 = 5_000;
+pub(crate) const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 
 const ENDING: &str = "the task that it replaces has not ended yet";
 

@@ -61,7 +61,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
 }
 
 /// Returns a status note about an unfinished upgrade. The status does not list an unfinished upgrade as a problem.
-pub fn note(input: &PlanInput) -> Option<String> {
+pub(crate) fn note(input: &PlanInput) -> Option<String> {
     let newest = counted(input.state, input.membership).map(|n| n.commands_known).max().unwrap_or_default();
     if newest <= input.state.kinds_allowed() {
         return None;

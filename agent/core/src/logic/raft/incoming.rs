@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 impl Consensus {
     /// Returns the sender field of a peer's message. Nothing in the message is verified yet.
-    pub fn claimed_sender(bytes: &[u8]) -> Option<MemberId> {
+    pub(crate) fn claimed_sender(bytes: &[u8]) -> Option<MemberId> {
         decode::<Message>(bytes, "message").ok().map(|m| MemberId(m.from))
     }
 
@@ -22,7 +22,7 @@ impl Consensus {
     }
 
     /// Processes a snapshot whose data was sent separately from the message.
-    pub fn step_snapshot(&mut self, from: MemberId, bytes: &[u8], data: Vec<u8>) -> Result<(), String> {
+    pub(crate) fn step_snapshot(&mut self, from: MemberId, bytes: &[u8], data: Vec<u8>) -> Result<(), String> {
         let message = self.checked(from, bytes)?;
         if message.get_msg_type() != MessageType::MsgSnapshot {
             return Err("not a snapshot message".into());

@@ -210,7 +210,7 @@ impl Consensus {
     }
 
     /// Number of ticks until raft-rs has something to do without new input.
-    pub fn ticks_until_due(&self) -> u64 {
+    pub(crate) fn ticks_until_due(&self) -> u64 {
         if self.node.has_ready() && self.outstanding.is_none() {
             return 0;
         }
@@ -236,7 +236,7 @@ impl Consensus {
     }
 
     /// Sets whether this member is reluctant. A reluctant member is elected only if its log is newer than the logs of the others.
-    pub fn set_reluctant(&mut self, reluctant: bool) {
+    pub(crate) fn set_reluctant(&mut self, reluctant: bool) {
         self.node.raft.set_priority(if reluctant { -1 } else { 0 });
     }
 
@@ -247,7 +247,7 @@ impl Consensus {
         Ok((self.node.raft.term, self.node.raft.raft_log.last_index()))
     }
 
-    pub fn propose_change(&mut self, change: &Change) -> Result<(), NotProposed> {
+    pub(crate) fn propose_change(&mut self, change: &Change) -> Result<(), NotProposed> {
         self.can_propose()?;
         if self.node.raft.has_pending_conf() {
             return Err(NotProposed::Full);
@@ -265,7 +265,7 @@ impl Consensus {
 
     /// Asks the quorum whether this node is still the leader. Returns false if raft-rs would drop the request silently. Then the caller
     /// must try again later.
-    pub fn read_index(&mut self, context: u64) -> bool {
+    pub(crate) fn read_index(&mut self, context: u64) -> bool {
         if !self.is_leader() || !self.node.raft.commit_to_current_term() {
             return false;
         }
@@ -281,12 +281,12 @@ impl Consensus {
         self.node.report_unreachable(member.0);
     }
 
-    pub fn snapshot_sent(&mut self, member: MemberId, ok: bool) {
+    pub(crate) fn snapshot_sent(&mut self, member: MemberId, ok: bool) {
         self.node.report_snapshot(member.0, if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
     }
 
     /// Makes `state` (the state at the applied index) the newest snapshot. The next batch contains it.
-    pub fn compact(&mut self, state: Arc<Vec<u8>>) {
+    pub(crate) fn compact(&mut self, state: Arc<Vec<u8>>) {
         let applied = self.node.raft.raft_log.applied();
         let memory = self.node.mut_store();
         if applied <= memory.snapshot_index() {
@@ -299,20 +299,20 @@ impl Consensus {
     }
 
     /// Whether a peer needs a newer snapshot than the current one. Calling this function clears the flag.
-    pub fn take_wants_snapshot(&mut self) -> bool {
+    pub(crate) fn take_wants_snapshot(&mut self) -> bool {
         self.node.store().take_wants_newer()
     }
 
-    pub fn log_bytes(&self) -> usize {
+    pub(crate) fn log_bytes(&self) -> usize {
         self.node.store().bytes()
     }
 
     /// The approximate size of the encoded state: the newest snapshot, and what was added since.
-    pub fn state_bytes(&self) -> usize {
+    pub(crate) fn state_bytes(&self) -> usize {
         self.node.store().snapshot_data().len() + self.log_bytes()
     }
 
-    pub fn entries_since_snapshot(&self) -> u64 {
+    pub(crate) fn entries_since_snapshot(&self) -> u64 {
         self.node.raft.raft_log.applied().saturating_sub(self.node.store().snapshot_index())
     }
 

@@ -43,12 +43,12 @@ impl Consensus {
     }
 
     /// Makes this member a follower without a leader, in `term` or in the member's current term, whichever is higher.
-    pub fn follow_in(&mut self, term: u64) {
+    pub(crate) fn follow_in(&mut self, term: u64) {
         self.node.raft.become_follower(term.max(self.term()), raft::INVALID_ID);
         self.draw_timeout();
     }
 
-    pub fn last_position(&self) -> LogPosition {
+    pub(crate) fn last_position(&self) -> LogPosition {
         LogPosition { term: self.last_term(), index: self.last_index() }
     }
 
@@ -59,12 +59,12 @@ impl Consensus {
     }
 
     /// If a member was just found to have lost acknowledged entries, returns that member. It may be this member itself.
-    pub fn take_forgetful(&mut self) -> Option<MemberId> {
+    pub(crate) fn take_forgetful(&mut self) -> Option<MemberId> {
         self.forgetful.take()
     }
 
     /// The index up to which a member has acknowledged the log (leader only).
-    pub fn acknowledged_by(&self, member: MemberId) -> Option<u64> {
+    pub(crate) fn acknowledged_by(&self, member: MemberId) -> Option<u64> {
         self.node.raft.prs().get(member.0).map(|progress| progress.matched)
     }
 

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 impl State {
     /// Why no task of the service's newest version may start yet. Once all copies of this version have been up, the service never waits
     /// again for this version. From then on, tasks that are restarted, or that move to another node, start at once.
-    pub fn waits_for_others(&self, service: &ServiceRecord) -> Option<String> {
+    pub(crate) fn waits_for_others(&self, service: &ServiceRecord) -> Option<String> {
         if service.roll == Rollout::Done {
             return None;
         }
@@ -51,7 +51,7 @@ impl State {
     /// # Errors
     /// A service waits for a service that does not exist, waits for a never-ending service to finish, or waits for itself (directly or
     /// through other services).
-    pub fn check_after(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+    pub(crate) fn check_after(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));
         let all: BTreeMap<&str, &ServiceSpec> = services.iter().map(|(name, spec)| (name.as_str(), spec)).chain(others).collect();

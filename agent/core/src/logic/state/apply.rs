@@ -18,7 +18,7 @@ use disco_model::{
 };
 
 /// The code of a refusal that is only temporary: the client may send the same request again.
-pub const BUSY: &str = "busy";
+pub(crate) const BUSY: &str = "busy";
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -23,7 +23,7 @@ const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariad
 
 impl State {
     /// The backup options of the volume's project.
-    pub fn backups_of(&self, volume: &str) -> Option<&Backups> {
+    pub(crate) fn backups_of(&self, volume: &str) -> Option<&Backups> {
         self.script_of(&Project::of(volume))?.backups.as_deref()
     }
 
@@ -53,7 +53,7 @@ impl State {
 
     /// Returns a sort key for the order of copying. Databases come first, and each service comes before the services that call it or wait
     /// for it.
-    pub fn rank_of(&self, service: &str) -> (bool, usize, usize) {
+    pub(crate) fn rank_of(&self, service: &str) -> (bool, usize, usize) {
         let spec = |name: &str| self.services.get(name).map(|service| service.spec());
         let image = spec(service).and_then(|spec| spec.container.as_ref()).map_or("", |container| container.image.name.as_str());
         let image = image.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();

@@ -27,7 +27,7 @@ impl State {
         self.certificates.as_ref()?.by_name.get(name)
     }
 
-    pub fn acme_account(&self) -> Option<&AcmeAccount> {
+    pub(crate) fn acme_account(&self) -> Option<&AcmeAccount> {
         self.certificates.as_ref()?.account.as_ref()
     }
 
@@ -80,7 +80,7 @@ impl State {
     }
 
     /// The secret with the certificate for this host, if the user supplies the certificate.
-    pub fn own_certificate(&self, host: &str) -> Option<SecretName> {
+    pub(crate) fn own_certificate(&self, host: &str) -> Option<SecretName> {
         self.services.values().find_map(|service| {
             let spec = service.spec();
             let secret = spec.public.as_ref()?.certificate.as_ref()?;
@@ -96,7 +96,7 @@ impl State {
     }
 
     /// Returns a message for the user that says why a name has no certificate, or why its certificate will expire soon.
-    pub fn certificate_problem(&self, host: &str, now_ms: u64) -> Option<String> {
+    pub(crate) fn certificate_problem(&self, host: &str, now_ms: u64) -> Option<String> {
         let record = self.certificate(host);
         let problem = record.and_then(|record| record.problem.as_ref());
         let Some(secret) = self.own_certificate(host) else {

@@ -112,7 +112,7 @@ impl Clients {
     }
 
     /// Whether there is a client whose newest answer is at this log index or before.
-    pub fn has_settled(&self, up_to: u64) -> bool {
+    pub(crate) fn has_settled(&self, up_to: u64) -> bool {
         self.clients.values().any(|client| client.used <= up_to)
     }
 

@@ -94,7 +94,7 @@ impl State {
     }
 
     /// Whether the keeper has a repository for the next copy, or the limit allows creating one.
-    pub fn has_repository_for(&self, volume: &VolumeRecord, keeper: &Keeper) -> bool {
+    pub(crate) fn has_repository_for(&self, volume: &VolumeRecord, keeper: &Keeper) -> bool {
         self.open_repository(volume, keeper).is_some() || self.repositories().count() < REPOSITORIES_MAX
     }
 
@@ -118,19 +118,19 @@ impl State {
     }
 
     /// The repositories that would survive the loss of the volume's node.
-    pub fn copies_elsewhere(&self, volume: &VolumeRecord) -> impl Iterator<Item = &Repository> {
+    pub(crate) fn copies_elsewhere(&self, volume: &VolumeRecord) -> impl Iterator<Item = &Repository> {
         self.repositories_of(volume.number).map(|(_, copies)| copies).filter(|copies| copies.node() != Some(volume.node))
     }
 
     /// The repository that was used in the most recent attempt to copy the volume.
-    pub fn last_tried(&self, volume: &VolumeRecord) -> Option<&Repository> {
+    pub(crate) fn last_tried(&self, volume: &VolumeRecord) -> Option<&Repository> {
         self.copies_elsewhere(volume).max_by_key(|copies| (copies.is_due, copies.changed_ms))
     }
 
     /// Where the next copy goes. If the project has a bucket, the copy goes there. Otherwise it goes to the same node as last time, because
     /// then only changes are copied. If that node is full, it goes to the next node. The first copy goes to the node with the fewest
     /// repositories.
-    pub fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<Keeper> {
+    pub(crate) fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<Keeper> {
         if let Some(bucket) = self.backups_of(name).and_then(|backups| backups.bucket.clone()) {
             return Some(Keeper::Bucket(Box::new(bucket)));
         }

@@ -20,7 +20,7 @@ impl State {
     ///
     /// # Errors
     /// The node's token does not allow the labels, or the labels or the name are too long.
-    pub fn description_of(&self, node: &NodeRecord, name: &str, labels: &Labels) -> Result<Option<(String, Labels)>, String> {
+    pub(crate) fn description_of(&self, node: &NodeRecord, name: &str, labels: &Labels) -> Result<Option<(String, Labels)>, String> {
         if !self.allows(kinds::DESCRIPTIONS) {
             return Ok(None);
         }

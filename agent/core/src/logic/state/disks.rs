@@ -38,7 +38,7 @@ impl State {
     }
 
     /// The volume with this number, if it has a disk. It may be a given-up volume.
-    pub fn disk_volume(&self, number: u64) -> Option<DiskVolume<'_>> {
+    pub(crate) fn disk_volume(&self, number: u64) -> Option<DiskVolume<'_>> {
         let (disk, volumes) = (self.disk(number)?, self.volumes.as_ref()?);
         match volumes.given_up.get(&number) {
             Some(old) => Some(DiskVolume { name: &old.name, volume: &old.record, disk, is_named: false }),
@@ -68,14 +68,14 @@ impl State {
     }
 
     /// Whether any project declares a disk, or any volume has one.
-    pub fn needs_disks(&self) -> bool {
+    pub(crate) fn needs_disks(&self) -> bool {
         let declares =
             |project| self.script_of(project).and_then(|script| script.backups.as_ref()).is_some_and(|all| !all.disks.is_empty());
         self.volumes.as_ref().is_some_and(|volumes| !volumes.disks.is_empty()) || self.projects().any(declares)
     }
 
     /// The provider's zone of the node's machine. The state has it only if the cluster needs disks.
-    pub fn disk_zone(&self, node: NodeId) -> Option<&str> {
+    pub(crate) fn disk_zone(&self, node: NodeId) -> Option<&str> {
         Some(&self.instance_of(node)?.site.as_ref()?.zone)
     }
 
@@ -83,7 +83,7 @@ impl State {
     ///
     /// # Errors
     /// The machine cannot take them. The message is meant for the user.
-    pub fn check_takes_disks(&self, node: NodeId, count: usize) -> Result<(), String> {
+    pub(crate) fn check_takes_disks(&self, node: NodeId, count: usize) -> Result<(), String> {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let Some(site) = self.instance_of(node).filter(|machine| machine.id.is_some()).and_then(|machine| machine.site.as_ref()) else {
             return Err(format!("AWS has not reported a zone for {name}; a disk needs a machine that the cluster has launched there"));
@@ -136,7 +136,7 @@ impl State {
     }
 
     /// The node of the machine with this id, if that node is in the cluster.
-    pub fn node_of_machine(&self, id: &str) -> Option<NodeId> {
+    pub(crate) fn node_of_machine(&self, id: &str) -> Option<NodeId> {
         self.instances.values().find(|instance| instance.id.as_deref() == Some(id))?.node.filter(|node| self.nodes.contains_key(node))
     }
 
@@ -203,7 +203,7 @@ impl State {
     ///
     /// # Errors
     /// The disk cannot move to the node. The message is meant for the user.
-    pub fn check_can_go(&self, disk: &DiskRecord, to: NodeId) -> Result<(), String> {
+    pub(crate) fn check_can_go(&self, disk: &DiskRecord, to: NodeId) -> Result<(), String> {
         match self.nodes.get(&to).filter(|node| self.takes_tasks(node)) {
             None => Err(format!("it cannot move to {}", self.why_not_there(to))),
             Some(node) if self.disk_zone(to) != Some(&disk.zone) => {
@@ -239,7 +239,7 @@ impl State {
     ///
     /// # Errors
     /// The option differs from what an existing volume has, or a service mixes volumes with and without a disk.
-    pub fn check_disks(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
+    pub(crate) fn check_disks(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
         let declared = |name: &str| declaration.backups.as_ref().and_then(|backups| backups.disks.get(name).copied());
         let is_used = |name: &str| declaration.services.values().any(|spec| spec.data().any(|used| used == name));
         // In a restored cluster, a volume has no data until it is filled. Filling makes a new volume.

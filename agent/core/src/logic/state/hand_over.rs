@@ -15,7 +15,7 @@ use disco_model::{
 
 impl State {
     /// The task that has files which belong in volumes of `next`, and the mounts of those volumes.
-    pub fn donor<'a>(&self, service: &str, next: &'a ServiceSpec) -> Option<(&TaskRecord, Vec<&'a Mount>)> {
+    pub(crate) fn donor<'a>(&self, service: &str, next: &'a ServiceSpec) -> Option<(&TaskRecord, Vec<&'a Mount>)> {
         let tasks = self.tasks.values().filter(|task| task.service == service);
         let mut tasks = tasks.filter(|task| (task.wanted || task.hands_over.is_some()) && self.nodes.contains_key(&task.node));
         tasks.find_map(|task| {
@@ -60,7 +60,7 @@ impl State {
     }
 
     /// Whether the record and the files of this task must stay for a successor.
-    pub fn is_kept_for_successor(&self, task: &TaskRecord) -> bool {
+    pub(crate) fn is_kept_for_successor(&self, task: &TaskRecord) -> bool {
         let Some((service, node)) = self.services.get(&task.service).zip(self.nodes.get(&task.node)) else { return false };
         match task.hands_over {
             Some(HandOver::All) => {
@@ -75,7 +75,7 @@ impl State {
     }
 
     /// Another service that must start first, because it fills a new volume of this spec with the files of its old task.
-    pub fn fills_first<'a>(&'a self, name: &str, spec: &ServiceSpec) -> Option<&'a str> {
+    pub(crate) fn fills_first<'a>(&'a self, name: &str, spec: &ServiceSpec) -> Option<&'a str> {
         let mut donors = self.tasks.values().filter(|task| task.hands_over == Some(HandOver::Volumes) && task.service != name);
         donors.find_map(|task| {
             let service = self.services.get(&task.service)?;

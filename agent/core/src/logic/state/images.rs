@@ -67,14 +67,14 @@ impl State {
     }
 
     /// The name and digest of each image that a project's services currently use.
-    pub fn images_of_services(&self, project: &Project) -> impl Iterator<Item = (String, Digest)> {
+    pub(crate) fn images_of_services(&self, project: &Project) -> impl Iterator<Item = (String, Digest)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));
         let images = own.filter_map(|service| Some(&service.spec().container.as_ref()?.image));
         images.filter_map(|image| Some((image.name.clone(), image.digest?)))
     }
 
     /// See `KnownImages::volumes`.
-    pub fn volumes_of_images(&self, project: &Project) -> BTreeMap<String, (Digest, Vec<String>)> {
+    pub(crate) fn volumes_of_images(&self, project: &Project) -> BTreeMap<String, (Digest, Vec<String>)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));
         let known = |container: &ContainerSpec| match &container.image_volumes {
             Some(ImageVolumes::At(paths)) => Some((container.image.name.clone(), (container.image.digest?, paths.clone()))),
@@ -84,7 +84,7 @@ impl State {
     }
 
     /// Whether this pushed image is referenced by any stored version of a service or of a project's modules.
-    pub fn needs_image(&self, name: &str) -> bool {
+    pub(crate) fn needs_image(&self, name: &str) -> bool {
         let mut specs = self.services.values().flat_map(|service| service.specs.values());
         specs.any(|spec| uses_image(spec, name)) || self.files_of_modules().any(|image| image.name == name)
     }

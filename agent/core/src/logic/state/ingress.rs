@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     /// Whether the node serves the public names of the cluster's services.
-    pub fn serves_public_names(&self, node: NodeId) -> bool {
+    pub(crate) fn serves_public_names(&self, node: NodeId) -> bool {
         let is_labelled = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.labels.contains_key(INGRESS_LABEL));
         self.nodes.contains_key(&node) && (is_labelled(&node) || !self.nodes.keys().any(is_labelled))
     }
@@ -67,7 +67,7 @@ impl State {
     }
 
     /// For each public service: its full name, its `public` option, and the port that receives the requests.
-    pub fn public_services(&self) -> impl Iterator<Item = (&str, &Public, u16)> {
+    pub(crate) fn public_services(&self) -> impl Iterator<Item = (&str, &Public, u16)> {
         self.services.values().filter_map(|service| {
             let spec = service.spec();
             Some((service.name.as_str(), spec.public.as_deref()?, self.first_port(spec)?))

@@ -25,17 +25,17 @@ impl State {
 
     /// The reason why no instance may be launched now; `None` if one may. The leader checks this before it proposes a launch, and `apply`
     /// checks it again.
-    pub fn launch_obstacle(&self, stamp_ms: u64) -> Option<String> {
+    pub(crate) fn launch_obstacle(&self, stamp_ms: u64) -> Option<String> {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count(), stamp_ms)
     }
 
     /// Like `launch_obstacle`, but counts one instance fewer, so that a full cluster can still replace a lost instance.
-    pub fn replacement_obstacle(&self, stamp_ms: u64) -> Option<String> {
+    pub(crate) fn replacement_obstacle(&self, stamp_ms: u64) -> Option<String> {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count().saturating_sub(1), stamp_ms)
     }
 
     /// Like `launch_obstacle`, as if `alive` instances existed.
-    pub fn launch_obstacle_at(&self, alive: usize, stamp_ms: u64) -> Option<String> {
+    pub(crate) fn launch_obstacle_at(&self, alive: usize, stamp_ms: u64) -> Option<String> {
         if self.destroying {
             return Some("the cluster is being destroyed".into());
         }

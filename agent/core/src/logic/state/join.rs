@@ -142,7 +142,7 @@ impl State {
 
     /// Returns true if this credential would admit the node now, or if the node was already admitted and may repeat its request. This is
     /// only a check. It does not use up the credential, and `join` makes the final decision.
-    pub fn invites(&self, credential: &Credential, node: NodeId, now_ms: u64) -> bool {
+    pub(crate) fn invites(&self, credential: &Credential, node: NodeId, now_ms: u64) -> bool {
         let joins_again = self.nodes.get(&node).is_some_and(|known| matches!(known.state, NodeState::Joining | NodeState::Lost));
         joins_again
             || match credential {

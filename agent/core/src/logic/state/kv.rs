@@ -51,7 +51,7 @@ impl State {
 
     /// Returns up to `limit` of the project's entries whose keys start with `prefix` and sort after `after`. The flag says whether there
     /// are more.
-    pub fn kv_page(&self, project: &Project, prefix: &str, after: &str, limit: usize) -> (Vec<(String, Vec<u8>, u64)>, bool) {
+    pub(crate) fn kv_page(&self, project: &Project, prefix: &str, after: &str, limit: usize) -> (Vec<(String, Vec<u8>, u64)>, bool) {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let keys = self.keys_of(project).into_iter();

@@ -69,7 +69,7 @@ impl State {
     }
 
     /// The ids and addresses of the nodes that may connect to this node's tasks. `table` is this node's link table.
-    pub fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
+    pub(crate) fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
         // A caller with an empty service name stands for visitors, whose connections any node may forward.
         let may_call = |other: &NodeId| table.callers.iter().any(|caller| caller.service.is_empty() || caller.nodes.contains(other));
         let others = self.nodes.values().filter(|other| other.id != node && may_call(&other.id));

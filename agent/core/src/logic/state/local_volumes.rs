@@ -43,12 +43,12 @@ impl State {
     }
 
     /// Whether the modules get volumes for images and files, and shared folders. See `ScriptRecord::local_volumes`.
-    pub fn has_rules_of_kind_8(&self, project: &Project, is_plan: bool) -> bool {
+    pub(crate) fn has_rules_of_kind_8(&self, project: &Project, is_plan: bool) -> bool {
         (is_plan && self.allows(kinds::LOCAL_VOLUMES)) || self.script_of(project).is_some_and(|script| script.local_volumes.is_some())
     }
 
     /// The volumes that become parts of the declaration's volumes.
-    pub fn merges_for(&self, project: &Project, declaration: &Declaration) -> Vec<Merge> {
+    pub(crate) fn merges_for(&self, project: &Project, declaration: &Declaration) -> Vec<Merge> {
         let mounts = || declaration.services.values().flat_map(local_files);
         let mut inner = self.local_volumes(project);
         // An earlier release has kept no record of the volumes of removed services.
@@ -140,7 +140,7 @@ impl State {
     }
 
     /// The tasks that still use a volume that is to be merged, for each such volume. They must all end before a successor can start.
-    pub fn tasks_before_merges(&self) -> impl Iterator<Item = Vec<&TaskRecord>> {
+    pub(crate) fn tasks_before_merges(&self) -> impl Iterator<Item = Vec<&TaskRecord>> {
         let merges = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
         let users =
             move |from| self.tasks.values().filter(move |task| task.wanted && self.spec_of(task).is_some_and(|spec| uses(spec, from)));
@@ -158,7 +158,7 @@ impl State {
     }
 
     /// The volumes that are still to be copied into those of this spec.
-    pub fn merges_into<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a Merge> {
+    pub(crate) fn merges_into<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a Merge> {
         let all = self.volumes.iter().flat_map(|volumes| volumes.merges.iter().flatten());
         all.filter(|merge| uses(spec, &merge.into) && self.volume(&merge.from).is_some())
     }

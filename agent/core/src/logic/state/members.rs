@@ -11,7 +11,7 @@ use disco_model::{
 
 impl State {
     /// The other services of the project that have data and the same image as this one.
-    pub fn fellows<'a>(&'a self, name: &'a str, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a ServiceRecord> {
+    pub(crate) fn fellows<'a>(&'a self, name: &'a str, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a ServiceRecord> {
         let image = |spec: &'a ServiceSpec| spec.data().next().and(spec.container.as_ref()).map(|container| &container.image.name);
         let (own, project) = (image(spec), Project::of(name));
         let others = own.into_iter().flat_map(|_| self.services.values()).filter(move |other| other.name != name);
@@ -32,7 +32,7 @@ impl State {
     }
 
     /// Whether the service still runs as before, while another member is being updated.
-    pub fn awaits_its_turn(&self, service: &ServiceRecord) -> bool {
+    pub(crate) fn awaits_its_turn(&self, service: &ServiceRecord) -> bool {
         !self.is_out(service) && self.members(service).any(|member| member.roll == Rollout::InProgress && self.is_out(member))
     }
 }

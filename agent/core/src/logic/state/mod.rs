@@ -42,7 +42,8 @@ mod time;
 mod users;
 mod volumes;
 
-pub use apply::{BUSY, Outcome};
+pub(crate) use apply::BUSY;
+pub use apply::Outcome;
 pub use clients::Clients;
 pub use disco_model::units::rough;
 pub use disks::DiskVolume;
@@ -50,9 +51,10 @@ pub(super) use events::bounded;
 pub(super) use instances::HOUR_MS;
 pub use projects::ProjectRecord;
 pub use restore::{ClusterBackup, Origin};
-pub use script::{ENTRY, NO_EARLIER_MODULES, check_modules, digest};
+pub use script::{ENTRY, digest};
+pub(crate) use script::{NO_EARLIER_MODULES, check_modules};
 pub use secrets::SecretRecord;
-pub use services::has_labels;
+pub(crate) use services::has_labels;
 pub use time::SetBack;
 pub use users::ServiceUsers;
 pub use volumes::Volumes;
@@ -287,7 +289,7 @@ impl State {
     }
 
     /// Finds a node by id or by name.
-    pub fn find_node(&self, text: &str) -> Option<&NodeRecord> {
+    pub(crate) fn find_node(&self, text: &str) -> Option<&NodeRecord> {
         text.parse().ok().and_then(|id: NodeId| self.nodes.get(&id)).or_else(|| self.nodes.values().find(|n| n.name == text))
     }
 

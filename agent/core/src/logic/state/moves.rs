@@ -23,7 +23,7 @@ impl State {
     }
 
     /// If one of the spec's volumes is being moved, returns the reason why its tasks cannot start yet.
-    pub fn waits_for_move(&self, spec: &ServiceSpec) -> Option<String> {
+    pub(crate) fn waits_for_move(&self, spec: &ServiceSpec) -> Option<String> {
         let Some(moving) = self.moving().filter(|moving| moving.step != MoveStep::Early) else { return self.waits_for_disk(spec) };
         let moves = spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"));
         moves.or_else(|| self.waits_for_disk(spec))

@@ -141,12 +141,12 @@ impl State {
         }
     }
 
-    pub fn is_restored_from(&self, backup: &ClusterBackup) -> bool {
+    pub(crate) fn is_restored_from(&self, backup: &ClusterBackup) -> bool {
         self.origin.as_ref().is_some_and(|origin| (origin.cluster, origin.index) == (backup.state.cluster, backup.index))
     }
 
     /// Why a backup cannot be restored into this cluster. `None` if the cluster is new and has only one node.
-    pub fn why_not_new(&self) -> Option<&'static str> {
+    pub(crate) fn why_not_new(&self) -> Option<&'static str> {
         let has_volumes = self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
         if self.origin.is_some() {
             Some("it was restored from another backup")
@@ -241,7 +241,7 @@ impl State {
     }
 
     /// Why no task may be placed yet in a restored cluster.
-    pub fn waits_for_nodes(&self) -> Option<String> {
+    pub(crate) fn waits_for_nodes(&self) -> Option<String> {
         let awaited = self.origin.as_ref()?.awaited_nodes;
         (awaited > 0).then(|| format!("the restored cluster waits until {awaited} nodes are ready; `disco scale` sets a lower number"))
     }

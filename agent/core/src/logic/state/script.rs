@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 pub const ENTRY: &str = "cluster.js";
 const PATH_BYTES_MAX: usize = 256;
 
-pub const NO_EARLIER_MODULES: &str = "there are no earlier modules to go back to";
+pub(crate) const NO_EARLIER_MODULES: &str = "there are no earlier modules to go back to";
 
 impl State {
     pub(super) fn modules_put(&mut self, project: &Project, index: u64, files: BTreeMap<String, String>) -> Outcome {
@@ -231,7 +231,7 @@ fn keep_image(spec: &mut ServiceSpec, running: &ServiceSpec) {
 
 /// # Errors
 /// The code and text of a refusal: the entry module is missing, there are too many modules, they are too large, or a path is invalid.
-pub fn check_modules(files: &BTreeMap<String, String>) -> Result<(), (&'static str, String)> {
+pub(crate) fn check_modules(files: &BTreeMap<String, String>) -> Result<(), (&'static str, String)> {
     if !files.contains_key(ENTRY) {
         return Err(("invalid", format!("the modules lack `{ENTRY}`, which a cluster's script begins with")));
     }

@@ -79,7 +79,7 @@ impl State {
 
     /// The services that use the secret, either in their newest version or in one of their tasks. Returns their short names, as used in the
     /// `cluster.js` of the secret's project.
-    pub fn users_of_secret(&self, key: &SecretName) -> Vec<String> {
+    pub(crate) fn users_of_secret(&self, key: &SecretName) -> Vec<String> {
         let runs = |service: &ServiceRecord| {
             let specs = self.tasks_of(&service.name).filter(|task| task.wanted).filter_map(|task| service.specs.get(&task.version));
             let asks = |spec: &ServiceSpec| {
@@ -95,13 +95,13 @@ impl State {
     }
 
     /// If the spec refers to a secret that is not set, returns the reason why its tasks cannot start.
-    pub fn missing_secret(&self, service: &str, spec: &ServiceSpec) -> Option<String> {
+    pub(crate) fn missing_secret(&self, service: &str, spec: &ServiceSpec) -> Option<String> {
         let keys = spec.secrets().map(|name| SecretName::new(Project::of(service), name));
         keys.into_iter().find(|key| self.secrets.as_ref().is_none_or(|secrets| !secrets.contains_key(key))).map(|key| key.missing())
     }
 
     /// The secrets that these tasks need, plus the registry logins for pulling the tasks' images and the images in `images`.
-    pub fn secrets_for(&self, tasks: &[TaskOrder], images: &[NextImage]) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
+    pub(crate) fn secrets_for(&self, tasks: &[TaskOrder], images: &[NextImage]) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
         let secrets = self.secrets.as_ref();
         let of = move |task: &TaskOrder| {
             let project = Project::of(&task.service);

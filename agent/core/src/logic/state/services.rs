@@ -373,7 +373,7 @@ impl State {
     }
 }
 
-pub fn has_labels(node: &NodeRecord, spec: &ServiceSpec) -> bool {
+pub(crate) fn has_labels(node: &NodeRecord, spec: &ServiceSpec) -> bool {
     spec.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
 }
 

@@ -10,7 +10,7 @@ use disco_model::{
 use std::collections::BTreeMap;
 
 /// A folder that another service writes to.
-pub struct SharedFolder<'a> {
+pub(crate) struct SharedFolder<'a> {
     pub path: &'a str,
     pub writer: &'a str,
     /// Both services have data already, but on different nodes.
@@ -37,7 +37,7 @@ impl State {
     }
 
     /// The folders of other services that overlap with those of this one. Services that ask for different labels are apart on purpose.
-    pub fn shared_folders<'a>(&self, declaration: &'a Declaration, name: &str) -> Vec<SharedFolder<'a>> {
+    pub(crate) fn shared_folders<'a>(&self, declaration: &'a Declaration, name: &str) -> Vec<SharedFolder<'a>> {
         let spec = &declaration.services[name];
         let (home, mut found) = (self.home(name, spec), Vec::new());
         let may_meet = |other: &ServiceSpec| spec.labels.is_empty() || other.labels.is_empty() || spec.labels == other.labels;

@@ -177,7 +177,7 @@ impl State {
     }
 
     /// Names a node and says why it takes no tasks, like `n2, which is lost`. Callers use the text to end a sentence.
-    pub fn why_not_there(&self, node: NodeId) -> String {
+    pub(crate) fn why_not_there(&self, node: NodeId) -> String {
         match self.nodes.get(&node) {
             None if self.origin.is_some() => "a node of the cluster before the restore".into(),
             None => "a node that was removed".into(),

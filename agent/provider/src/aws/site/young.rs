@@ -13,12 +13,12 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Repeats a call while AWS answers that a resource does not exist.
-pub fn until_known<T>(call: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+pub(crate) fn until_known<T>(call: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     repeat(call, |answer| answer.as_ref().is_err_and(Error::is_not_found))
 }
 
 /// Repeats a search until its result `is_complete`. Returns the last result, which is incomplete if the time is over.
-pub fn until_listed<T, E>(search: impl FnMut() -> Result<T, E>, is_complete: impl Fn(&T) -> bool) -> Result<T, E> {
+pub(crate) fn until_listed<T, E>(search: impl FnMut() -> Result<T, E>, is_complete: impl Fn(&T) -> bool) -> Result<T, E> {
     repeat(search, |answer| answer.as_ref().is_ok_and(|found| !is_complete(found)))
 }
 

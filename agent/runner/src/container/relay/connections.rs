@@ -23,13 +23,13 @@ const CONNECTIONS_MAX: usize = 500;
 /// How long to wait after accept(2) has failed, for example because too many files are open.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// A socket from the other network namespace, and where its connections or datagrams go.
-pub enum Way {
+pub(super) enum Way {
     Connections(TcpListener, Target),
     Datagrams(UdpSocket, Target),
 }
 
 /// Forwards all traffic until the future `end` completes.
-pub fn pass_on(ways: Vec<Way>, end: impl Future<Output = ()>) {
+pub(super) fn pass_on(ways: Vec<Way>, end: impl Future<Output = ()>) {
     let executor = Rc::new(LocalExecutor::new());
     for way in ways {
         let passing = executor.clone();

@@ -23,7 +23,7 @@ const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 type Senders = Rc<RefCell<BTreeMap<SocketAddr, Rc<Async<UdpSocket>>>>>;
 
 /// Returns only if the socket cannot be used any more.
-pub async fn pass_on(socket: UdpSocket, target: Target, executor: &LocalExecutor<'static>) -> io::Result<()> {
+pub(super) async fn pass_on(socket: UdpSocket, target: Target, executor: &LocalExecutor<'static>) -> io::Result<()> {
     let (socket, senders) = (Rc::new(Async::new(socket)?), Senders::default());
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {

@@ -15,16 +15,16 @@ use std::{
 
 /// The container's address. All rootless containers have the same address. This causes no conflict, because their networks are not
 /// connected.
-pub const OWN: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
+pub(crate) const OWN: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 /// The address at which the container reaches both the node and a name server.
-pub const GATEWAY: Ipv4Addr = veth::GATEWAY;
+pub(crate) const GATEWAY: Ipv4Addr = veth::GATEWAY;
 
 /// Loopback addresses that stay in the container: 127.0.0.0/10. Higher loopback addresses go to the relay, because the nodes of a local
 /// cluster use them.
 const LOOPBACK: ([u8; 4], [u8; 4]) = ([255, 192, 0, 0], [127, 0, 0, 0]);
 
 /// Returns the sockets to which the container's connections and its DNS requests go.
-pub fn set_up() -> Result<(TcpListener, UdpSocket), String> {
+pub(super) fn set_up() -> Result<(TcpListener, UdpSocket), String> {
     veth::configure_alone(OWN).map_err(cannot("set up its network"))?;
     // As with Docker, an ordinary user may listen on port 80 here.
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0").map_err(cannot("allow port 80 in its network"))?;

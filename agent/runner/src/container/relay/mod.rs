@@ -16,7 +16,8 @@ mod datagrams;
 mod inside;
 mod target;
 
-pub use inside::{GATEWAY, OWN};
+pub(crate) use inside::GATEWAY;
+pub(super) use inside::OWN;
 
 use self::{connections::Way, target::Target};
 use super::{
@@ -48,7 +49,7 @@ use std::{
 const FILES_MAX: u64 = 4096;
 
 /// Connects the network of the process `first`, which must be in a user namespace of this user. When this returns, the ports are open.
-pub fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Result<(), String> {
+pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Result<(), String> {
     let port = |door: &Door| RelayPort { at: SocketAddr::new(door.address, door.port).to_string(), udp: door.udp, inside: door.inside };
     let order = RelayOrder { first, host: host.to_string(), ports: doors.iter().map(port).collect() };
     let (program, control) = helper::beside()?;
@@ -66,7 +67,7 @@ pub fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Resul
 ///
 /// # Errors
 /// The network cannot be connected. The error is a message for the user.
-pub fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible, String> {
+pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible, String> {
     if let Fork::Parent { .. } = syscall::fork().map_err(cannot("start the relay"))? {
         exit(0);
     }
@@ -120,7 +121,7 @@ fn open(port: &RelayPort) -> Result<Way, String> {
 }
 
 /// Builds the message that explains why an ordinary user cannot open a port below 1024, and how to fix that.
-pub fn only_root(port: u16) -> String {
+pub(crate) fn only_root(port: u16) -> String {
     format!(
         "only root can open port {port} of this machine: choose a port above 1023 (`public: 8080`), or allow it with \
          `sudo sysctl net.ipv4.ip_unprivileged_port_start={port}`"

@@ -13,7 +13,7 @@ const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const NAMES: u16 = 53;
 
 #[derive(Clone, Copy, Debug)]
-pub enum Target {
+pub(super) enum Target {
     /// A port of the container.
     Inside(SocketAddr),
     /// The address that the container wanted to reach. `host`: the node's own address.
@@ -24,7 +24,7 @@ pub enum Target {
 
 impl Target {
     /// Where a connection goes. `None`: the container may not go there.
-    pub fn of(self, visitor: &TcpStream) -> Option<SocketAddr> {
+    pub(super) fn of(self, visitor: &TcpStream) -> Option<SocketAddr> {
         match self {
             Target::Outside { host } => beyond(original(visitor).ok()?, host),
             _ => Some(self.fixed()),
@@ -32,7 +32,7 @@ impl Target {
     }
 
     /// Where datagrams go.
-    pub fn fixed(self) -> SocketAddr {
+    pub(super) fn fixed(self) -> SocketAddr {
         match self {
             Target::Inside(port) => port,
             // Read the file each time, because the name servers change, for example when a laptop moves to another network.

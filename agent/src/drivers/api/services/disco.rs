@@ -21,7 +21,7 @@ use proto::{
 use std::{pin::Pin, sync::Arc};
 use tonic::{Request, Response, Status};
 
-pub struct DiscoService(pub Arc<Api>);
+pub(crate) struct DiscoService(pub Arc<Api>);
 
 #[tonic::async_trait]
 impl Disco for DiscoService {

@@ -33,7 +33,7 @@ use tonic::{Code, Request, Response, Status};
 /// The maximum length of a token's secret.
 const SECRET_BYTES_MAX: usize = 256;
 
-pub struct JoinService(pub Arc<Api>);
+pub(crate) struct JoinService(pub Arc<Api>);
 
 #[tonic::async_trait]
 impl Join for JoinService {
@@ -135,7 +135,7 @@ impl Api {
     }
 
     /// Builds the reply, with a new certificate, for a node that the replicated state has admitted.
-    pub fn certify(&self, admission: Admission) -> Result<v1::JoinReply, Status> {
+    pub(crate) fn certify(&self, admission: Admission) -> Result<v1::JoinReply, Status> {
         let certificate = self.trust.certify(&admission).map_err(signing_error)?;
         Ok(v1::JoinReply {
             node: admission.node.to_string(),

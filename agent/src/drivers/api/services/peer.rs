@@ -38,7 +38,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit for the next piece of a snapshot. Only one snapshot is received at a time, so a slow sender would block the others.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub struct PeerService(pub Arc<Api>);
+pub(crate) struct PeerService(pub Arc<Api>);
 
 #[tonic::async_trait]
 impl Peer for PeerService {

@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 struct Unformed(NodeId);
 
 /// The only service that a node without a cluster offers.
-pub fn routes(node: NodeId, limits: &ServerLimits) -> Routes {
+pub(crate) fn routes(node: NodeId, limits: &ServerLimits) -> Routes {
     Routes::new(limits).join(Arc::new(Unformed(node)))
 }
 

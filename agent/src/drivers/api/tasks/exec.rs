@@ -21,13 +21,13 @@ use proto::{
 use std::{io::ErrorKind, sync::Arc};
 use tonic::{Code, Status, Streaming};
 
-pub type Outputs = Replies<v1::ExecOutput>;
+pub(crate) type Outputs = Replies<v1::ExecOutput>;
 
 /// Serves a user's request. The task can be on any node.
 ///
 /// # Errors
 /// No such task is running, its node cannot be reached, or the program cannot run.
-pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
+pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
     let (start, user) = start_of(&mut input).await?;
     let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::ExecStart { task, ..start };
@@ -45,7 +45,7 @@ pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming
 ///
 /// # Errors
 /// The program cannot run, or has failed. If it has failed, the message includes the end of its standard error output.
-pub async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task: &str, command: &[String]) -> Result<(), Status> {
+pub(crate) async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task: &str, command: &[String]) -> Result<(), Status> {
     const TOLD_BYTES_MAX: usize = 120;
     let start = v1::ExecStart { task: task.to_owned(), command: command.to_vec(), ..Default::default() };
     let (_open, rest) = async_channel::bounded(1);
@@ -74,7 +74,7 @@ pub async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task
 }
 
 /// A running task and its node.
-pub struct Found {
+pub(crate) struct Found {
     /// The task's name.
     pub task: String,
     pub node: NodeId,
@@ -84,7 +84,7 @@ pub struct Found {
 }
 
 /// Chooses the error to return after a call to the task's node has failed. `unreachable` is [`Found::unreachable`].
-pub fn explain(unreachable: Option<String>, status: Status) -> Status {
+pub(crate) fn explain(unreachable: Option<String>, status: Status) -> Status {
     match unreachable {
         Some(why) if status.code() == Code::Unavailable => refuse("unavailable", why),
         _ => status,
@@ -95,7 +95,7 @@ pub fn explain(unreachable: Option<String>, status: Status) -> Status {
 ///
 /// # Errors
 /// The task is not running on this node, or the program cannot run.
-pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
+pub(crate) async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
     let (start, user) = start_of(&mut input).await?;
     run(api, start, user, input).await
 }
@@ -125,7 +125,7 @@ async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<(v1::ExecStart
 
 /// Finds a running task and its node. `wanted` names a task or a service. For a service, this function chooses the first running task that
 /// is not unhealthy, or else the first running task.
-pub async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found, Status> {
+pub(crate) async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found, Status> {
     let status = api.leaders_status(principal).await?;
     let tasks = status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (&service.name, task)));
     let running = tasks.filter(|(service, task)| (task.id == wanted || *service == wanted) && task.pid != 0);

@@ -26,8 +26,8 @@ use std::{
 };
 use tonic::{Code, Status};
 
-pub type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-pub type Lines = Replies<v1::LogLine>;
+pub(crate) type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type Lines = Replies<v1::LogLine>;
 
 /// How long to wait for a silent node when lines from other nodes are ready.
 const SILENCE: Duration = Duration::from_millis(300);
@@ -40,7 +40,7 @@ const AHEAD: usize = 16;
 ///
 /// # Errors
 /// `busy`: too many streams. `internal`: a log file cannot be read.
-pub async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, Status> {
+pub(crate) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, Status> {
     let busy = || refuse("busy", "this node already serves as many log streams as it can; try again later");
     let follower = api.logs.follow().ok_or_else(busy)?;
     if request.requests {
@@ -128,7 +128,7 @@ impl Reading {
 ///
 /// # Errors
 /// The service does not exist, or the query for the nodes that run its tasks has failed.
-pub async fn merged(api: Arc<Api>, principal: Principal, request: v1::LogsRequest) -> Result<Lines, Status> {
+pub(crate) async fn merged(api: Arc<Api>, principal: Principal, request: v1::LogsRequest) -> Result<Lines, Status> {
     let nodes = nodes_of(&api, &principal, &request).await?;
     let mut merge = Merge { api, principal, request, known: BTreeSet::new(), sources: Sources::default(), looked: Instant::now() };
     merge.open(nodes);
@@ -139,7 +139,7 @@ pub async fn merged(api: Arc<Api>, principal: Principal, request: v1::LogsReques
 }
 
 /// Ends the stream when its reader is no longer authorized. Checks this every `CHECK_INTERVAL`, even if no lines arrive.
-pub fn while_allowed<T: 'static>(lines: Replies<T>, allowed: impl Fn() -> Result<(), Status> + Send + 'static) -> Replies<T> {
+pub(crate) fn while_allowed<T: 'static>(lines: Replies<T>, allowed: impl Fn() -> Result<(), Status> + Send + 'static) -> Replies<T> {
     let look = async_io::Timer::after(CHECK_INTERVAL);
     Box::pin(stream::unfold(Some((lines, allowed, look)), |reading| async move {
         let (mut lines, allowed, mut look) = reading?;

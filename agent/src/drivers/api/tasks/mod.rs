@@ -1,7 +1,7 @@
 //! Requests about running tasks: logs, `disco exec`, `disco forward` and resource usage.
 
-pub mod exec;
-pub mod logs;
+pub(super) mod exec;
+pub(super) mod logs;
 mod requests;
-pub mod tunnel;
-pub mod usage;
+pub(super) mod tunnel;
+pub(super) mod usage;

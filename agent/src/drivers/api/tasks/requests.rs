@@ -11,7 +11,11 @@ use tonic::Status;
 
 /// # Errors
 /// `invalid`: the task name in the request does not end with a task number.
-pub fn here(api: &Arc<Api>, request: &v1::LogsRequest, follower: Follower) -> Result<impl Stream<Item = v1::LogLine> + use<>, Status> {
+pub(super) fn here(
+    api: &Arc<Api>,
+    request: &v1::LogsRequest,
+    follower: Follower,
+) -> Result<impl Stream<Item = v1::LogLine> + use<>, Status> {
     // The task can be given as `web.3` or just as `3`.
     let number = |task: &str| task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let task = match request.task.as_str() {

@@ -18,7 +18,7 @@ use std::{
 };
 use tonic::{Status, Streaming};
 
-pub type Pieces = Replies<v1::TunnelPiece>;
+pub(crate) type Pieces = Replies<v1::TunnelPiece>;
 
 /// The maximum number of data bytes in one message.
 const PIECE: usize = 16 * 1024;
@@ -27,7 +27,7 @@ const PIECE: usize = 16 * 1024;
 ///
 /// # Errors
 /// No such task is running, the task's node cannot be reached, or the task does not accept the connection.
-pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
+pub(crate) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
     let start = start_of(&mut input).await?;
     let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::TunnelPiece { task, ..start };
@@ -44,7 +44,7 @@ pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming
 ///
 /// # Errors
 /// The task is not running on this node, or does not accept the connection.
-pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
+pub(crate) async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
     let start = start_of(&mut input).await?;
     connect(api, &start, input).await
 }

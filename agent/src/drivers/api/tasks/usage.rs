@@ -17,7 +17,7 @@ const NODE_MAX: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// This node does not know the other nodes of the cluster.
-pub async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
+pub(crate) async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
     let status = api.own_status().await?;
     let asked: Vec<_> = status
         .nodes
@@ -44,7 +44,7 @@ pub async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
 
 /// # Errors
 /// The runner does not answer.
-pub async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
+pub(crate) async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
     let usage = api.runner.usage().await.map_err(|error| refuse("unavailable", error.to_string()))?;
     let links = api.links.facts().await.map_err(|error| refuse("unavailable", error.to_string()))?;
     let folder = api.programs.data_dir().to_owned();

@@ -1,6 +1,6 @@
 //! The borders between the crates, as `cargo tree` shows them.
 
-use super::{ROOT, assert_none};
+use super::{ROOT, assert_none, sources};
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 /// What the process with root's rights must not contain: TLS, HTTP, gRPC, the script engine and the cluster's logic.
@@ -70,4 +70,30 @@ fn every_crate_but_one_forbids_unsafe_code() {
     let with_own_lints: Vec<&str> =
         members.filter(|member| read(member).get("lints").and_then(|lints| lints.get("workspace")).is_none()).collect();
     assert_eq!(with_own_lints, ["agent/os"]);
+}
+
+/// The lint `unreachable_pub` finds what no other crate can use. This test finds the functions and constants that none does use. It compares
+/// only names, so it misses an item that has the name of another.
+#[test]
+fn only_what_another_crate_uses_is_public() {
+    let sources = sources();
+    let words = |line: &str| line.split(|letter: char| !letter.is_alphanumeric() && letter != '_').map(str::to_owned).collect::<Vec<_>>();
+    let names: Vec<BTreeSet<String>> = sources.iter().map(|source| source.text.lines().flat_map(words).collect()).collect();
+    let mut broken = Vec::new();
+    for (package, _) in LAYERS.iter().filter(|(package, _)| *package != "ctl") {
+        let folder = format!("agent/{}/src/", package.trim_start_matches("disco-"));
+        let outside: Vec<_> =
+            sources.iter().zip(&names).filter(|(source, _)| !source.is_under(&[&folder])).map(|(_, names)| names).collect();
+        for source in sources.iter().filter(|source| source.is_under(&[&folder])) {
+            for (number, line) in source.code() {
+                let starts = ["pub fn ", "pub async fn ", "pub const fn ", "pub const ", "pub static "];
+                let Some(rest) = starts.iter().find_map(|start| line.trim_start().strip_prefix(start)) else { continue };
+                let name = &words(rest)[0];
+                if !outside.iter().any(|names| names.contains(name)) {
+                    broken.push(format!("{}:{number}: `{name}`", source.path));
+                }
+            }
+        }
+    }
+    assert_none("no other crate uses these items; write `pub(crate)`", broken);
 }

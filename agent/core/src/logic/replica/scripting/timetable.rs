@@ -61,12 +61,12 @@ pub(super) struct Timetable {
 
 impl Timetable {
     /// A timetable whose script gets all events with an id above `event`.
-    pub fn new(project: Project, event: u64) -> Timetable {
+    pub(super) fn new(project: Project, event: u64) -> Timetable {
         Timetable { project, event, ..Timetable::default() }
     }
 
     /// The timetable after this node has stopped leading. It contains only the hooks that react to the loss of leadership.
-    pub fn after_term(self, term: u64, event: &Event) -> Timetable {
+    pub(crate) fn after_term(self, term: u64, event: &Event) -> Timetable {
         let listens = |kind: &RegistrationKind| *kind == RegistrationKind::On { event: event.name.clone() };
         let listeners = self.registered.iter().filter(|registration| listens(&registration.kind));
         let registered = listeners.map(|one| Hook::Registered { number: one.number, argument: json::event(event) });
