@@ -23,7 +23,7 @@ host() { rustc -vV | sed -n 's/^host: //p'; }
 install_missing() {
     local packages=() sudo=()
     while [ $# -gt 0 ]; do
-        command -v "$1" >/dev/null || packages+=("$2")
+        command -v "$1" >/dev/null || [[ $1 = /* && -e $1 ]] || packages+=("$2")
         shift 2
     done
     [ ${#packages[@]} -gt 0 ] || return 0

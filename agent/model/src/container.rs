@@ -1,11 +1,6 @@
 //! Tasks that run in a container: what a service declares.
 
-use super::{
-    digest::Digest,
-    image_volumes::VolumesFrom,
-    surroundings::Surroundings,
-    units::{self, option},
-};
+use super::{digest::Digest, surroundings::Surroundings, units, units::option};
 use alloc::{
     boxed::Box,
     collections::BTreeMap,
@@ -459,5 +454,29 @@ impl fmt::Display for Mount {
             }
             _ => Ok(()),
         }
+    }
+}
+
+/// One entry of the option `volumes_from`.
+#[derive(Clone, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
+pub struct VolumesFrom {
+    #[n(0)]
+    pub service: String,
+    /// All mounts of the service become read-only.
+    #[n(1)]
+    pub read_only: bool,
+}
+
+impl VolumesFrom {
+    /// Reads `SERVICE`, `SERVICE:ro` or `SERVICE:rw`. Does not check the name.
+    pub fn parse(text: &str) -> VolumesFrom {
+        let read_only = text.strip_suffix(":ro");
+        VolumesFrom { service: read_only.or(text.strip_suffix(":rw")).unwrap_or(text).into(), read_only: read_only.is_some() }
+    }
+}
+
+impl core::fmt::Display for VolumesFrom {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        write!(f, "{}{}", self.service, if self.read_only { ":ro" } else { "" })
     }
 }

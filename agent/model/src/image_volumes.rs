@@ -5,7 +5,7 @@
 use super::{
     backup::Backups,
     codec,
-    container::{ContainerSpec, Filling, Mount, MountSource, contains},
+    container::{ContainerSpec, Filling, Mount, MountSource, VolumesFrom, contains},
     health::Milestone,
     limits::NAME_BYTES_MAX,
     local_files,
@@ -123,30 +123,6 @@ pub fn roaming<'a>(services: impl Iterator<Item = (&'a String, &'a ServiceSpec)>
 
 fn sources(spec: &ServiceSpec) -> Vec<VolumesFrom> {
     spec.container.iter().flat_map(|container| container.volumes_from.iter().flatten()).cloned().collect()
-}
-
-/// One entry of the option `volumes_from`.
-#[derive(Clone, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
-pub struct VolumesFrom {
-    #[n(0)]
-    pub service: String,
-    /// All mounts of the service become read-only.
-    #[n(1)]
-    pub read_only: bool,
-}
-
-impl VolumesFrom {
-    /// Reads `SERVICE`, `SERVICE:ro` or `SERVICE:rw`. Does not check the name.
-    pub fn parse(text: &str) -> VolumesFrom {
-        let read_only = text.strip_suffix(":ro");
-        VolumesFrom { service: read_only.or(text.strip_suffix(":rw")).unwrap_or(text).into(), read_only: read_only.is_some() }
-    }
-}
-
-impl core::fmt::Display for VolumesFrom {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "{}{}", self.service, if self.read_only { ":ro" } else { "" })
-    }
 }
 
 /// What is wrong with `volumes_from`.

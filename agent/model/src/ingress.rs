@@ -1,4 +1,4 @@
-//! What a node must know to serve the public names of the cluster's services (`model/public.rs`).
+//! What a node must know to serve the public names of the cluster's services (`agent/model/src/public.rs`).
 //!
 //! Each node that serves them gets an [`IngressTable`] from the leader. The node's `discod ingress` process needs only this table to answer
 //! requests, so public services also work while the cluster has no leader.

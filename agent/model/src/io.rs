@@ -224,7 +224,7 @@ pub enum Input {
     Shutdown,
     /// Like `Shutdown`, but this process then executes another version of the program. The tasks always keep running in this case.
     Restart,
-    /// The program that ran on trial was confirmed (`model/program.rs`).
+    /// The program that ran on trial was confirmed (`agent/model/src/program.rs`).
     Confirmed,
 }
 

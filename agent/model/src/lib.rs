@@ -23,6 +23,7 @@ pub mod disk;
 pub mod dns;
 pub mod duration;
 pub mod event;
+mod exit;
 pub mod health;
 pub mod ids;
 pub mod image;

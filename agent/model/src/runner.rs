@@ -408,7 +408,7 @@ impl WhyOld {
 pub enum LinkAnswer {
     #[n(0)]
     Done,
-    /// The runner sends the socket's file descriptor after this message (see `drivers::descriptor`). In an answer to `Open`, the socket
+    /// The runner sends the socket's file descriptor after this message (see `disco_os::descriptor`). In an answer to `Open`, the socket
     /// belongs to a container, and `pid` is the process whose exit ends that container.
     #[n(1)]
     Socket {

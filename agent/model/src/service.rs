@@ -27,7 +27,7 @@ pub use super::service_options::{PortSpec, Replicas, Reserve, Restart, RestartPo
 /// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
 /// 100,000 on are reserved for the containers of login accounts (subuid(5)).
 pub const USER_NUMBERS: RangeInclusive<u32> = 70_001..=99_998;
-/// The Unix user id of the process that serves public services (`model/ingress.rs`).
+/// The Unix user id of the process that serves public services (`agent/model/src/ingress.rs`).
 pub const USER_INGRESS: u32 = 99_999;
 /// The Unix user id that services share until an upgrade is finished. After the upgrade, each service has its own id.
 pub const USER_SHARED: u32 = 70_000;

@@ -15,9 +15,10 @@ use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 pub use super::{
+    exit::Exit,
     ids::TaskNumber,
     image::ImageNews,
-    task_seen::{Exit, HeldFiles, TaskSeen, TaskState},
+    task_seen::{HeldFiles, TaskSeen, TaskState},
 };
 
 /// A task in the replicated state.

@@ -3,7 +3,7 @@
 //! The replicated state has a note for each such task, so a note holds only numbers. Its sentence travels beside it (`TaskSeen::error`),
 //! because earlier releases read only that. The task's node makes the sentence, so all members store the same one, whatever their build.
 
-use super::{coded::coded, task::Exit};
+use super::{coded::coded, exit::Exit};
 use alloc::{format, string::String};
 use minicbor::{Decode, Encode};
 

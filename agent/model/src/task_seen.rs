@@ -1,6 +1,6 @@
 //! What a node reports about one of its tasks.
 
-use super::{ids::TaskNumber, task_note::TaskNote};
+use super::{exit::Exit, ids::TaskNumber, task_note::TaskNote};
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -143,15 +143,4 @@ impl TaskState {
     pub fn ended(self) -> bool {
         matches!(self, TaskState::Exited | TaskState::Failed)
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Exit {
-    #[n(0)]
-    Code(#[n(0)] i32),
-    #[n(1)]
-    Signal(#[n(0)] i32),
-    /// The exit status is unknown, because the runtime found the task already running and is not its parent process. Treated as a failure.
-    #[n(2)]
-    Unknown,
 }

@@ -5,3 +5,4 @@
 pub mod ingress;
 pub mod life;
 pub mod links;
+pub mod renewal;

@@ -16,7 +16,7 @@
 //! | a node that reports to a seed, or to a node that another node named | `drivers/peers/report.rs` | a manager |
 //! | a node that joins | `drivers/peers/join.rs` | a manager, by the CA whose digest is in the token |
 //! | a launched machine that downloads the program, with curl | `provider/aws/user_data.sh` | a manager, by the CA in its user data |
-//! | `discod links`, which calls the same process on another node | `drivers/links/carrier.rs` | that node, by id |
+//! | `discod links`, which calls the same process on another node | `agent/net/src/links/carrier.rs` | that node, by id |
 //! | a node that reads a list of seeds, or asks the cloud | `daemon/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |
 //! | a node that posts a notice | `drivers/notify.rs` | a server certified by a public web CA |
 //! | a node that calls a registry or an ACME CA | `drivers/images`, `drivers/acme` | as above, or by a configured CA |

@@ -141,7 +141,7 @@ impl LocalProvider {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "`discod runner {flag}` ended with {}: {}",
+            "`discod runner {flag}` ended with {}: {}; it needs the `discod` of this release, beside `disco` or named by --discod",
             ended.status,
             String::from_utf8_lossy(&ended.stderr).trim()
         )))

@@ -17,12 +17,9 @@ use futures_lite::AsyncReadExt;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use smol::Async;
 use std::{
-    fs, io,
+    io,
     net::{SocketAddr, SocketAddrV4},
-    os::{
-        fd::OwnedFd,
-        unix::{fs::MetadataExt, net::UnixStream},
-    },
+    os::{fd::OwnedFd, unix::net::UnixStream},
     path::Path,
     time::Duration,
 };
@@ -94,15 +91,18 @@ async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io:
 
 async fn begin(role: Resident, rank: Rank, folder: String, runner: String, daemon: u32) -> io::Result<Answered> {
     let start = move || {
-        if fs::metadata(&folder)?.uid() != daemon {
-            return Err(io::Error::other(format!("{folder} does not belong to the daemon")));
-        }
-        Home { folder: Path::new(&folder), role }.start(rank, Path::new("/proc/self/exe"), resident::own_program()?, Path::new(&runner))
+        Home { folder: Path::new(&folder), role }.start(
+            rank,
+            Path::new("/proc/self/exe"),
+            resident::own_program()?,
+            Path::new(&runner),
+            daemon,
+        )
     };
     helpers::unblock(start).await.map(|()| (LinkAnswer::Done, None))
 }
 
-/// The daemon gets no socket that it could not have had anyway: the processes of these two users have all theirs from it.
+/// The daemon gains no rights by this: it has started the processes of these two users, and may run programs in its tasks anyway.
 fn inspect(pid: u32, daemon: u32) -> io::Result<Inspected> {
     Inspected::open(pid, &[daemon, USER_INGRESS])
 }

@@ -297,6 +297,17 @@ fn read(path: &Path) -> io::Result<Option<TaskFile>> {
     codec::decode(&bytes).map(Some).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
 }
 
+/// Whether this folder holds the record of at least one task.
+///
+/// # Errors
+/// The folder cannot be read.
+pub fn has_records(tasks: &Path) -> io::Result<bool> {
+    match fs::read_dir(tasks) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        entries => Ok(entries?.flatten().any(|entry| entry.file_name().to_string_lossy().parse::<u64>().is_ok())),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

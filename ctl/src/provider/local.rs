@@ -29,7 +29,7 @@ pub struct Local;
 #[tonic::async_trait(?Send)]
 impl Site for Local {
     fn machines(&self, context: &Context, id: ClusterId, cluster: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
-        // A missing `discod` is not an error yet. Only starting an instance needs it, and that step reports the error.
+        // A missing `discod` is not an error yet. Only starting and ending an instance need it, and those steps report the error.
         Ok(Box::new(LocalProvider::new(context.disco(), id, cluster.name.clone(), context.discod().unwrap_or_default())))
     }
 

@@ -24,7 +24,7 @@ use testkit::{
 };
 
 const SOON: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(20);
+const PAUSE: Duration = Duration::from_millis(100);
 /// The public port of `front`, which passes each connection on over its link to `echo`.
 const FRONT: u16 = 8097;
 

@@ -3,7 +3,7 @@
 //! The task runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
 //! running while the daemon is down. This is intentional: without the daemon, nothing would restart the task.
 
-use super::{state::bounded, task::Noted};
+use super::{noted::Noted, state::bounded};
 use disco_model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, task_note::TaskNote, units::duration};
 
 /// If a task is still not healthy this long after its start, its status shows the reason. The delay avoids needless log entries: most tasks

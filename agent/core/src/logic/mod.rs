@@ -10,6 +10,7 @@ mod health;
 pub mod kinds;
 mod lease;
 mod next_images;
+mod noted;
 mod notices;
 pub mod plan;
 pub mod raft;

@@ -2,7 +2,7 @@
 //!
 //! A task with a volume must end before its successor starts. Without the early fetch, the service would be down for the whole download.
 
-use super::task::Noted;
+use super::noted::Noted;
 use disco_model::{
     secret::SecretValue,
     task::{ImageNews, NextImage, TaskCall, TaskNumber, TaskSeen},

@@ -14,7 +14,8 @@
 use super::{
     lease::HeldLease,
     next_images::NextImages,
-    task::{Entry, Noted, Phase, doubled},
+    noted::Noted,
+    task::{Entry, Phase, doubled},
 };
 use disco_model::{
     lease::{LAPSED, Lease},

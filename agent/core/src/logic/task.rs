@@ -1,8 +1,7 @@
 //! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
-use super::{health::TaskHealth, state::bounded};
+use super::{health::TaskHealth, noted::Noted};
 use disco_model::{
-    limits::EVENT_TEXT_BYTES_MAX,
     service::{RestartPolicy, ServiceSpec},
     task::{Exit, HeldFiles, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
     task_note::TaskNote,
@@ -12,23 +11,6 @@ use std::collections::BTreeMap;
 pub const BACKOFF_MS_MAX: u64 = 60_000;
 /// After a task stays up for this long, its consecutive restarts are counted from zero again.
 pub const STEADY_AFTER_MS: u64 = 60_000;
-
-/// A note, with the words of the runner, the registry or the health check.
-#[derive(Clone)]
-pub(super) struct Noted {
-    pub note: TaskNote,
-    pub why: String,
-}
-
-impl Noted {
-    pub(super) fn new(note: TaskNote, why: &str) -> Noted {
-        Noted { note, why: bounded(why, EVENT_TEXT_BYTES_MAX) }
-    }
-
-    pub(super) fn sentence(&self) -> String {
-        bounded(&self.note.sentence(&self.why), EVENT_TEXT_BYTES_MAX)
-    }
-}
 
 pub(super) struct Entry {
     pub order: TaskOrder,

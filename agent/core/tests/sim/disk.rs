@@ -1,5 +1,5 @@
 //! A simulated disk: the data that a machine keeps when its process dies. The disk contains the keyring file and the store. The store
-//! applies each `Batch` as `model/io.rs` describes.
+//! applies each `Batch` as `agent/model/src/io.rs` describes.
 //!
 //! Batches are written one at a time. A crash loses all batches that are not durable. The batch that is being written may already be
 //! durable before the process is told so.

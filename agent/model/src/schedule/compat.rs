@@ -3,9 +3,19 @@
 //! That release has a parser of its own, which accepts neither all that jiff accepts nor only that. Managers of both releases must agree on
 //! which commands they refuse, and stored logs must give the same state again.
 
+use alloc::{format, string::String};
+
 /// Whether f15b0fb3 accepts this rule.
 pub fn is_rule(rule: &str) -> bool {
     read(rule).is_some()
+}
+
+/// The same rule with other names for its two times. f15b0fb3 has stored names of any length, but POSIX asks for three letters or more.
+pub(super) fn with_long_names(rule: &str) -> Option<String> {
+    let from_offset = name(rule)?;
+    let summer = time(from_offset)?;
+    let offset = &from_offset[..from_offset.len() - summer.len()];
+    Some(if summer.is_empty() { format!("STD{offset}") } else { format!("STD{offset}DST{}", name(summer)?) })
 }
 
 fn read(rule: &str) -> Option<()> {

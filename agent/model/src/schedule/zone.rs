@@ -3,7 +3,7 @@
 //! Most zones need only a rule in the format of the POSIX `TZ` variable, like `CET-1CEST,M3.5.0,M10.5.0/3`. Each time zone file (RFC 9636)
 //! ends with such a rule. A few zones, like Morocco's, first change their clocks on days that no rule describes.
 
-use super::ScheduleError;
+use super::{ScheduleError, compat};
 use crate::units::timestamp;
 use alloc::{borrow::ToOwned, vec::Vec};
 use jiff::tz::TimeZone;
@@ -39,7 +39,10 @@ impl Zone {
         if rule.is_empty() {
             return Ok(Zone::UTC);
         }
-        let rule = TimeZone::posix(rule).map_err(|_| ScheduleError::Rule(rule.to_owned()))?;
+        let rule = TimeZone::posix(rule)
+            .ok()
+            .or_else(|| TimeZone::posix(&compat::with_long_names(rule)?).ok())
+            .ok_or_else(|| ScheduleError::Rule(rule.to_owned()))?;
         Ok(Zone { rule: Some(rule), listed: Vec::new() })
     }
 

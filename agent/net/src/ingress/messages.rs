@@ -1,4 +1,4 @@
-//! The messages from the daemon to the process `discod ingress`, encoded as described in `runner::wire`.
+//! The messages from the daemon to the process `discod ingress`, encoded as described in `disco_os::frame`.
 
 use super::requests::Wanted;
 use disco_model::ingress::IngressTable;
@@ -9,7 +9,7 @@ pub enum Message {
     /// The newest table of routes and certificates.
     #[n(0)]
     Table(#[n(0)] IngressTable),
-    /// Announces that the daemon will next pass a connection to `discod links` (see `drivers::descriptor`).
+    /// Announces that the daemon will next pass a connection to `discod links` (see `disco_os::descriptor`).
     #[n(1)]
     Links,
     /// Announces that the daemon will next pass a listening socket for visitors. `secure`: it is the socket for HTTPS.

@@ -1,4 +1,4 @@
-//! Serves the public names of the cluster's services: HTTP and HTTPS for visitors from outside. `model/ingress.rs` defines the table of
+//! Serves the public names of the cluster's services: HTTP and HTTPS for visitors from outside. `agent/model/src/ingress.rs` defines the table of
 //! these names.
 //!
 //! A separate process, `discod ingress`, does this work. The process keeps running while the node serves public names. If the node runs as

@@ -1,6 +1,6 @@
 //! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the privileges to open them itself.
 
-use crate::{links, links::Place};
+use crate::{life::runner, links::Place};
 use disco_model::runner::LinkRequest;
 use disco_os::port_holder;
 use std::{
@@ -62,7 +62,7 @@ pub(crate) async fn listen(
             Ok(socket) => return Ok(socket),
             // Ask the runner, which may have the right to open ports below 1024 even though the daemon does not.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && place.is_service => {
-                match links::ask(&place.runner, LinkRequest::Listen { address: address.to_string() }).await {
+                match runner::ask(&place.runner, LinkRequest::Listen { address: address.to_string() }).await {
                     Ok((_, Some(socket))) => return Ok(socket.into()),
                     Ok((_, None)) => error,
                     Err(refused) => refused,

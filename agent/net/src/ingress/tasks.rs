@@ -29,6 +29,9 @@ use std::{
 };
 
 const KEPT_FOR: Duration = Duration::from_millis(1_500);
+/// A connection gets no further request at this age. It may lead through another node's `discod links`, which after an upgrade waits for its
+/// end.
+const USED_FOR: Duration = Duration::from_secs(20);
 /// How long to wait for a kept connection to become ready for the next request.
 const SETTLE: Duration = Duration::from_millis(20);
 /// How long a request waits for a task to become available, for example while a service's only task restarts.
@@ -51,9 +54,16 @@ struct Known {
     turn: usize,
     /// The number of requests in progress at each task.
     busy: BTreeMap<TaskNumber, usize>,
-    kept: BTreeMap<Target, Vec<(Instant, SendRequest<Outgoing>)>>,
-    /// Counts the calls of `forget_connections`.
-    epoch: u64,
+    kept: BTreeMap<Target, Vec<Kept>>,
+    /// The last call of `forget_connections`.
+    forgotten: Option<Instant>,
+}
+
+/// A connection that waits for its next request.
+struct Kept {
+    opened: Instant,
+    idle_since: Instant,
+    sender: SendRequest<Outgoing>,
 }
 
 /// Represents a request in progress at a task. It is counted in `Known::busy`, and holds the connection to the task.
@@ -61,8 +71,8 @@ pub(super) struct Lease {
     tasks: Arc<Tasks>,
     target: Target,
     sender: Option<SendRequest<Outgoing>>,
-    /// `Known::epoch` before the connection was chosen.
-    epoch: u64,
+    /// A moment just before the connection was opened.
+    opened: Instant,
 }
 
 /// Why there is no answer.
@@ -94,7 +104,7 @@ impl Tasks {
     pub(crate) fn close_unused(&self) -> bool {
         let mut known = self.known();
         known.kept.retain(|_, kept| {
-            kept.retain(|(since, sender)| since.elapsed() < KEPT_FOR && !sender.is_closed());
+            kept.retain(|one| one.idle_since.elapsed() < KEPT_FOR && !one.sender.is_closed());
             !kept.is_empty()
         });
         !known.kept.is_empty()
@@ -104,7 +114,7 @@ impl Tasks {
     pub(crate) fn forget_connections(&self) {
         let mut known = self.known();
         known.kept.clear();
-        known.epoch += 1;
+        known.forgotten = Some(Instant::now());
     }
 
     /// Sends the request to a task of the route's service.
@@ -159,13 +169,13 @@ impl Tasks {
 
     async fn connect(self: &Arc<Tasks>, route: &Route) -> io::Result<(SendRequest<Outgoing>, Lease)> {
         let wanted = self.choose(&route.tasks);
-        let epoch = self.known().epoch;
         let target = (route.service.clone(), route.port, wanted);
-        while let Some((since, mut sender)) = self.take_kept(&target) {
-            if since.elapsed() < KEPT_FOR && matches!(with_timeout(SETTLE, sender.ready()).await, Some(Ok(()))) {
-                return Ok((sender, Lease::new(self, target, epoch)));
+        while let Some(Kept { opened, idle_since, mut sender }) = self.take_kept(&target) {
+            if idle_since.elapsed() < KEPT_FOR && matches!(with_timeout(SETTLE, sender.ready()).await, Some(Ok(()))) {
+                return Ok((sender, Lease::new(self, target, opened)));
             }
         }
+        let opened = Instant::now();
         let (visited, stream) = self.find(&Visit { target: route.service.clone(), port: route.port, wanted }).await?;
         let task = match visited {
             Visited::Direct { task } | Visited::Relayed { task } => task,
@@ -181,7 +191,7 @@ impl Tasks {
             }
         };
         self.spawner.0.spawn(running).detach();
-        Ok((sender, Lease::new(self, (route.service.clone(), route.port, task), epoch)))
+        Ok((sender, Lease::new(self, (route.service.clone(), route.port, task), opened)))
     }
 
     async fn find(&self, visit: &Visit) -> io::Result<(Visited, Box<dyn Stream>)> {
@@ -203,7 +213,7 @@ impl Tasks {
         after.iter().chain(before).min_by_key(|task| known.busy.get(task).copied().unwrap_or(0)).copied()
     }
 
-    fn take_kept(&self, target: &Target) -> Option<(Instant, SendRequest<Outgoing>)> {
+    fn take_kept(&self, target: &Target) -> Option<Kept> {
         self.known().kept.get_mut(target)?.pop()
     }
 
@@ -213,11 +223,11 @@ impl Tasks {
 }
 
 impl Lease {
-    fn new(tasks: &Arc<Tasks>, target: Target, epoch: u64) -> Lease {
+    fn new(tasks: &Arc<Tasks>, target: Target, opened: Instant) -> Lease {
         if let Some(task) = target.2 {
             *tasks.known().busy.entry(task).or_default() += 1;
         }
-        Lease { tasks: tasks.clone(), target, sender: None, epoch }
+        Lease { tasks: tasks.clone(), target, sender: None, opened }
     }
 
     fn with(mut self, sender: SendRequest<Outgoing>) -> Lease {
@@ -234,12 +244,12 @@ impl Lease {
     pub(super) fn give_back(mut self) {
         let Some(sender) = self.sender.take().filter(|sender| !sender.is_closed()) else { return };
         let mut known = self.tasks.known();
-        if known.epoch != self.epoch {
+        if self.opened.elapsed() > USED_FOR || known.forgotten.is_some_and(|at| self.opened <= at) {
             return;
         }
         let kept = known.kept.entry(self.target.clone()).or_default();
         if kept.len() < TASK_CONNECTIONS_KEPT {
-            kept.push((Instant::now(), sender));
+            kept.push(Kept { opened: self.opened, idle_since: Instant::now(), sender });
         }
     }
 }

@@ -1,15 +1,11 @@
 //! The daemon's side of the life cycle of `discod links` and `discod ingress`. `disco_os::resident` describes their files.
 //!
-//! A `keeper` for each of the two starts the process when it is needed, finds it again, and sends it each new table. `renewal` replaces a
+//! A `keeper` for each of the two starts the process when it is needed, finds it again, and sends it each new table. `crate::renewal` replaces a
 //! process that runs another program than it should.
 
-mod compat;
 pub(crate) mod keeper;
-mod renewal;
+pub(crate) mod runner;
 
-pub use renewal::Residents;
-
-use crate::links;
 use disco_model::{
     ids::NodeId,
     runner::{LinkRequest, Resident},
@@ -52,7 +48,7 @@ impl Place {
         resident::connect(&self.home(role).current()).await
     }
 
-    async fn start(&self, role: Resident, rank: Rank) -> io::Result<()> {
+    pub(crate) async fn start(&self, role: Resident, rank: Rank) -> io::Result<()> {
         if self.is_service {
             let text = |path: &Path| path.to_string_lossy().into_owned();
             let (folder, runner) = (text(&self.folder), text(&self.runner));
@@ -61,17 +57,26 @@ impl Place {
                 (Rank::Current, Resident::Ingress) => LinkRequest::BeginIngress { folder },
                 (Rank::Current, _) => LinkRequest::Begin { folder, runner },
             };
-            return links::ask(&self.runner, request).await.map(drop);
+            return runner::ask(&self.runner, request).await.map(drop);
         }
         let place = self.clone();
         // Use /proc/self/exe, not the program's path: the file at that path may have been replaced.
-        helpers::unblock(move || place.home(role).start(rank, "/proc/self/exe".as_ref(), resident::own_program()?, &place.runner)).await
+        helpers::unblock(move || {
+            place.home(role).start(
+                rank,
+                "/proc/self/exe".as_ref(),
+                resident::own_program()?,
+                &place.runner,
+                disco_os::syscall::effective_uid(),
+            )
+        })
+        .await
     }
 }
 
 /// The questions that both processes answer. Each has these two among its own messages, with the same numbers.
 #[derive(Clone, Copy, Debug, Encode)]
-enum Question {
+pub(crate) enum Question {
     #[n(16)]
     About,
     #[n(17)]
@@ -100,7 +105,7 @@ pub(crate) async fn send_listeners(stream: &Async<UnixStream>, listeners: &[impl
     Ok(())
 }
 
-async fn receive_listeners(stream: &Async<UnixStream>, count: usize) -> io::Result<Vec<TcpListener>> {
+pub(crate) async fn receive_listeners(stream: &Async<UnixStream>, count: usize) -> io::Result<Vec<TcpListener>> {
     let mut listeners = Vec::new();
     for _ in 0..count {
         listeners.push(descriptor::receive(stream).await?.into());

@@ -5,9 +5,10 @@ use super::{
     carrier::{CONNECT, Carrier, dial, within, without_delay},
     join,
     messages::{Kind, Open},
-    relay, runner,
+    relay,
     shared::{Counted, KEPT_FOR, Shared},
 };
+use crate::life::runner;
 use disco_model::{
     codec,
     ids::NodeId,

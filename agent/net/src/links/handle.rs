@@ -4,11 +4,11 @@
 use super::{
     LinkFacts,
     messages::{Message, Setting},
-    runner,
 };
 use crate::life::{
     self, Place,
     keeper::{Charge, Keeper},
+    runner,
 };
 use disco_model::{
     link::LinkTable,

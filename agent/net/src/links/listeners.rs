@@ -2,7 +2,8 @@
 //! module opens and closes the sockets to match the daemon's table of links. A link listens on a port only if a task of its target can be
 //! reached at that port.
 
-use super::{entry, runner, shared::Shared};
+use super::{entry, shared::Shared};
+use crate::life::runner;
 use disco_model::{
     link::{Link, LinkTable, PublishedPort, link_address_on_node},
     runner::{LinkAnswer, LinkRequest},

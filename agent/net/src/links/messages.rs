@@ -1,4 +1,4 @@
-//! The messages from the daemon to the process `discod links`, encoded as described in `runner::wire`. Also the messages between the
+//! The messages from the daemon to the process `discod links`, encoded as described in `disco_os::frame`. Also the messages between the
 //! `discod links` processes of two nodes. These travel over a reusable TLS connection that is called a carrier.
 
 use disco_model::{ids::NodeId, link::LinkTable, task::TaskNumber};
@@ -10,7 +10,7 @@ pub(crate) enum Message {
     /// The newest table. More tables can follow on the same connection.
     #[n(0)]
     Table(#[n(0)] Box<Setting>),
-    /// Another node's process has connected to this node's port. The socket follows (`drivers::descriptor`).
+    /// Another node's process has connected to this node's port. The socket follows (`disco_os::descriptor`).
     #[n(1)]
     Carrier,
     /// Asks for statistics about the links of this node. The answer is a list of [`super::LinkFacts`].
@@ -51,7 +51,7 @@ pub struct Visit {
 /// The answer to [`Visit`]. `task`: `None` if the service is outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Visited {
-    /// The socket that is connected to the task is sent next (`drivers::descriptor`).
+    /// The socket that is connected to the task is sent next (`disco_os::descriptor`).
     #[n(0)]
     Direct {
         #[n(0)]

@@ -1,5 +1,5 @@
 //! Forwards TCP connections between services, on one node or between nodes. A link allows one service to connect to another.
-//! `model/link.rs` has the table of all links.
+//! `agent/model/src/link.rs` has the table of all links.
 //!
 //! A separate process, `discod links`, does this work. The process runs as long as the node has links or public ports. Because it is
 //! separate from the daemon, connections stay open when the daemon restarts or hangs, and heavy traffic does not delay the daemon's
@@ -25,7 +25,6 @@ mod messages;
 mod offers;
 pub mod process;
 mod relay;
-mod runner;
 mod shared;
 mod succession;
 mod visits;
@@ -38,4 +37,3 @@ pub use messages::{Visit, Visited};
 pub(crate) use carrier::within;
 pub(crate) use handle::{for_visitors, give_table, without_duties};
 pub(crate) use messages::Message;
-pub(crate) use runner::{ask, begin};

@@ -1,4 +1,4 @@
-//! What `discod links` needs to take over from a predecessor, and to hand over to a successor (see `life::renewal`).
+//! What `discod links` needs to take over from a predecessor, and to hand over to a successor (see `crate::renewal`).
 
 use smol::Async;
 use std::{

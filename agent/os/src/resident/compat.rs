@@ -33,6 +33,10 @@ pub fn stand_in(home: &Home<'_>) -> Option<PathBuf> {
 /// The socket of such a predecessor. If it has ended, the current process gets the usual name.
 pub(super) fn predecessor(home: &Home<'_>) -> io::Result<Option<PathBuf>> {
     let (Some(stand_in), usual) = (stand_in(home), home.file("sock")) else { return Ok(None) };
+    // The successor has ended, or the machine has started again. Then the process at the usual name is the only one.
+    if !listens(&stand_in) {
+        return super::remove(&stand_in).map(|()| None);
+    }
     if listens(&usual) { Ok(Some(usual)) } else { fs::rename(stand_in, usual).map(|()| None) }
 }
 

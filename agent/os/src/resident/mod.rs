@@ -29,7 +29,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, ErrorKind},
     os::{
-        fd::AsFd,
+        fd::{AsFd, AsRawFd},
         unix::{
             fs::{MetadataExt, OpenOptionsExt, fchown, lchown},
             net::{UnixListener, UnixStream},
@@ -190,26 +190,34 @@ impl Home<'_> {
         fs::hard_link(socket, old)
     }
 
-    /// Starts `program`, whose SHA-256 is `digest`, unless the process runs already. `runner`: the runner's socket. The folder's owner may
-    /// connect to the process as soon as this function returns.
+    /// Starts `program`, whose SHA-256 is `digest`, unless the process runs already. `runner`: the runner's socket. `daemon`: the daemon's
+    /// user, who may connect to the process as soon as this function returns.
     ///
     /// # Errors
     /// The folder cannot be used, or the process does not start.
-    pub fn start(&self, rank: Rank, program: &Path, digest: &str, runner: &Path) -> io::Result<()> {
+    pub fn start(&self, rank: Rank, program: &Path, digest: &str, runner: &Path, daemon: u32) -> io::Result<()> {
         if self.role == Resident::Runner {
             return Err(io::Error::new(ErrorKind::InvalidInput, "the runner does not live in the data dir"));
         }
-        let socket = if rank == Rank::Current { self.current() } else { self.next() };
+        // The daemon has named the folder, and could put another one at that path at any moment. So work only in the one that was checked.
+        let folder = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(self.folder)?;
+        let (about, checked) = (folder.metadata()?, PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd())));
+        let owner = (daemon != syscall::effective_uid()).then(|| (daemon, about.gid()));
+        if owner.is_some() && about.uid() != daemon {
+            return Err(io::Error::other(format!("{} does not belong to the daemon", self.folder.display())));
+        }
+        let home = Home { folder: &checked, role: self.role };
+        // Ask this first, because it may give the current socket another name.
+        let is_alone = home.predecessors()?.is_empty();
+        let socket = if rank == Rank::Current { home.current() } else { home.next() };
         if listens(&socket) {
             return Ok(());
         }
-        let about = fs::metadata(self.folder)?;
-        let owner = (about.uid() != syscall::effective_uid()).then(|| (about.uid(), about.gid()));
-        if rank == Rank::Current && self.predecessors()?.is_empty() {
+        if rank == Rank::Current && is_alone {
             // This ends a process whose socket was deleted, and a successor that has nobody to succeed. Either may hold the ports.
-            remove(&self.file("life"))?;
+            remove(&home.file("life"))?;
         }
-        let life = self.life(owner)?;
+        let life = home.life(owner)?;
         let setup = ChildSetup { descriptor_3: Some(listen(&socket, owner)?.into()), own_session: false };
         let mut command = command(program, self.role, setup);
         command.stdin(life).arg("--program").arg(digest);

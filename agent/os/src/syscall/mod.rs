@@ -2,7 +2,7 @@
 //!
 //! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` remains only where rustix lacks a call, and between fork and
 //! exec. Most functions wrap one kernel or libc call and make no decisions. A review of the crate's `unsafe` code needs to cover only this
-//! folder: `tests/tidy/main.rs` checks that there is none elsewhere.
+//! folder: the compiler forbids it elsewhere.
 
 #![allow(unsafe_code)]
 

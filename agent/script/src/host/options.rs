@@ -45,7 +45,7 @@ impl ScriptOptions {
     }
 }
 
-/// The limits of a script; the defaults are in `model/limits.rs`.
+/// The limits of a script; the defaults are in `agent/model/src/limits.rs`.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// How much memory the script may use, in addition to what the executor (the process that runs it) needs without a script.

@@ -10,8 +10,7 @@ use super::{
     surroundings,
 };
 use disco_model::{
-    container::{ContainerSpec, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource},
-    image_volumes::VolumesFrom,
+    container::{ContainerSpec, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, VolumesFrom},
     limits::{MOUNTS_MAX, VOLUMES_PER_SERVICE_MAX},
     service::{Replicas, ServiceSpec, is_new_name},
 };

@@ -1,6 +1,6 @@
 //! The gRPC services.
 //!
-//! Each request is first authorized, then converted from protobuf (`drivers/wire`) and sent to the replica. The answer is converted back to
+//! Each request is first authorized, then converted from protobuf (`proto::wire`) and sent to the replica. The answer is converted back to
 //! protobuf. If this node is a follower, it forwards the request to the leader.
 
 pub(crate) mod activity;
@@ -41,8 +41,7 @@ use disco_model::{
     ids::NodeId,
     limits::{ARTIFACT_FETCHES_MAX, IMAGE_FILES_SENT_MAX, TUNNELS_MAX},
 };
-use disco_net::life::Residents;
-use disco_net::{ingress::Ingress, links::Links};
+use disco_net::{ingress::Ingress, links::Links, renewal::Residents};
 use disco_pki::{CallerVerifier, PkiError, Trust};
 use disco_runner::task_logs::Logs;
 use proto::{Routes, ServerLimits, wire::refusal::refuse};

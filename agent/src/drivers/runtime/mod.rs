@@ -11,12 +11,11 @@ use self::{client::Client, exec::RunnerHandle, fetches::Fetches};
 use crate::drivers::images::Images;
 use async_channel::Sender;
 use disco_model::{io::Input, runner::NodeInfo, task::TaskCall};
-use disco_runner::task_logs::Logs;
+use disco_runner::{record::has_records, task_logs::Logs};
 use proto::Spawner;
 use std::{
-    fs,
-    io::{self, ErrorKind},
-    path::{Path, PathBuf},
+    io::{self},
+    path::PathBuf,
     sync::Arc,
 };
 
@@ -80,13 +79,5 @@ impl Runtime {
         // Sending fails only if the client's async task has ended. That happens only when the daemon is stopping, so the call no longer
         // matters.
         let _ = self.calls.try_send(call);
-    }
-}
-
-/// Whether this folder holds the record of at least one task.
-pub(super) fn has_records(tasks: &Path) -> io::Result<bool> {
-    match fs::read_dir(tasks) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        entries => Ok(entries?.flatten().any(|entry| entry.file_name().to_string_lossy().parse::<u64>().is_ok())),
     }
 }

@@ -7,7 +7,7 @@ use super::{exec::RunnerHandle, renew};
 use crate::drivers::programs::ProgramStore;
 use async_channel::{Receiver, Sender};
 use disco_model::runner::{OldProcess, Resident, WhyOld};
-use disco_net::life::Residents;
+use disco_net::renewal::Residents;
 use disco_os::helpers;
 use futures_lite::FutureExt;
 use std::{
@@ -16,10 +16,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often to look: while a renewal waits for the daemon's first tables, while predecessors run, and while only root can help.
+/// How often to look: while a renewal waits for the daemon's first tables, while predecessors run, after a failure, and while only root can
+/// help, which may last for months.
 const SOON: Duration = Duration::from_millis(200);
 const OFTEN: Duration = Duration::from_secs(2);
 const SELDOM: Duration = Duration::from_secs(10);
+const FOR_ROOT: Duration = Duration::from_secs(60);
 /// How long the runner's renewal waits for that of `discod links`.
 const LINKS_FIRST: Duration = Duration::from_secs(10);
 /// How long to wait after the runner's renewal has failed.
@@ -58,18 +60,24 @@ impl Renewals {
     /// Runs for ever. `report` gets the first and each new list of old processes.
     pub async fn run(self: Arc<Self>, runner: Arc<RunnerHandle>, programs: ProgramStore, report: impl Fn(Vec<OldProcess>)) {
         let mut memory = Memory { waits_since: None, failure: None };
+        let mut woken = Instant::now();
         loop {
-            let old = Box::pin(self.look(&runner, &programs, &mut memory)).await.unwrap_or_else(|error| {
-                log::warn!("cannot find out which programs this node's processes run: {error}");
+            let looked = Box::pin(self.look(&runner, &programs, &mut memory)).await;
+            let again = looked.is_err().then_some(SELDOM);
+            let old = looked.unwrap_or_else(|error| {
+                let level = if error.kind() == io::ErrorKind::NotConnected { log::Level::Debug } else { log::Level::Warn };
+                log::log!(level, "cannot find out which programs this node's processes run: {error}");
                 Vec::new()
             });
             let is_on_trial = programs.record().trial.is_some();
             let pause = old.iter().map(|process| match process.why {
-                WhyOld::Pending if !is_on_trial => SOON,
+                WhyOld::Pending if !is_on_trial && woken.elapsed() < LINKS_FIRST => SOON,
+                WhyOld::Pending if !is_on_trial => OFTEN,
                 WhyOld::HasConnections => OFTEN,
+                WhyOld::NeedsRoot | WhyOld::FollowsRunner => FOR_ROOT,
                 _ => SELDOM,
             });
-            let pause = pause.min();
+            let pause = pause.chain(again).min();
             let before = self.old.lock().unwrap_or_else(PoisonError::into_inner).replace(old.clone());
             if before.as_ref() != Some(&old) {
                 report(old);
@@ -77,7 +85,11 @@ impl Renewals {
             let timer = async {
                 pause.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
             };
-            timer.or(async { self.asked.1.recv().await.unwrap_or_default() }).await;
+            let asked = async {
+                self.asked.1.recv().await.unwrap_or_default();
+                woken = Instant::now();
+            };
+            timer.or(asked).await;
         }
     }
 
@@ -85,6 +97,10 @@ impl Renewals {
         let mut residents = self.residents.lock().await;
         // A runner that does not know the question is old.
         let of_runner = renew::program_of(runner.socket()).await.unwrap_or_else(|_| Some(String::new()));
+        // After a reboot, the service manager may not have started the runner yet.
+        if of_runner.is_none() && runner.is_service() {
+            return Err(io::ErrorKind::NotConnected.into());
+        }
         if of_runner.is_none() && !residents.exist().await {
             return Ok(Vec::new());
         }

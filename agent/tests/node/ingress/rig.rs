@@ -52,7 +52,8 @@ impl Rig {
     pub fn new() -> Rig {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let home = Home { folder: folder.path(), role: Resident::Ingress };
-        home.start(Rank::Current, Path::new(env!("CARGO_BIN_EXE_discod")), "program", Path::new("")).expect("the process starts");
+        home.start(Rank::Current, Path::new(env!("CARGO_BIN_EXE_discod")), "program", Path::new(""), disco_os::syscall::effective_uid())
+            .expect("the process starts");
         let daemon = UnixStream::connect(home.current()).expect("the process listens");
         let names = ["example.org", "www.example.org", "closed.example.org"].map(str::to_owned);
         let key = rcgen::KeyPair::generate().expect("ring makes keys");

@@ -1,4 +1,4 @@
-//! Tests the guarantees that every provider must give. `drivers/provider/mod.rs` describes them.
+//! Tests the guarantees that every provider must give. `agent/provider/src/lib.rs` describes them.
 
 use disco_model::{
     instance::{InstanceSeen, InstanceState},

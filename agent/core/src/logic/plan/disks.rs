@@ -1,4 +1,4 @@
-//! Decides which node has each disk, and makes the call for each step. See `model/disk.rs`.
+//! Decides which node has each disk, and makes the call for each step. See `agent/model/src/disk.rs`.
 //!
 //! A disk leaves its node if the node takes no tasks or has no room for the disk's services, and another node in the zone can run them. It
 //! never leaves because a node is silent: the node must confirm, or the provider must report that the machine is stopped or terminated.

@@ -3,7 +3,7 @@
 //!
 //! The replicated state does not record the uploads. So a new leader uploads the backup again, which does no harm.
 
-use super::{Config, Replica, outbox::Outbox, secrets::open_secret, time::Time};
+use super::{Config, Replica, outbox::Outbox, sealed::open_secret, time::Time};
 use crate::logic::{
     plan::period_begin,
     seal::Sealer,

@@ -1,7 +1,7 @@
 //! Runs on the leader and gets TLS certificates from a certificate authority. `plan/certificates.rs` decides on each step. This file
 //! decrypts the keys that the step needs, and turns the step's result into a log command.
 
-use super::{Config, Replica, dns::dns_access, leading::Leading, secrets::open_secret, time::Time};
+use super::{Config, Replica, config::authority, dns::dns_access, leading::Leading, sealed::open_secret, time::Time};
 use crate::logic::{
     plan,
     plan::{CallKey, CertificateStep, Decision},
@@ -9,7 +9,7 @@ use crate::logic::{
     state::{State, bounded},
 };
 use disco_model::{
-    certificate::{AcmeAccount, CertificateAuthority, CertificateCall, CertificateChange, CertificateState, CertificateView, Certified},
+    certificate::{AcmeAccount, CertificateCall, CertificateChange, CertificateState, CertificateView, Certified},
     command::Command,
     ingress::{IngressTable, ServedCertificate},
     io::Effect,
@@ -192,9 +192,4 @@ fn seal_certificate_key(name: &str, key: &SecretValue, config: &Config) -> Optio
 
 fn open_certificate_key(name: &str, sealed: &[u8], config: &Config) -> Option<SecretValue> {
     Sealer::new(&config.keyring.as_ref()?.secrets_key).open(&belongs_to(name), sealed).map(SecretValue::new)
-}
-
-/// The authority from which certificates are ordered, or `None` if the cluster orders none.
-pub(super) fn authority<'a>(state: &'a State, config: &'a Config) -> Option<&'a CertificateAuthority> {
-    state.settings.certificates.as_ref().or(config.authority.as_ref())
 }

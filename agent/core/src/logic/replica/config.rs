@@ -152,3 +152,8 @@ impl Default for Timings {
         }
     }
 }
+
+/// The authority from which certificates are ordered, or `None` if the cluster orders none.
+pub(super) fn authority<'a>(state: &'a State, config: &'a Config) -> Option<&'a CertificateAuthority> {
+    state.settings.certificates.as_ref().or(config.authority.as_ref())
+}

@@ -4,17 +4,16 @@
 //! Raft members get messages from the leader, so they normally send no reports. All other nodes, and members without contact to a leader,
 //! send a report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
 
-use super::old_processes::OldProcesses;
 use super::{
     Config, Replica,
+    description::{Description, own_description, own_update},
     moved::Moved,
-    reports::{Description, description, is_outdated},
+    old_processes::OldProcesses,
     returning::{Returning, possible_managers},
 };
 use crate::logic::{raft::Membership, state::State};
 use disco_model::{
     authority::Authorities,
-    command::Command,
     ids::{MemberId, NodeId, Now},
     io::Effect,
     limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
@@ -369,19 +368,6 @@ impl Replica {
             None => self.contact.leader(),
         }
     }
-}
-
-/// The update to propose if this node's record no longer matches its machine or build.
-pub(super) fn own_update(state: &State, config: &Config) -> Option<Command> {
-    let record = state.nodes.get(&config.node)?;
-    let (address, cpus, memory, commands_known) = (config.address.clone(), config.cpus, config.memory, config.kinds_reported());
-    let outdated = is_outdated(record, &address, cpus, memory, commands_known);
-    outdated.then_some(Command::NodeUpdate { node: config.node, address, cpus, memory, commands_known })
-}
-
-pub(super) fn own_description(state: &State, config: &Config) -> Description {
-    let record = state.nodes.get(&config.node);
-    record.map(|record| description(record, &config.name, &config.labels, state)).unwrap_or_default()
 }
 
 /// The members of a group, in the form that other nodes need.

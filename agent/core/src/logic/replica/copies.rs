@@ -1,6 +1,6 @@
 //! Runs on the leader: orders nodes to copy, restore and move volumes, and records the results.
 
-use super::{Config, Replica, secrets::open_secret, time::Time};
+use super::{Config, Replica, sealed::open_secret, time::Time};
 use crate::logic::{
     kinds,
     plan::CallKey,

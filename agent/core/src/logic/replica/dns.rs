@@ -1,6 +1,6 @@
 //! The leader's calls that set the DNS records of public names. `plan/dns.rs` decides which calls to make.
 
-use super::{Config, Replica, secrets::open_secret};
+use super::{Config, Replica, sealed::open_secret};
 use crate::logic::{plan::CallKey, state::State};
 use core::net::IpAddr;
 use disco_model::{

@@ -6,8 +6,8 @@
 use super::{
     Config, Replica,
     backup::Uploads,
-    certificates::authority,
-    contact::{own_description, own_update},
+    config::authority,
+    description::{own_description, own_update},
     launch::launch_request,
     old_data::OldData,
     outbox::Outbox,

@@ -34,6 +34,7 @@ mod certificates;
 mod config;
 mod contact;
 mod copies;
+mod description;
 mod disk;
 mod disks;
 mod dns;
@@ -57,6 +58,7 @@ mod requests;
 mod returning;
 mod rotation;
 mod scripting;
+mod sealed;
 mod seat;
 mod secrets;
 mod shutdown;
@@ -135,6 +137,13 @@ struct Pending {
     writes: Writes,
     reads: Reads,
     key_distribution: Option<KeyDistribution>,
+}
+
+impl Pending {
+    fn forget_requests(&mut self) {
+        self.writes = Writes::default();
+        self.reads = Reads::default();
+    }
 }
 
 /// The parts that each detect one kind of trouble with this node or with other nodes.

@@ -6,7 +6,8 @@
 
 use super::{
     Replica,
-    contact::{own_description, peers_in},
+    contact::peers_in,
+    description::{Description, description, is_outdated, own_description},
     seat::OwnSeat,
 };
 use crate::logic::state::State;
@@ -14,7 +15,7 @@ use disco_model::{
     command::Command,
     ids::{MemberId, NodeId, Ticket},
     io::Clocks,
-    node::{NodeRecord, is_address},
+    node::is_address,
     problem::Problem,
     query::{Answer, Report},
     report::DOUBLED,
@@ -25,8 +26,6 @@ use std::collections::BTreeMap;
 
 /// Minimum time between two updates of a node's record.
 const UPDATE_EVERY_MS: u64 = 10_000;
-/// A reported memory size counts as changed only if it differs from the recorded size by more than this fraction (1/16).
-const MEMORY_PART: u64 = 16;
 /// One node's reports may add a burst of this many log entries, and then one more every `ENTRY_EVERY_MS`. That is enough for an honest node
 /// to report changes to its tasks.
 const ENTRIES_AT_ONCE: u64 = 10;
@@ -67,20 +66,6 @@ impl Allowances {
         }
         true
     }
-}
-
-/// Whether a node's record no longer matches the node. Small variations in the measured memory do not count.
-pub(super) fn is_outdated(record: &NodeRecord, address: &str, cpus: u32, memory: u64, commands_known: u32) -> bool {
-    let resized = record.cpus != cpus || record.memory.abs_diff(memory) > record.memory / MEMORY_PART;
-    record.address != address || record.commands_known != commands_known || resized
-}
-
-/// What must change because a node's configuration has a different name or different labels than its record.
-#[derive(Debug, Default, PartialEq)]
-pub(super) struct Description {
-    pub command: Option<Command>,
-    /// Why the node cannot have these labels.
-    pub refused_labels: Option<String>,
 }
 
 impl Replica {
@@ -237,18 +222,6 @@ fn has_left_group(member: MemberId, state: &State, seat: &OwnSeat, leads_settled
         None => member.0 < state.next_member,
     };
     leads_settled && was_inside && !group.pending && !group.is_joint() && !group.contains(member)
-}
-
-pub(super) fn description(node: &NodeRecord, name: &str, labels: &BTreeMap<String, String>, state: &State) -> Description {
-    let command = |labels: &BTreeMap<String, String>| -> Result<Option<Command>, String> {
-        let changes = state.description_of(node, name, labels)?.is_some();
-        Ok(changes.then(|| Command::NodeDescribe { node: node.id, name: name.to_owned(), labels: labels.clone() }))
-    };
-    match command(labels) {
-        Ok(command) => Description { command, refused_labels: None },
-        // The new labels were refused. The node keeps its old labels, but it can still get its new name.
-        Err(why) => Description { command: command(&node.labels).unwrap_or_default(), refused_labels: Some(why) },
-    }
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ use super::{
     joining::admission,
     outbox::Outbox,
     propose::{NOT_YET, Refusal, no_room},
+    sealed::seal_secret,
     seat::OwnSeat,
-    secrets::seal_secret,
 };
 use crate::logic::{
     compat, kinds, plan,

@@ -5,8 +5,6 @@ use super::{
     config::Timings,
     contact::{Contact, peers_in},
     outbox::Outbox,
-    reads::Reads,
-    requests::Writes,
     returning::Returning,
 };
 use crate::logic::{
@@ -261,8 +259,7 @@ impl Replica {
         self.contact = Contact::knowing(managers, self.state.removed.iter().copied().collect(), self.now.mono);
         self.state = State::default();
         self.applied.set_index(0);
-        self.pending.writes = Writes::default();
-        self.pending.reads = Reads::default();
+        self.pending.forget_requests();
     }
 
     pub(super) fn send(&mut self, outgoing: Vec<Outgoing>) {

@@ -1,4 +1,4 @@
-//! Public names: which service has which name, and what a node must know to serve these names (`model/ingress.rs`).
+//! Public names: which service has which name, and what a node must know to serve these names (`agent/model/src/ingress.rs`).
 
 use super::{State, apply::Outcome};
 use disco_model::{

@@ -1,5 +1,5 @@
 //! Computes a node's link table from the state. A link lets a task connect to another service on any node, and the table lists the
-//! connections that the node must forward (`model/link.rs`).
+//! connections that the node must forward (`agent/model/src/link.rs`).
 
 use super::State;
 use disco_model::{

@@ -1,4 +1,4 @@
-//! Tests which commands each authenticated client may send. `agent/tests/who_may.rs` tests the gRPC methods.
+//! Tests which commands each authenticated client may send. `agent/tests/node/who_may.rs` tests the gRPC methods.
 
 use crate::commands::samples;
 

@@ -29,7 +29,7 @@ pub fn full_spec() -> ServiceSpec {
     let mut container = ContainerSpec {
         surroundings: Some(surroundings.into()),
         image_volumes: Some(ImageVolumes::At(vec!["/data".into()])),
-        volumes_from: Some(vec![disco_model::image_volumes::VolumesFrom::parse("db:ro")]),
+        volumes_from: Some(vec![disco_model::container::VolumesFrom::parse("db:ro")]),
         shares: Some(vec!["/mnt/tv".into()]),
         ..container()
     };

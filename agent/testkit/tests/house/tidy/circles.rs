@@ -32,7 +32,7 @@ struct Module {
 }
 
 /// Maps each module to the sibling modules that it uses. Each dependency has one example, such as
-/// `drivers/peers uses crate::tidy::drivers::api::logs`.
+/// `drivers/peers uses crate::drivers::api::logs`.
 type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
 impl Modules {
@@ -248,26 +248,23 @@ fn a_circle_is_found_however_it_is_written() {
     };
     let below = ("low.rs", "use std::fmt; pub struct Low;");
     assert_eq!(circles(&[("lib.rs", "mod top; mod low; use top::Top;"), ("top.rs", "use crate::{low::Low};"), below]), [""; 0]);
-    let back = ("low.rs", "fn up() { crate::tidy::top::call::<u8>() }");
-    assert_eq!(circles(&[("top.rs", "use super::low as l;"), back]), [": low uses crate::tidy::top::call, top uses super::low"]);
+    let back = ("low.rs", "fn up() { crate::top::call::<u8>() }");
+    assert_eq!(circles(&[("top.rs", "use super::low as l;"), back]), [": low uses crate::top::call, top uses super::low"]);
     // A circle of three modules. One of them is imported through a re-export in `mod.rs`.
     let files = [
         ("net/mod.rs", "pub use wire::{self, Frame};"),
-        ("net/wire.rs", "use crate::tidy::disk::{File as F, Folder};"),
-        ("disk.rs", "use crate::tidy::clock;"),
+        ("net/wire.rs", "use crate::disk::{File as F, Folder};"),
+        ("disk.rs", "use crate::clock;"),
         ("clock/mod.rs", "mod tick; use tick::Tick;"),
-        ("clock/tick.rs", "use super::Clock; use crate::tidy::net::Frame;"),
+        ("clock/tick.rs", "use super::Clock; use crate::net::Frame;"),
     ];
-    assert_eq!(
-        circles(&files),
-        [": clock/tick uses crate::tidy::net::Frame, net/wire uses crate::tidy::disk::File, disk uses crate::tidy::clock"]
-    );
+    assert_eq!(circles(&files), [": clock/tick uses crate::net::Frame, net/wire uses crate::disk::File, disk uses crate::clock"]);
     assert_eq!(circles(&files[..4]), [""; 0]);
     // A circle through a path in a function body. The path begins with the name of an imported folder.
     let files = [
         ("net/mod.rs", "mod api; mod wire;"),
         ("net/api.rs", "use super::wire;"),
-        ("net/wire.rs", "use crate::tidy::net; fn up() { Vec::<u8>::new(); net::api::call() }"),
+        ("net/wire.rs", "use crate::net; fn up() { Vec::<u8>::new(); net::api::call() }"),
     ];
     assert_eq!(circles(&files), ["net: net/api uses super::wire, net/wire uses net::api::call"]);
     // `mod.rs` re-exports everything from two modules, and one of those modules defines the imported name.

@@ -1,8 +1,9 @@
 //! Retires `discod links` and `discod ingress` of the release f15b0fb3, with the few messages that they know.
 
-use super::{About, Place, Residents, ask, receive_listeners, renewal};
+use super::Residents;
 use crate::{
     ingress::{self, Seen},
+    life::{About, Place, ask, receive_listeners, runner},
     links::{self, Visit, within},
 };
 use disco_model::{
@@ -54,7 +55,7 @@ pub(super) async fn listeners(place: &Place, pid: u32) -> Option<Vec<TcpListener
         if !place.is_service {
             return Ok(helpers::unblock(move || inspect(pid)?.listeners()).await?.into_iter().map(TcpListener::from).collect());
         }
-        match links::begin(&place.runner, LinkRequest::ListenersOf { pid }).await? {
+        match runner::begin(&place.runner, LinkRequest::ListenersOf { pid }).await? {
             (LinkAnswer::Count(count), _, stream) => receive_listeners(&stream, count).await,
             _ => Err(ErrorKind::InvalidData.into()),
         }
@@ -69,7 +70,7 @@ async fn tcp_sockets(place: &Place, pid: u32) -> io::Result<usize> {
     if !place.is_service {
         return helpers::unblock(move || Ok(inspect(pid)?.tcp_sockets()?.len())).await;
     }
-    match links::ask(&place.runner, LinkRequest::CountSockets { pid }).await? {
+    match runner::ask(&place.runner, LinkRequest::CountSockets { pid }).await? {
         (LinkAnswer::Count(count), _) => Ok(count),
         _ => Err(ErrorKind::InvalidData.into()),
     }
@@ -156,7 +157,7 @@ impl Residents {
         let Some(table) = self.links.keeper.table().filter(|_| kinds_known <= KINDS_KNOWN) else { return Ok(()) };
         home.predecessors()?;
         let Some(socket) = resident::compat::stand_in(&home) else { return Ok(()) };
-        let (pid, newer) = (renewal::about(Resident::Links, &socket).await?.pid, resident::connect(&socket).await?);
+        let (pid, newer) = (super::about(Resident::Links, &socket).await?.pid, resident::connect(&socket).await?);
         resident::compat::demote(&home, pid)?;
         let step_back = async {
             let older = place.connect(Resident::Links).await?;

@@ -6,9 +6,11 @@
 //!
 //! Each step may be repeated, and the sockets in the data dir show how far a renewal has come. So the next daemon completes it.
 
-use super::{About, Place, Question, ask, compat, receive_listeners};
+mod compat;
+
 use crate::{
     ingress::{self, Ingress, Seen},
+    life::{About, Place, Question, ask, receive_listeners},
     links::{self, Links, within},
 };
 use disco_model::runner::{OldProcess, Resident, WhyOld};
@@ -62,7 +64,14 @@ impl Residents {
 
     /// Whether one of the processes runs.
     pub async fn exist(&self) -> bool {
-        self.place().connect(Resident::Links).await.is_ok() || self.place().connect(Resident::Ingress).await.is_ok()
+        for home in [Resident::Links, Resident::Ingress].map(|role| self.place().home(role)) {
+            for socket in home.predecessors().unwrap_or_default().into_iter().chain([home.current(), home.next()]) {
+                if resident::connect(&socket).await.is_ok() {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Renews what needs it, and looks after the predecessors. Returns those, and the processes that do not run `own`, the daemon's program.
@@ -92,7 +101,13 @@ impl Residents {
         let home = self.place().home(role);
         let current = match about(role, &home.current()).await {
             Ok(current) => current,
-            Err(error) if resident::is_absent(&error) => return None,
+            Err(error) if resident::is_absent(&error) => {
+                // A successor that an earlier daemon has left would keep its ports and its routes for ever.
+                if let Ok(next) = about(role, &home.next()).await {
+                    let _ = home.dismiss(next.pid);
+                }
+                return None;
+            }
             Err(error) => return Some(OldProcess { role, pid: 0, why: WhyOld::Failed(error.to_string()) }),
         };
         // Never go from the daemon's program to another one: the runner may be the one that is behind.
@@ -248,7 +263,7 @@ impl Residents {
     }
 }
 
-pub(super) async fn about(role: Resident, socket: &Path) -> io::Result<About> {
+async fn about(role: Resident, socket: &Path) -> io::Result<About> {
     let asked = async {
         match ask(&resident::connect(socket).await?, &Question::About).await {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => compat::about(role, socket).await,
