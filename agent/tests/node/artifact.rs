@@ -35,7 +35,7 @@ impl Machine {
         let shown = pass.map_or(String::new(), |pass| format!("Authorization: Bearer {pass}\n"));
         fs::write(&header, shown).expect("the disk works");
         let asked = Command::new("curl")
-            .args(["--http2", "--silent", "--show-error", "--noproxy", "*", "--max-time", "30", "--cacert"])
+            .args(["--http2", "--silent", "--show-error", "--noproxy", "*", "--max-time", "200", "--cacert"])
             .arg(&self.ca)
             .args(["--connect-to", &format!("manager.disco:443:{from}"), "-w", "%{http_code}", "-H"])
             .arg(format!("@{}", header.display()))

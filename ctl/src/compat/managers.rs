@@ -1,36 +1,8 @@
-//! Connects to managers of release 69c97c8. The certificate of such a manager does not state its role. The manager can still prove its
-//! role, because only managers have the key of the cluster's CA.
-//!
-//! The client makes a new key and asks the node to sign an administrator's certificate for it. A worker that pretends to be a manager
-//! cannot sign this certificate. The worker cannot get the signature from a manager either, because managers refuse that request from
-//! workers. After this proof, the client discards the key and sends its requests over the same connection.
-//!
-//! This is weaker than a manager's certificate, because the client talks to the server before it knows its role. So a folder stops doing it
-//! for good once it has seen that its cluster has finished the upgrade.
+//! Notices that a cluster has finished its upgrade from 69c97c8. From then on, the folder accepts no manager of that release
+//! (`cluster/client/compat.rs`).
 
 use crate::{cluster::client::Client, folder::context::Context, terminal::message::Failure};
-use disco_pki::{Expected, Managers, Subject, Trust};
-use proto::{
-    Channel, ChannelLimits, Spawner,
-    v1::{self, disco_client::DiscoClient, read_reply, read_request},
-};
-use std::sync::Arc;
-
-/// Returns the connection only if the node at `address` proves that it is one of these managers.
-pub async fn proven(spawner: &Spawner, address: &str, trust: &Arc<Trust>, managers: &Managers) -> Option<DiscoClient<Channel>> {
-    if trust.refuses_unproven() {
-        return None;
-    }
-    let tls = trust.client_tls(Expected::Unproven(managers.clone(), Arc::default()));
-    let channel = Channel::tcp(spawner.clone(), address.to_owned(), tls, ChannelLimits::default());
-    let key = disco_pki::new_key();
-    let csr = disco_pki::new_csr(&key).ok()?;
-    let reply = channel.admin_client().issue_admin(v1::IssueAdminRequest { csr, ..Default::default() }).await.ok()?.into_inner();
-    let (known, _) = trust.certificates()?;
-    let signed = Trust::new();
-    signed.install_all(&[reply.certificate], &key, known).ok()?;
-    matches!(signed.identity()?.subject, Subject::Admin(_)).then(|| channel.admin_client())
-}
+use proto::v1::{self, read_reply, read_request};
 
 /// Records in the folder that its cluster has finished the upgrade from 69c97c8, if that is so. Such a cluster keeps a list of
 /// administrators.

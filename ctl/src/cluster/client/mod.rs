@@ -7,7 +7,7 @@
 //! client can repeat a write after every temporary failure: no connection, a lost answer, a busy node, no leader. It does not repeat a
 //! request that was refused.
 
-mod older;
+mod compat;
 pub mod projects;
 mod requests;
 

@@ -348,7 +348,7 @@ impl Replica {
             true => self
                 .monitors
                 .returning
-                .why_behind(&self.config, &self.seat, &self.contact, self.now.mono)
+                .why_behind(&self.config, &self.seat, self.contact.leaderless_for_ms(self.now.mono))
                 .unwrap_or_else(|| "no leader is elected at the moment".into()),
             false => format!("no majority of the {voters} managers: waiting for {}", missing.join(", ")),
         }

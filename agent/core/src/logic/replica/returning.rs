@@ -7,7 +7,7 @@
 //! risk that the member stops waiting too early and is elected. To detect this later, a leader keeps sending reports to the nodes that are
 //! marked as lost. `docs/decisions/0012` explains the limits of this protection.
 
-use super::{Config, Replica, contact::Contact, seat::OwnSeat};
+use super::{Config, Replica, seat::OwnSeat};
 use crate::logic::{
     raft::{Consensus, Supported},
     state::State,
@@ -67,10 +67,10 @@ impl Returning {
     }
 
     /// Returns a message for the user if this member cannot lead because its log is behind.
-    pub(super) fn why_behind(&self, config: &Config, seat: &OwnSeat, contact: &Contact, now: u64) -> Option<String> {
+    pub(super) fn why_behind(&self, config: &Config, seat: &OwnSeat, leaderless_ms: u64) -> Option<String> {
         let (name, needed) = (&config.name, self.committed.index);
         // Report this only after some time without a leader, because a leader would send the missing entries at once.
-        (self.is_behind(seat) && contact.leaderless_for_ms(now) >= WAITS_MS).then(|| {
+        (self.is_behind(seat) && leaderless_ms >= WAITS_MS).then(|| {
             format!(
                 "{name} lacks the committed log entry {needed}, so it cannot lead. If the data folders of managers are old copies, stop \
                  these managers and run `disco recover`"
