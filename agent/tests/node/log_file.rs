@@ -49,7 +49,8 @@ fn a_log_file_keeps_its_newest_lines_and_stays_small() {
     let kept = fs::read_to_string(&path).expect("readable");
     assert!((kept.len() as u64) < LOG_FILE_BYTES_MAX / 4, "{} bytes", kept.len());
     assert!(kept.starts_with("an old line"), "the file must begin with a complete line");
-    let new: Vec<&str> = kept.lines().filter_map(|line| line.split_once(" INFO  log_file: ")).map(|(_, text)| text).collect();
+    let new: Vec<&str> =
+        kept.lines().filter_map(|line| line.split_once(concat!(" INFO  ", module_path!(), ": "))).map(|(_, text)| text).collect();
     assert_eq!(new.len(), LINES, "a new line is missing");
     assert_eq!(new.last().copied(), Some("line 300 of 300"));
 }

@@ -14,6 +14,7 @@ use crate::{
         text::{age, size},
     },
 };
+use disco_model::refusal::Reason;
 use proto::v1::{self, write_request::Op};
 
 /// Copies the volume to another node, or to the project's bucket.
@@ -149,5 +150,9 @@ pub fn is_alive(node: &v1::Node) -> bool {
 
 pub fn node_named<'a>(status: &'a v1::Status, name: &str) -> Result<&'a v1::Node, Failure> {
     let found = status.nodes.iter().find(|node| node.name == name || node.id == name);
-    found.ok_or_else(|| Failure::negative(format!("there is no node `{name}`")).hint("`disco node ls` lists them"))
+    found.ok_or_else(|| {
+        Failure::negative(format!("there is no node `{name}`"))
+            .not_found(Some(Reason::NoNode { node: name.into() }))
+            .hint("`disco node ls` lists them")
+    })
 }

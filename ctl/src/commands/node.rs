@@ -12,7 +12,7 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::node::Role;
+use disco_model::{node::Role, refusal::Reason};
 use proto::v1::{self, write_request};
 
 pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, Failure> {
@@ -136,7 +136,9 @@ fn find<'a>(nodes: &'a [v1::Node], wanted: &str) -> Result<&'a v1::Node, Failure
     let begun: Vec<_> = nodes.iter().filter(|n| wanted.len() >= 4 && n.id.starts_with(wanted)).collect();
     match (named.as_slice(), begun.as_slice()) {
         ([node], _) | ([], [node]) => Ok(node),
-        ([], []) => Err(Failure::negative(format!("there is no node `{wanted}`")).hint("`disco node ls` lists them")),
+        ([], []) => Err(Failure::negative(format!("there is no node `{wanted}`"))
+            .not_found(Some(Reason::NoNode { node: wanted.into() }))
+            .hint("`disco node ls` lists them")),
         (many @ [_, ..], _) | ([], many) => {
             let ids: Vec<_> = many.iter().map(|n| n.id.as_str()).collect();
             Err(Failure::negative(format!("`{wanted}` names {} nodes", many.len()))

@@ -78,7 +78,7 @@ async fn remove(mut session: ClusterSession, name: String) -> Result<Exit, Failu
     let project = session.project()?;
     let reply = session.client.change(&project, change).await.map_err(|e| e.failure(format!("cannot remove secret `{name}`")))?;
     if let Some(write_reply::Result::Existed(v1::Existed { existed: false })) = reply.result {
-        return Err(Failure::negative(format!("there is no secret `{name}`")).hint("`disco secret ls` lists them"));
+        return Err(Failure::negative(format!("there is no secret `{name}`")).not_found(None).hint("`disco secret ls` lists them"));
     }
     session.changed(&reply, format!("secret {name} is removed"))
 }

@@ -11,7 +11,7 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::{service::single_of, spelling::nearest};
+use disco_model::{refusal::Reason, service::single_of, spelling::nearest};
 use proto::v1::{self, write_request};
 
 pub async fn run(session: ClusterSession, command: ServiceCommand) -> Result<Exit, Failure> {
@@ -160,7 +160,8 @@ async fn known(session: &mut ClusterSession, name: &str, cannot: &str) -> Result
 /// There is no service with this name. The error suggests the most similar name.
 pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Service, Failure> {
     services.iter().find(|s| s.name == name).ok_or_else(|| {
-        let failure = Failure::negative(format!("there is no service `{}`", crate::terminal::text::plain(name)));
+        let failure = Failure::negative(format!("there is no service `{}`", crate::terminal::text::plain(name)))
+            .not_found(Some(Reason::NoService { service: name.into() }));
         match nearest(name, services.iter().map(|s| s.name.clone())) {
             Some(near) => failure.hint(format!("did you mean `{near}`?")),
             None => failure.hint("`disco service ls` lists them"),
@@ -179,7 +180,9 @@ mod tests {
         for (wanted, hint) in
             [("wbe", "did you mean `web`?"), ("wroker", "did you mean `worker`?"), ("database", "`disco service ls` lists them")]
         {
-            let expected = Failure::negative(format!("there is no service `{wanted}`")).hint(hint);
+            let expected = Failure::negative(format!("there is no service `{wanted}`"))
+                .hint(hint)
+                .not_found(Some(Reason::NoService { service: wanted.into() }));
             assert_eq!(find(&services, wanted), Err(expected));
         }
     }

@@ -17,7 +17,7 @@ use crate::{
         prompt::ask,
     },
 };
-use disco_model::{project::Project, spelling::nearest};
+use disco_model::{project::Project, refusal::Reason, spelling::nearest};
 use proto::v1::{self, volume_output::Output, write_request};
 use std::path::Path;
 
@@ -267,7 +267,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
 }
 
 fn unknown(status: &v1::Status, name: &str) -> Failure {
-    let failure = Failure::negative(format!("there is no volume `{name}`"));
+    let failure = Failure::negative(format!("there is no volume `{name}`")).not_found(Some(Reason::NoVolume { volume: name.into() }));
     let others = status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
     match nearest(name, others) {
         Some(near) => failure.hint(format!("did you mean `{near}`?")),

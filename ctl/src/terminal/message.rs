@@ -3,9 +3,8 @@
 //! A message has three kinds of lines: `error:` says what failed, `caused by:` says why (each cause explains the line above
 //! it), and `hint:` says what to do next. All of them are sentences written for people, never the debug output of a value.
 
-use disco_model::coded::Coded;
-use std::error::Error;
-use std::fmt::Write as _;
+use disco_model::{coded::Coded, refusal::Reason};
+use std::{error::Error, fmt::Write as _};
 
 /// The exit status of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +101,11 @@ impl Failure {
 
     pub fn coded(self, code: ErrorCode) -> Failure {
         Failure { code: Some(Box::new(code)), ..self }
+    }
+
+    /// Gives the codes with which the cluster refuses an unknown name, if `disco` has found that out by itself.
+    pub fn not_found(self, reason: Option<Reason>) -> Failure {
+        self.coded(ErrorCode { code: "not_found".into(), reason: reason.map(|reason| reason.coded()) })
     }
 
     /// Adds the cause and the code of a failed call.

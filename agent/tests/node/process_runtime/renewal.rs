@@ -79,7 +79,13 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
         let (mut ends, mut renewals) = (BTreeMap::new(), 0);
         while ends.len() < TASKS as usize || renewals < 6 {
             let program = if renewals % 2 == 0 { second.join("discod") } else { DISCOD.into() };
-            assert_eq!(ask(ground, &program).await, Some(Renewal::Done));
+            // On a busy machine, the output may not settle in time. The runner then refuses, and must lose nothing by that either.
+            let began = std::time::Instant::now();
+            let mut answer = ask(ground, &program).await;
+            while matches!(answer, Some(Renewal::Refused(_))) && began.elapsed() < BOUND {
+                answer = ask(ground, &program).await;
+            }
+            assert_eq!(answer, Some(Renewal::Done));
             renewals += 1;
             assert_eq!((ground.runner().pid, program_of(runner), parent_of(steady)), (runner, program, runner));
             while let Ok(input) = rig.inputs.try_recv() {

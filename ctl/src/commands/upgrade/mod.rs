@@ -138,6 +138,8 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     }
     let words = match (done + ended, wish.back) {
         (0, _) => "every node already has this program".to_owned(),
+        (1, true) => "1 node runs the previous program again".to_owned(),
+        (1, false) => "1 node runs the new program; until the upgrade is finished, you can return with `disco upgrade --back`".to_owned(),
         (count, true) => format!("{count} nodes run the previous program again"),
         (count, false) => {
             format!("{count} nodes run the new program; until the upgrade is finished, you can return with `disco upgrade --back`")

@@ -175,6 +175,14 @@ impl Replica {
                 }
             }
             Op::UpgradeFinish => match self.with_plan_input(plan::kinds_to_allow) {
+                // This program is on trial, or its record is still that of the one before. Allowing that kind would finish nothing.
+                Some(Ok(kinds)) if kinds < self.config.build.kinds_known => {
+                    return self.outbox.refuse(
+                        ticket,
+                        "too_old",
+                        "the new programs are not recorded yet; try again in a moment".to_owned(),
+                    );
+                }
                 Some(Ok(kinds)) => Command::KindsAllow(kinds),
                 Some(Err(why)) => return self.outbox.refuse(ticket, "too_old", why),
                 None => return self.ask_again(ticket),
