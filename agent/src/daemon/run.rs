@@ -195,7 +195,7 @@ fn live(config: Config, build: Build) -> Result<(), RunError> {
     }
     // This call also splits the memory mapping of our binary into small parts, so that each page fault maps fewer pages. Call it early,
     // before most of the code has run.
-    syscall::give_back_memory();
+    memory::give_back_now();
     data_dir.write_pid()?;
     telemetry::start(config.log.clone());
     let programs = ProgramStore::open(data_dir.path(), build.kinds_known).map_err(RunError::Programs)?;

@@ -88,6 +88,19 @@ pub const CODE_KEPT: Duration = Duration::from_secs(1);
 /// # Errors
 /// `/proc/self/smaps` cannot be read, or madvise(2) failed.
 pub fn release_code_pages() -> io::Result<()> {
+    release_in_blocks(CODE_CHUNK_BYTES)
+}
+
+/// Like [`release_code_pages`], with blocks of half the size. They pay only in the daemon, which uses much code in small, scattered pieces.
+/// The first call of either function decides the size.
+///
+/// # Errors
+/// As [`release_code_pages`].
+pub fn release_scattered_code_pages() -> io::Result<()> {
+    release_in_blocks((CODE_CHUNK_BYTES / 2).max(rustix::param::page_size()))
+}
+
+fn release_in_blocks(block_bytes: usize) -> io::Result<()> {
     static CUT: Once = Once::new();
     let ranges = mappings::of_own_binary()?;
     let advise = |start: usize, length: usize, advice| {
@@ -98,10 +111,10 @@ pub fn release_code_pages() -> io::Result<()> {
     };
     CUT.call_once(|| {
         for range in ranges {
-            for (number, start) in range.clone().step_by(CODE_CHUNK_BYTES).enumerate() {
+            for (number, start) in range.clone().step_by(block_bytes).enumerate() {
                 let hint = if number % 2 == 0 { libc::MADV_RANDOM } else { libc::MADV_NORMAL };
                 // Ignore errors: if the split fails, the only effect is that each page fault maps more code.
-                let _ = advise(start, CODE_CHUNK_BYTES.min(range.end - start), hint);
+                let _ = advise(start, block_bytes.min(range.end - start), hint);
             }
         }
     });
