@@ -7,6 +7,7 @@ mod backup;
 mod backup_file;
 pub mod bootstrap;
 pub mod ca;
+mod compat;
 pub mod connect;
 pub mod copy;
 pub mod destroy;

@@ -64,7 +64,7 @@ impl ClusterSession {
         if let Err(failure) = self.context.remember(status, &managers, &self.client.addresses()) {
             self.out.say(format!("warning: {}", failure.in_one_line()));
         }
-        if let Err(failure) = crate::compat::managers::notice_upgrade(&self.context, &mut self.client).await {
+        if let Err(failure) = super::compat::notice_upgrade(&self.context, &mut self.client).await {
             self.out.say(format!("warning: {}", failure.in_one_line()));
         }
         if let Err(failure) = crate::cluster::identity::renew_if_due(&self.context, &mut self.client, status.ca.as_ref()).await {

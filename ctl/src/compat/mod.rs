@@ -1,4 +1,3 @@
 //! What `disco` needs only for clusters of earlier releases. Each module names the newest release that needs it.
 
-pub mod managers;
 pub mod status;

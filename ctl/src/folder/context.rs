@@ -2,7 +2,7 @@
 //!
 //! - `cluster.json`: the cluster's id, name and provider
 //! - `managers`: the ids of the nodes that `disco` connects to, one per line
-//! - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers of 69c97c8 (`compat/managers.rs`)
+//! - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers of 69c97c8 (`commands/compat.rs`)
 //! - `addresses`: the addresses of these nodes (`host:port`), one per line
 //! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own certificate with its key
 //! - `stopped`: the ids of the instances that an administrator has stopped on purpose

@@ -1,6 +1,6 @@
 //! How far this node has applied its log, and when the applied entries are replaced by a snapshot.
 
-use super::{Config, outbox::Outbox, seat::OwnSeat};
+use super::{Config, outbox::Outbox, own_seat::OwnSeat};
 use crate::logic::state::State;
 use disco_model::limits::{LOG_BYTES_MAX, SNAPSHOT_BYTES_MAX};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! A manager must store a vote or an entry before it answers. So a slow disk delays elections and writes.
 
-use super::{Config, seat::OwnSeat};
+use super::{Config, own_seat::OwnSeat};
 use crate::logic::state::State;
 use disco_model::{ids::NodeId, io::DiskFacts, problem::Problem};
 use std::collections::BTreeMap;

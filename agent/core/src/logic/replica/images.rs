@@ -1,6 +1,6 @@
 //! Determines which container images this node must have, and which nodes it can get an image from.
 
-use super::{Config, Replica, contact::Contact, outbox::Outbox, seat::OwnSeat};
+use super::{Config, Replica, contact::Contact, outbox::Outbox, own_seat::OwnSeat};
 use crate::logic::state::State;
 use disco_model::{
     container::Image,

@@ -1,6 +1,6 @@
 //! Handles requests from machines that have no certificate: joining with a token, and checking whether a token is valid.
 
-use super::{Replica, contact::peers_in, seat::OwnSeat};
+use super::{Replica, contact::peers_in, own_seat::OwnSeat};
 use crate::logic::{compat, state::State, token};
 use disco_model::{
     command::{Command, Joiner},

@@ -11,9 +11,9 @@ use super::{
     launch::launch_request,
     old_data::OldData,
     outbox::Outbox,
+    own_seat::OwnSeat,
     propose::{Refusal, forget_clients},
     reports::Allowances,
-    seat::OwnSeat,
 };
 use crate::logic::{
     notices::Notices,

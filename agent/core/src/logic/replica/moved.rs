@@ -5,7 +5,7 @@
 //! that it knows, and to its seeds. A member that gets such a report remembers the sender's address, and answers with all addresses that it
 //! knows. Raft messages go to these addresses until the state has newer ones.
 
-use super::{Config, Replica, seat::OwnSeat};
+use super::{Config, Replica, own_seat::OwnSeat};
 use crate::logic::{raft::Consensus, state::State};
 use disco_model::{
     ids::NodeId,

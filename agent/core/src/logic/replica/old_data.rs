@@ -1,7 +1,7 @@
 //! Lets the leader handle nodes that run from an old copy of their data folder. The leader gives such a node its seat again, and reports
 //! its findings in the status.
 
-use super::{Replica, seat::OwnSeat};
+use super::{Replica, own_seat::OwnSeat};
 use crate::logic::{
     plan::{Call, CallKey},
     state::State,

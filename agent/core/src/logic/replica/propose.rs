@@ -1,6 +1,6 @@
 //! Turns a command into a log entry, or refuses it.
 
-use super::{Config, Replica, seat::OwnSeat, time::Time};
+use super::{Config, Replica, own_seat::OwnSeat, time::Time};
 use crate::logic::{kinds, raft::NotProposed, state::State};
 use disco_model::{
     codec,

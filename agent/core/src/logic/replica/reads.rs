@@ -1,6 +1,6 @@
 //! Linearizable reads: a quorum confirms the leader once per batch of reads, which are then answered from the applied state.
 
-use super::{Config, Replica, outbox::Outbox, seat::OwnSeat};
+use super::{Config, Replica, outbox::Outbox, own_seat::OwnSeat};
 use disco_model::{
     ids::{MemberId, NodeId, Now, Ticket},
     limits::{READS_PENDING_MAX, REQUEST_TIMEOUT_MS},

@@ -6,7 +6,7 @@
 //! recoveries), so that operations from before and after the recovery never share an id. Log indexes jump ahead, so that every new index is
 //! higher than any index that a node remembers from the old log.
 
-use super::{Config, Replica, contact::Contact, reads::Reads, seat::OwnSeat};
+use super::{Config, Replica, contact::Contact, own_seat::OwnSeat, reads::Reads};
 use crate::logic::{
     raft::{Membership, originate},
     state::State,

@@ -8,7 +8,7 @@ use super::{
     Replica,
     contact::peers_in,
     description::{Description, description, is_outdated, own_description},
-    seat::OwnSeat,
+    own_seat::OwnSeat,
 };
 use crate::logic::state::State;
 use disco_model::{

@@ -4,9 +4,9 @@ use super::{
     Replica,
     joining::admission,
     outbox::Outbox,
+    own_seat::OwnSeat,
     propose::{NOT_YET, Refusal, no_room},
     sealed::seal_secret,
-    seat::OwnSeat,
 };
 use crate::logic::{
     compat, kinds, plan,

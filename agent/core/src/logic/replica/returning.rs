@@ -7,7 +7,7 @@
 //! risk that the member stops waiting too early and is elected. To detect this later, a leader keeps sending reports to the nodes that are
 //! marked as lost. `docs/decisions/0012` explains the limits of this protection.
 
-use super::{Config, Replica, seat::OwnSeat};
+use super::{Config, Replica, own_seat::OwnSeat};
 use crate::logic::{
     raft::{Consensus, Supported},
     state::State,

@@ -5,7 +5,7 @@
 //! certificates. Nodes that become members meanwhile get the leader's keyring, which contains the new keys. Until the new CA is proposed,
 //! the cluster uses only the old CA, so the client may repeat its request.
 
-use super::{Config, Replica, access::Trust, contact::Contact, seat::OwnSeat};
+use super::{Config, Replica, access::Trust, contact::Contact, own_seat::OwnSeat};
 use crate::logic::{
     plan::{Call, CallKey},
     state::State,

@@ -1,7 +1,7 @@
 //! Stops the node after SIGTERM. A leader transfers leadership first. The node keeps its membership and identity. Its tasks keep running
 //! unless the configuration says otherwise.
 
-use super::{Replica, seat::OwnSeat};
+use super::{Replica, own_seat::OwnSeat};
 use crate::logic::raft::Consensus;
 
 /// A request to stop that has not been carried out yet.

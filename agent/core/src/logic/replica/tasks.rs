@@ -8,7 +8,7 @@
 //! The latest orders from a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows
 //! these stored orders after a while. Until then, running tasks keep running, but tasks that end are not started again.
 
-use super::{Config, Replica, images::Images, outbox::Outbox, seat::OwnSeat};
+use super::{Config, Replica, images::Images, outbox::Outbox, own_seat::OwnSeat};
 use crate::logic::{state::State, supervisor::TaskSupervisor};
 use disco_model::{
     codec,

@@ -5,7 +5,7 @@
 //! cluster's time jumps to it at once. If they keep showing an earlier time for a while, a log entry sets the cluster's time back. Setting
 //! the time back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
 
-use super::{Config, Replica, outbox::Outbox, seat::OwnSeat};
+use super::{Config, Replica, outbox::Outbox, own_seat::OwnSeat};
 use crate::logic::{
     clock::ClusterClock,
     kinds,

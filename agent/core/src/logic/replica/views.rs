@@ -1,6 +1,6 @@
 //! The answers to queries about the state.
 
-use super::{Replica, applied::Applied, backup::backup_note, certificates::certificates_view, seat::OwnSeat};
+use super::{Replica, applied::Applied, backup::backup_note, certificates::certificates_view, own_seat::OwnSeat};
 use crate::logic::{plan, plan::Unplaced, state::State};
 use disco_model::{
     ids::MemberId,
