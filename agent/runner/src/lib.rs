@@ -328,7 +328,7 @@ async fn serve(
             served
         }
         Ok(Some(Request::Program)) => {
-            let digest = helpers::unblock(resident::own_program).await;
+            let digest = helpers::unblock(resident::own_program).await.map(disco_os::digest::Digest::as_str);
             match digest {
                 Ok(digest) => disco_os::frame::send(&mut &*stream, &digest).await,
                 Err(error) => Err(error),

@@ -94,7 +94,7 @@ async fn begin(role: Resident, rank: Rank, folder: String, runner: String, daemo
         Home { folder: Path::new(&folder), role }.start(
             rank,
             Path::new("/proc/self/exe"),
-            resident::own_program()?,
+            resident::own_program()?.as_str(),
             Path::new(&runner),
             daemon,
         )

@@ -12,19 +12,17 @@ use std::{
     fs::File,
     io::{self, Read},
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
 };
 
 /// Size of one read. A download holds a few chunks in memory.
 const CHUNK_BYTES: usize = 32 * 1024;
 const OWN: &str = "/proc/self/exe";
 
-/// The programs in `artifacts/` and `programs/`, and the running one. Clones share the cached digest of the running program.
+/// The programs in `artifacts/` and `programs/`, and the running one.
 #[derive(Debug, Clone)]
 pub(crate) struct Artifacts {
     folder: PathBuf,
     programs: PathBuf,
-    own: Arc<OnceLock<Digest>>,
 }
 
 /// A program that is being sent.
@@ -35,7 +33,7 @@ pub struct Outgoing {
 
 impl Artifacts {
     pub(crate) fn new(data_dir: &Path) -> Artifacts {
-        Artifacts { folder: data_dir.join("artifacts"), programs: data_dir.join("programs"), own: Arc::new(OnceLock::new()) }
+        Artifacts { folder: data_dir.join("artifacts"), programs: data_dir.join("programs") }
     }
 
     /// The digest of the running program.
@@ -43,11 +41,7 @@ impl Artifacts {
     /// # Errors
     /// The program cannot be read.
     pub(crate) fn own(&self) -> io::Result<Digest> {
-        if let Some(own) = self.own.get() {
-            return Ok(own.clone());
-        }
-        let own = Digest::of_file(Path::new(OWN))?;
-        Ok(self.own.get_or_init(|| own).clone())
+        disco_os::resident::own_program().cloned()
     }
 
     fn find(&self, wanted: &Digest) -> io::Result<Option<File>> {

@@ -65,7 +65,7 @@ impl Place {
             place.home(role).start(
                 rank,
                 "/proc/self/exe".as_ref(),
-                resident::own_program()?,
+                resident::own_program()?.as_str(),
                 &place.runner,
                 disco_os::syscall::effective_uid(),
             )

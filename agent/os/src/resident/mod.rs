@@ -47,17 +47,17 @@ const STARTS_WITHIN: Duration = Duration::from_secs(30);
 /// The listen backlog. The kernel lowers it to its own limit.
 const WAITING_MAX: i32 = 4096;
 
-/// The SHA-256 of the running program, in hex. The first call reads the whole file.
+/// The SHA-256 of the running program. The first call reads the whole file.
 ///
 /// # Errors
 /// The program cannot be read.
-pub fn own_program() -> io::Result<&'static str> {
+pub fn own_program() -> io::Result<&'static Digest> {
     static OWN: OnceLock<Digest> = OnceLock::new();
     if let Some(own) = OWN.get() {
-        return Ok(own.as_str());
+        return Ok(own);
     }
     let own = Digest::of_file(Path::new("/proc/self/exe"))?;
-    Ok(OWN.get_or_init(|| own).as_str())
+    Ok(OWN.get_or_init(|| own))
 }
 
 /// Replaces the socket at `path`. Only root and `owner` (a user and a group; `None`: ours) may connect.
