@@ -22,7 +22,9 @@ pub(crate) async fn give_back(activity: Activity) {
         };
         for _ in 0..looks {
             async_io::Timer::after(syscall::CODE_KEPT).await;
-            release_code();
+            if let Err(error) = syscall::release_code_pages() {
+                log::debug!("cannot unmap code pages: {error}");
+            }
         }
         syscall::trim_allocator();
         if let Err(error) = syscall::release_stack() {
@@ -33,17 +35,5 @@ pub(crate) async fn give_back(activity: Activity) {
             Work::Routine
         })
         .await;
-    }
-}
-
-/// Returns what the start of the daemon has needed.
-pub(super) fn give_back_now() {
-    syscall::trim_allocator();
-    release_code();
-}
-
-fn release_code() {
-    if let Err(error) = syscall::release_scattered_code_pages() {
-        log::debug!("cannot unmap code pages: {error}");
     }
 }

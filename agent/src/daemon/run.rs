@@ -193,9 +193,12 @@ fn live(config: Config, build: Build) -> Result<(), RunError> {
             Detached::Done | Detached::StarterGone => return Ok(()),
         }
     }
-    // This call also splits the memory mapping of our binary into small parts, so that each page fault maps fewer pages. Call it early,
+    // Split the memory mapping of our binary into small parts, so that each page fault maps fewer pages. Call it early,
     // before most of the code has run.
-    memory::give_back_now();
+    if let Err(error) = syscall::split_code_finely() {
+        log::debug!("cannot split the mapping of the code: {error}");
+    }
+    syscall::give_back_memory();
     data_dir.write_pid()?;
     telemetry::start(config.log.clone());
     let programs = ProgramStore::open(data_dir.path(), build.kinds_known).map_err(RunError::Programs)?;

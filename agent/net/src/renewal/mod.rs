@@ -16,7 +16,7 @@ use crate::{
 use disco_model::runner::{OldProcess, Resident, WhyOld};
 use disco_os::{
     descriptor, frame,
-    resident::{self, Rank},
+    resident::{self, Home, Rank},
 };
 use smol::Async;
 use std::{
@@ -65,7 +65,7 @@ impl Residents {
     /// Whether one of the processes runs.
     pub async fn exist(&self) -> bool {
         for home in [Resident::Links, Resident::Ingress].map(|role| self.place().home(role)) {
-            for socket in home.predecessors().unwrap_or_default().into_iter().chain([home.current(), home.next()]) {
+            for socket in all_sockets(home) {
                 if resident::connect(&socket).await.is_ok() {
                     return true;
                 }
@@ -103,21 +103,15 @@ impl Residents {
             Ok(current) => current,
             Err(error) if resident::is_absent(&error) => {
                 // A successor that an earlier daemon has left would keep its ports and its routes for ever.
-                if let Ok(next) = about(role, &home.next()).await {
-                    let _ = home.dismiss(next.pid);
-                }
+                dismiss_successor(home, None).await;
                 return None;
             }
             Err(error) => return Some(OldProcess { role, pid: 0, why: WhyOld::Failed(error.to_string()) }),
         };
         // Never go from the daemon's program to another one: the runner may be the one that is behind.
         let wanted = available.filter(|program| ![own, *program].contains(&current.program.as_str()));
-        if let Ok(next) = about(role, &home.next()).await
-            && wanted != Some(next.program.as_str())
-        {
-            // An earlier daemon has left it.
-            let _ = home.dismiss(next.pid);
-        }
+        // An earlier daemon may have left one.
+        dismiss_successor(home, wanted).await;
         let old = |why| (current.program != own).then_some(OldProcess { role, pid: current.pid, why });
         // A successor must not get a program that is as old, as on a node whose runner is behind.
         let Some(wanted) = wanted.filter(|program| *program == own) else {
@@ -137,10 +131,7 @@ impl Residents {
             return None;
         };
         log::error!("`discod {}` keeps its program: {error}", role.name());
-        let home = self.place().home(role);
-        if let Ok(next) = about(role, &home.next()).await {
-            let _ = home.dismiss(next.pid);
-        }
+        dismiss_successor(self.place().home(role), None).await;
         self.failures.push(Failure { role, program: wanted.to_owned(), why: error.to_string(), at: Instant::now() });
         old(WhyOld::Failed(error.to_string()))
     }
@@ -253,13 +244,27 @@ impl Residents {
     /// Gives every ingress a connection to the current `discod links`, because a predecessor refuses visitors.
     pub(super) async fn lead_visitors_to_current_links(&self) {
         let home = self.place().home(Resident::Ingress);
-        for socket in home.predecessors().unwrap_or_default().into_iter().chain([home.current(), home.next()]) {
+        for socket in all_sockets(home) {
             let Ok(to) = resident::connect(&socket).await else { continue };
             let given = async { ingress::give_links(&to, links::for_visitors(self.place()).await?).await };
             if let Err(error) = given.await {
                 log::warn!("cannot connect the process for visitors to the one for links: {error}");
             }
         }
+    }
+}
+
+/// The sockets at which processes of this role may listen, whatever their rank.
+fn all_sockets(home: Home<'_>) -> Vec<PathBuf> {
+    home.predecessors().unwrap_or_default().into_iter().chain([home.current(), home.next()]).collect()
+}
+
+/// Makes the successor a predecessor, if there is one and it does not run the program `wanted`.
+async fn dismiss_successor(home: Home<'_>, wanted: Option<&str>) {
+    if let Ok(next) = about(home.role, &home.next()).await
+        && wanted != Some(next.program.as_str())
+    {
+        let _ = home.dismiss(next.pid);
     }
 }
 

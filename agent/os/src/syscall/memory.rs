@@ -88,35 +88,39 @@ pub const CODE_KEPT: Duration = Duration::from_secs(1);
 /// # Errors
 /// `/proc/self/smaps` cannot be read, or madvise(2) failed.
 pub fn release_code_pages() -> io::Result<()> {
-    release_in_blocks(CODE_CHUNK_BYTES)
+    split_code(CODE_CHUNK_BYTES)?;
+    mappings::of_own_binary()?.iter().try_for_each(|range| advise_code(range.start, range.len(), libc::MADV_DONTNEED))
 }
 
-/// Like [`release_code_pages`], with blocks of half the size. They pay only in the daemon, which uses much code in small, scattered pieces.
-/// The first call of either function decides the size.
+/// Splits the binary into blocks of half the usual size. That pays only in the daemon, which uses much code in small, scattered pieces. Call
+/// it before [`release_code_pages`].
 ///
 /// # Errors
-/// As [`release_code_pages`].
-pub fn release_scattered_code_pages() -> io::Result<()> {
-    release_in_blocks((CODE_CHUNK_BYTES / 2).max(rustix::param::page_size()))
+/// `/proc/self/smaps` cannot be read.
+pub fn split_code_finely() -> io::Result<()> {
+    split_code((CODE_CHUNK_BYTES / 2).max(rustix::param::page_size()))
 }
 
-fn release_in_blocks(block_bytes: usize) -> io::Result<()> {
+/// Only the first call has an effect.
+fn split_code(block_bytes: usize) -> io::Result<()> {
     static CUT: Once = Once::new();
     let ranges = mappings::of_own_binary()?;
-    let advise = |start: usize, length: usize, advice| {
-        // SAFETY: the range is a read-only mapping of our own binary. It has no privately modified pages, and is never removed. So a later
-        // access reads the same bytes from the file again. The file cannot change, because the kernel refuses writes to a running binary
-        // (ETXTBSY).
-        check(unsafe { libc::madvise(start as *mut libc::c_void, length, advice) }).map(drop)
-    };
     CUT.call_once(|| {
         for range in ranges {
             for (number, start) in range.clone().step_by(block_bytes).enumerate() {
                 let hint = if number % 2 == 0 { libc::MADV_RANDOM } else { libc::MADV_NORMAL };
                 // Ignore errors: if the split fails, the only effect is that each page fault maps more code.
-                let _ = advise(start, block_bytes.min(range.end - start), hint);
+                let _ = advise_code(start, block_bytes.min(range.end - start), hint);
             }
         }
     });
-    ranges.iter().try_for_each(|range| advise(range.start, range.len(), libc::MADV_DONTNEED))
+    Ok(())
+}
+
+/// The range must be one of `mappings::of_own_binary`, or a part of one.
+fn advise_code(start: usize, length: usize, advice: libc::c_int) -> io::Result<()> {
+    // SAFETY: the range is a read-only mapping of our own binary. It has no privately modified pages, and is never removed. So a later
+    // access reads the same bytes from the file again. The file cannot change, because the kernel refuses writes to a running binary
+    // (ETXTBSY).
+    check(unsafe { libc::madvise(start as *mut libc::c_void, length, advice) }).map(drop)
 }

@@ -24,9 +24,7 @@ pub use files::{data_from, punch};
 pub use fork_exec::{Apart, ExecFailure, HeldChild, Identity, Program, Status, Step, collect, wait_for};
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
-pub use memory::{
-    CODE_KEPT, give_back_memory, release_code_pages, release_scattered_code_pages, release_stack, trim_allocator, tune_memory,
-};
+pub use memory::{CODE_KEPT, give_back_memory, release_code_pages, release_stack, split_code_finely, trim_allocator, tune_memory};
 pub use namespaces::leave_namespaces;
 pub(crate) use namespaces::new_user_namespace;
 
