@@ -273,6 +273,8 @@ interface Node {
   id: string; name: string; address: string; role: "manager" | "worker"; state: "joining" | "ready" | "unreachable" | "draining" | "lost" | "left"; leader: boolean;
   cpus: number; memory: number; labels: Record<string, string>; instance: string | null; joined_ms: number; since_ms: number;
   reason: string | null; preference: "manager" | "worker" | null; clock_ahead_ms: number; task_users: "own" | "daemon" | "former" | null; toString(): string;
+  /** its processes that run another program than its daemon: see docs/upgrades.md */
+  old_processes: { role: "runner" | "links" | "ingress"; pid: number | null; code: string; why: string | null }[];
 }
 interface Instance { id: string; address: string; private_address: string; state: string }
 /**

@@ -1,7 +1,7 @@
 //! Tests that codes and their fields reach `--json` from a real node.
 
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use testkit::project::{Project, text};
 
 #[test]
@@ -36,14 +36,8 @@ fn plans_problems_notes_and_errors_have_codes() {
     assert_eq!((&plan[0]["code"], &plan[0]["fields"]["service"]), (&json!("service_added"), &json!("web")), "{plan}");
 
     assert_eq!(run(&["apply", "--yes"]).0, Some(1));
-    let began = Instant::now();
-    let status = loop {
-        let (_, status, _) = run(&["status"]);
-        if status["services"][0]["tasks"][0]["state"] == "failed" {
-            break status;
-        }
-        assert!(began.elapsed() < Duration::from_secs(60), "{status}");
-    };
+    let has_failed = |status: &Value| status["services"][0]["tasks"][0]["state"] == "failed";
+    let status = testkit::wait::until("the task to fail", Duration::from_secs(60), || Some(run(&["status"]).1).filter(has_failed));
     assert_eq!(status["services"][0]["tasks"][0]["note"], json!({ "code": "exited", "fields": { "exit_code": 3 } }));
     let details = status["problem_details"].as_array().expect("it is a list");
     let at = details.iter().position(|problem| problem["code"] == "tasks_missing").unwrap_or_else(|| panic!("{status}"));

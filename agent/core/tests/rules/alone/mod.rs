@@ -12,4 +12,5 @@ mod secrets;
 mod services;
 mod time;
 mod tokens;
+mod upgrade;
 mod world;
