@@ -133,7 +133,7 @@ pub struct Inherited {
 }
 
 impl Inherited {
-    /// Takes ownership of the inherited descriptors, so call this function only once. `numbers` is the value of the option [`ARGUMENT`].
+    /// Takes ownership of the inherited descriptors, so call this function only once. `numbers` is the value of the option `ARGUMENT`.
     /// Returns `None` if it is not a valid list of open descriptors.
     pub fn take(numbers: &str) -> Option<Inherited> {
         let take = |number: &str| syscall::take_descriptor(number.parse().ok().filter(|number| *number > 2)?);

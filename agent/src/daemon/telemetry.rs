@@ -30,7 +30,7 @@ pub struct Filter {
 pub(crate) const FILTER_ALLOWED: &str = "off, error, warn, info, debug or trace, then any number of `,target=level`";
 
 impl Filter {
-    /// `None` if the text does not have the syntax of [`FILTER_ALLOWED`].
+    /// `None` if the text does not have the syntax of `FILTER_ALLOWED`.
     pub fn parse(text: &str) -> Option<Filter> {
         let mut filter = Filter { default: LevelFilter::Info, targets: Vec::new() };
         for part in text.split(',').map(str::trim) {

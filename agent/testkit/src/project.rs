@@ -268,7 +268,7 @@ impl Writing {
         Writing { stop, thread: Some(thread) }
     }
 
-    /// Stops the client. Returns the acknowledged keys, and the longest time between two acknowledgements as [`Beat`] measures it.
+    /// Stops the client. Returns the acknowledged keys, and the longest time between two acknowledgements as `Beat` measures it.
     pub fn end(mut self) -> (Vec<String>, Duration) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.take().expect("the writer is stopped once").join().expect("the writer does not panic")

@@ -22,7 +22,7 @@ pub trait HostOps {
 /// What to run, and within which limits.
 #[derive(Clone, Debug)]
 pub struct ScriptOptions {
-    /// The binary to execute as `exe __script`; usually [`ScriptOptions::this_binary`].
+    /// The binary to execute as `exe __script`; usually `ScriptOptions::this_binary`.
     pub exe: PathBuf,
     pub modules: Modules,
     /// The cluster and project of a cluster.js; `None` for client.js.

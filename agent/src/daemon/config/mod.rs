@@ -60,7 +60,7 @@ pub struct Config {
     /// The nodes to ask when this node joins. Each seed is `host:port`, or the URL of a list of such addresses.
     pub seeds: Vec<String>,
     pub token: Option<Secret>,
-    /// The absolute path of a file with the join token. The file is read only when the token is needed: see [`Config::join_token`].
+    /// The absolute path of a file with the join token. The file is read only when the token is needed: see `Config::join_token`.
     pub token_file: Option<PathBuf>,
     pub originate: bool,
     /// If the node has seeds: how long it looks for an existing cluster before it creates a new one.
