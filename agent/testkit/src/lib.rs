@@ -11,6 +11,7 @@ pub mod intruder;
 pub mod pebble;
 pub mod programs;
 pub mod project;
+pub mod property;
 pub mod relay;
 pub mod tasks;
 pub mod wait;
