@@ -39,6 +39,7 @@ pub mod link;
 pub mod local_files;
 pub mod local_volumes;
 pub mod node;
+pub mod node_rights;
 pub mod notice;
 pub mod open_port;
 mod part;

@@ -1,5 +1,7 @@
 //! Which capabilities (capabilities(7)) a container's root has. The rules are Docker's.
 
+use disco_model::node_rights::USUAL_CAPABILITIES;
+
 /// The names, in the order of their numbers.
 const NAMES: [&str; 41] = [
     "CHOWN",
@@ -45,24 +47,6 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// The capabilities that a container has unless its declaration adds or drops capabilities. This is Docker's list without MKNOD, which
-/// programs rarely need.
-const USUAL: [&str; 13] = [
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "SETGID",
-    "SETUID",
-    "SETPCAP",
-    "NET_BIND_SERVICE",
-    "NET_RAW",
-    "SYS_CHROOT",
-    "AUDIT_WRITE",
-    "SETFCAP",
-];
-
 /// All capabilities, including those of newer kernels.
 pub(super) const ALL: u64 = u64::MAX;
 
@@ -77,7 +61,7 @@ pub(super) fn set(added: &[String], dropped: &[String]) -> Result<u64, String> {
     Ok(match (has_all(added), has_all(dropped)) {
         (true, _) => ALL & !drop,
         (false, true) => add,
-        (false, false) => USUAL.iter().try_fold(0, |set, name| Ok::<u64, String>(set | bit(name)?))? & !drop | add,
+        (false, false) => USUAL_CAPABILITIES.iter().try_fold(0, |set, name| Ok::<u64, String>(set | bit(name)?))? & !drop | add,
     })
 }
 
@@ -98,7 +82,7 @@ mod tests {
     fn capabilities_are_added_and_dropped_as_with_docker() {
         let names = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let all_of = |text: &str| names(text).iter().map(|name| bit(name).expect("it is known")).sum::<u64>();
-        let usual = USUAL.iter().map(|name| bit(name).expect("it is known")).sum::<u64>();
+        let usual = USUAL_CAPABILITIES.iter().map(|name| bit(name).expect("it is known")).sum::<u64>();
         // The number that Docker shows in /proc/self/status, without bit 27 (MKNOD).
         assert_eq!(usual, 0xa804_25fb & !(1 << 27));
         let cases = [
