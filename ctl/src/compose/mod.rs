@@ -24,7 +24,10 @@ use notes::Notes;
 use secrets::Secrets;
 use serde_json::{Map as Options, Value as Json, json};
 use service::{Service, Shared, full_name};
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
 use variables::Variables;
 use yaml::{Entry, Map, Value};
 
@@ -44,6 +47,10 @@ pub struct Stack {
     pub warnings: Vec<String>,
     /// The protections that services ask for and Disco cannot give: the name of the service, and a message.
     pub unprotected: Vec<(String, String)>,
+    /// The names of the variables whose values came from the environment of `disco`.
+    pub shell_variables: BTreeSet<String>,
+    /// The files outside of the project folder that were read, with all links followed. The caller of `read` fills this in.
+    pub outside_files: BTreeSet<PathBuf>,
 }
 
 impl Stack {
@@ -72,7 +79,7 @@ pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, r
     let folder = path.parent().unwrap_or(project);
     let fallback = if is_default(&path) { folder.file_name() } else { path.file_stem() };
     let fallback = stack_name(&fallback.unwrap_or_default().to_string_lossy());
-    let variables = loader.with_env(&Variables::default().or(environment), &folder.join(".env"))?;
+    let variables = loader.with_env(&Variables::of_shell(environment), &folder.join(".env"))?;
     // Compose sets this variable, and Compose files use it to build names.
     let variables = variables.or([("COMPOSE_PROJECT_NAME".to_owned(), fallback.clone())].into());
     let top = loader.stack(&path, &variables)?;
@@ -103,7 +110,11 @@ pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, r
     }
     let unprotected = declared.iter().flat_map(|service| service.unprotected.iter().map(|why| (full(service.name), why.clone()))).collect();
     let services = declared.into_iter().map(|service| (full(service.name), service.options)).collect();
-    Ok(Stack { services, networks, file: file.to_owned(), secrets: secrets.into_values(), warnings: notes.into_texts(), unprotected, name })
+    let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
+    let (file, secrets, warnings) = (file.to_owned(), secrets.into_values(), notes.into_texts());
+    let mut stack = Stack { name, file, services, networks, secrets, warnings, unprotected, shell_variables, outside_files };
+    stack.drop_unused_secrets();
+    Ok(stack)
 }
 
 /// Applies Compose's rule for project names: keeps letters (converted to lowercase), digits, `-` and `_`. Other characters are left out.

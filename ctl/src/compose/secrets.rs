@@ -4,11 +4,14 @@
 //! `disco apply` sets these values as secrets of the project. The declaration has only the names of the secrets, so the values are neither
 //! in the modules nor in a plan.
 
-use super::yaml::Text;
+use super::{Stack, yaml::Text};
 use disco_model::limits::NAME_BYTES_MAX;
 use disco_pki::sha256;
 use serde_json::{Value, json};
-use std::{cell::RefCell, collections::BTreeMap};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+};
 
 #[derive(Debug)]
 pub struct Secrets {
@@ -44,11 +47,59 @@ impl Secrets {
         }
         let mut values = self.values.borrow_mut();
         let mut full = secret_name(&format!("{}-{name}", self.stack));
-        if values.get(&full).is_some_and(|known| known != value) {
+        let is_taken = |full: &str| values.get(full).is_some_and(|known| known != value);
+        if is_taken(&full) {
             full = secret_name(&format!("{}-{owner}-{name}", self.stack));
+        }
+        // The count makes the name new, and says nothing about the value.
+        let mut count = values.len();
+        while is_taken(&full) {
+            full = secret_name(&format!("{}-{owner}-{name}.{count}", self.stack));
+            count += 1;
         }
         values.insert(full.clone(), value.to_owned());
         json!({ "secret": full })
+    }
+}
+
+impl Stack {
+    /// Gives other names to the secrets that another stack has. Names are joined with `-`, so the service `api` of the stack `shop` and the
+    /// stack `shop-api` can arrive at the same one. No stack's name has a `.`, so the new names cannot be those of another stack.
+    pub fn avoid_secrets(&mut self, is_taken: impl Fn(&str) -> bool) {
+        let other = |name: &String| secret_name(&format!("{}.{}", self.name, name.get(self.name.len() + 1..).unwrap_or(name)));
+        let renamed: BTreeMap<String, String> =
+            self.secrets.keys().filter(|name| is_taken(name)).map(|name| (name.clone(), other(name))).collect();
+        let new = |name: &String| renamed.get(name).unwrap_or(name).clone();
+        self.secrets = std::mem::take(&mut self.secrets).into_iter().map(|(name, value)| (new(&name), value)).collect();
+        self.each_secret(&mut |name| *name = new(name));
+    }
+
+    /// A value that a later file or field has replaced need not reach the cluster.
+    pub(super) fn drop_unused_secrets(&mut self) {
+        let mut used = BTreeSet::new();
+        self.each_secret(&mut |name| _ = used.insert(name.clone()));
+        self.secrets.retain(|name, _| used.contains(name));
+    }
+
+    fn each_secret(&mut self, visit: &mut dyn FnMut(&mut String)) {
+        for option in self.services.iter_mut().flat_map(|(_, options)| options.values_mut()) {
+            secrets_below(option, visit);
+        }
+    }
+}
+
+/// An option itself is never a secret: `env: { secret: "a" }` sets the variable `secret`.
+fn secrets_below(value: &mut Value, visit: &mut dyn FnMut(&mut String)) {
+    let inner: Vec<&mut Value> = match value {
+        Value::Array(items) => items.iter_mut().collect(),
+        Value::Object(fields) => fields.values_mut().collect(),
+        _ => return,
+    };
+    for value in inner {
+        match value.as_object_mut().filter(|fields| fields.len() == 1).and_then(|fields| fields.get_mut("secret")) {
+            Some(Value::String(name)) => visit(name),
+            _ => secrets_below(value, visit),
+        }
     }
 }
 

@@ -5,7 +5,8 @@
 
 use super::notes::Notes;
 use super::yaml::{Map, Node, Place, Text, Value};
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// The maximum nesting depth of defaults.
@@ -13,16 +14,39 @@ const DEPTH_MAX: usize = 32;
 
 /// Several sets of variables with their values. An earlier set takes precedence over a later one.
 #[derive(Clone, Debug, Default)]
-pub struct Variables(Vec<Rc<BTreeMap<String, String>>>);
+pub struct Variables {
+    shell: Rc<Shell>,
+    sets: Vec<Rc<BTreeMap<String, String>>>,
+}
+
+/// The environment of `disco`. It takes precedence over all files.
+#[derive(Debug, Default)]
+struct Shell {
+    values: BTreeMap<String, String>,
+    used: RefCell<BTreeSet<String>>,
+}
 
 impl Variables {
+    pub fn of_shell(values: BTreeMap<String, String>) -> Variables {
+        Variables { shell: Rc::new(Shell { values, used: RefCell::default() }), sets: Vec::new() }
+    }
+
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find_map(|set| set.get(name)).map(String::as_str)
+        if let Some(value) = self.shell.values.get(name) {
+            self.shell.used.borrow_mut().insert(name.to_owned());
+            return Some(value);
+        }
+        self.sets.iter().find_map(|set| set.get(name)).map(String::as_str)
+    }
+
+    /// The names for which `get` has returned a value of the shell.
+    pub fn used_of_shell(&self) -> BTreeSet<String> {
+        self.shell.used.borrow().clone()
     }
 
     /// Adds variables with a lower precedence.
     pub fn or(&self, others: BTreeMap<String, String>) -> Variables {
-        Variables(self.0.iter().cloned().chain([Rc::new(others)]).collect())
+        Variables { shell: self.shell.clone(), sets: self.sets.iter().cloned().chain([Rc::new(others)]).collect() }
     }
 
     /// Replaces the variables in all texts below this node. The keys of maps stay as they are, as in Compose.

@@ -45,6 +45,12 @@ pub struct Modules {
     pub texts: BTreeMap<String, String>,
     /// The secrets that the Compose files need. Maps the name of each secret to its value.
     pub secrets: BTreeMap<String, String>,
+    /// Maps the name of each of these secrets to the name of its stack.
+    pub secret_owners: BTreeMap<String, String>,
+    /// The names of the variables whose values came from the environment of `disco`, for a Compose file or for `disco/env`.
+    pub shell_variables: BTreeSet<String>,
+    /// See `Stack::outside_files`.
+    pub outside_files: BTreeSet<PathBuf>,
     /// Warnings about the parts of the Compose files that have no effect.
     warnings: Vec<String>,
     /// See `Stack::unprotected`.
@@ -67,8 +73,7 @@ impl Modules {
         }
         let text = read_file(&context.folder, ENTRY).map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
-        let (mut secrets, mut warnings, mut volumes) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
-        let (mut unprotected, mut has_stacks) = (Vec::new(), false);
+        let (mut found, mut volumes) = (Modules::default(), BTreeMap::new());
         let mut open = VecDeque::from([ENTRY.to_owned()]);
         while let Some(importer) = open.pop_front() {
             check(&modules)?;
@@ -85,6 +90,7 @@ impl Modules {
                 let name = resolve(&import.specifier, Some(Path::new(&importer))).map_err(|why| refuse(why.into()))?;
                 if name == CALLERS_ENV {
                     environment::add(&mut modules, &importer, &import, |name| env::var(name).ok())?;
+                    found.shell_variables.extend(import.names.into_iter().flatten());
                     continue;
                 }
                 if modules.contains_key(&name) {
@@ -97,11 +103,7 @@ impl Modules {
                 if is_compose(&name) {
                     let stack = stack(context, &name)?;
                     claim(&mut volumes, &stack)?;
-                    modules.insert(name, compose::script::module(&stack));
-                    secrets.extend(stack.secrets);
-                    warnings.extend(stack.warnings);
-                    unprotected.extend(stack.unprotected);
-                    has_stacks = true;
+                    modules.insert(name, found.add_stack(stack));
                 } else {
                     modules.insert(name.clone(), text);
                     open.push_back(name);
@@ -110,7 +112,21 @@ impl Modules {
             }
         }
         check(&modules)?;
-        Ok(Modules { texts: modules, secrets, warnings, unprotected, has_stacks })
+        Ok(Modules { texts: modules, ..found })
+    }
+
+    /// Notes what a stack needs, and returns the text of its module.
+    fn add_stack(&mut self, mut stack: Stack) -> String {
+        stack.avoid_secrets(|name| self.secrets.contains_key(name));
+        let text = compose::script::module(&stack);
+        self.secret_owners.extend(stack.secrets.keys().map(|secret| (secret.clone(), stack.name.clone())));
+        self.secrets.extend(stack.secrets);
+        self.shell_variables.extend(stack.shell_variables);
+        self.outside_files.extend(stack.outside_files);
+        self.warnings.extend(stack.warnings);
+        self.unprotected.extend(stack.unprotected);
+        self.has_stacks = true;
+        text
     }
 
     /// Prints the warnings about the parts of the Compose files that have no effect.
@@ -209,8 +225,9 @@ pub fn stack(context: &Context, name: &str) -> Result<Stack, Failure> {
     let environment = env::vars_os().filter_map(variable).collect();
     let stack = compose::read(&context.folder, name, environment, &read);
     let mut stack = stack.map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))?;
-    let named = |path: PathBuf| format!("{name} reads {}, which is outside of the project folder", path.display());
-    stack.warnings.extend(others.into_inner().into_iter().map(named));
+    stack.outside_files = others.into_inner();
+    let named = |path: &PathBuf| format!("{name} reads {}, which is outside of the project folder", path.display());
+    stack.warnings.extend(stack.outside_files.iter().map(named));
     Ok(stack)
 }
 
@@ -303,6 +320,22 @@ mod tests {
         let why = collect(&stack("blog-staging", "db", "{}")).expect_err("both volumes are called blog-staging-db").in_one_line();
         assert!(why.contains("cannot use b.yaml: a.yaml has a volume `blog-staging-db` too"), "{why}");
         collect(&stack("shop", "db", "{ external: true, name: blog-staging-db }")).expect("this stack shares the volume on purpose");
+    }
+
+    #[test]
+    fn two_stacks_never_get_one_secret() {
+        let (_dir, context) = folder(&[
+            ("cluster.js", "import a from './shop-api.yaml'; import b from './shop.yaml'; import { PATH } from 'disco/env';"),
+            ("shop.yaml", "services: { api: { image: a, environment: { URL: 'db:${WORD}', FROM: $CARGO_MANIFEST_DIR } } }"),
+            ("shop-api.yaml", "services: { web: { image: a, env_file: api.env } }"),
+            (".env", "WORD=own"),
+            ("api.env", "URL=other"),
+        ]);
+        let modules = Modules::collect(&context).unwrap();
+        let secret = |name: &str| (modules.secrets[name].as_str(), modules.secret_owners[name].as_str());
+        assert_eq!([secret("shop-api-URL"), secret("shop.api-URL")], [("other", "shop-api"), ("db:own", "shop")]);
+        assert!(modules.texts["shop.yaml"].contains("URL: secret(\"shop.api-URL\")"), "{}", modules.texts["shop.yaml"]);
+        assert_eq!(Vec::from_iter(modules.shell_variables), ["CARGO_MANIFEST_DIR", "PATH"]);
     }
 
     #[test]
