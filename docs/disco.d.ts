@@ -295,7 +295,30 @@ interface ServiceSpec {
    * Buildah on your machine, and sends the image to the cluster if it has changed. `image: "./app.tar"` does the same with an archive of
    * `docker save`.
    */
-  build?: string;
+  build?: string | {
+    /** a folder (default "."), or a Git address like "https://github.com/me/app.git#main:web"; `build: "…"` is short for this */
+    context?: string;
+    /** a path from `context` */
+    dockerfile?: string;
+    /** instead of `dockerfile`: its text */
+    inline?: string;
+    target?: string;
+    /** `env` names a variable of the shell in which `disco apply` runs; its value does not reach the cluster */
+    args?: Record<string, string | { env: string }>;
+    /** for `RUN --mount=type=secret`; `file` is a path from cluster.js */
+    secrets?: Record<string, { env: string } | { file: string }>;
+    /** for `COPY --from=NAME`: folders, or addresses like "docker-image://alpine" */
+    contexts?: Record<string, string>;
+    /** for `RUN --mount=type=ssh`: "default" is your agent, "NAME=PATH" a key */
+    ssh?: string[];
+    /** names and their addresses during the build */
+    hosts?: Record<string, string>;
+    network?: "host" | "none";
+    /** look for newer base images */
+    pull?: boolean;
+    /** `false`: build all steps again at each apply */
+    cache?: boolean;
+  };
   /** the program and its arguments; there is no shell. With `image` it replaces the image's CMD and may be missing */
   command?: (string | Secret)[];
   /** the folder in which the program starts, an absolute path (default "/") */

@@ -22,6 +22,8 @@ coded! {
         /// The tasks will run as another Unix user after a step other than `disco apply`.
         UserChanges = "user_changes" { service: String, when: String, cannot: Option<String> },
         FilesHeld = "files_held" { path: String, files: String },
+        /// What `disco apply` makes this image from has changed since it was sent.
+        SourceChanged = "source_changed" { image: String },
         KeyAdded = "key_added" { key: String, value: String },
         KeyChanged = "key_changed" { key: String, from: String, to: String },
         CopiesChanged = "copies_changed" { bucket: Option<String>, endpoint: Option<String>, rate: u64, kept_ms: u64 },
@@ -62,6 +64,7 @@ impl PlannedChange {
                 format!("service {service}")
             }
             FilesHeld { path, .. } => format!("files {path}"),
+            SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
             CopiesChanged { .. } => "copies of volumes".into(),
             VolumeCopiesChanged { volume, .. }
@@ -97,6 +100,7 @@ impl PlannedChange {
             | VolumeCopiesChanged { options: text, .. }
             | Drift { what: text } => text.clone(),
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
+            SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),
             CopiesChanged { bucket, endpoint, rate, kept_ms } => {
                 let to = bucket.as_ref().zip(endpoint.as_ref()).map_or("another node".into(), |(path, at)| format!("s3://{path} at {at}"));

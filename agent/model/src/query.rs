@@ -241,6 +241,8 @@ pub enum Answer {
         error: String,
         /// See `Declaration::local_images`.
         local_images: Vec<String>,
+        /// See `ScriptReport::builds`.
+        builds: BTreeMap<String, String>,
         /// See `Declaration::missing_files`.
         local_files: Vec<WantedFiles>,
         /// The ports that the services of all projects need open after the change.

@@ -199,6 +199,8 @@ pub enum Hook {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScriptReport {
     pub declared: Option<Declaration>,
+    /// The option `build` as JSON, by the name of its image as in `Declaration::local_images`. Only `disco` needs it, so it is not stored.
+    pub builds: BTreeMap<String, String>,
     pub registrations: Vec<Registration>,
     /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire again after this call.
     pub stopped: Vec<u32>,

@@ -29,4 +29,8 @@ pub use error::ScriptError;
 pub use frame::{Arg, Home, Modules};
 pub use host::{Declared, Exports, HostOps, Limits, ScriptHost, ScriptOptions};
 pub use modules::{CALLERS_ENV, ModuleError, is_built_in, read_file, resolve};
-pub use spec::{SpecError, read_service};
+pub use spec::{
+    SpecError,
+    build::{Build, BuildValue},
+    read_service,
+};

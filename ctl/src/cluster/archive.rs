@@ -1,7 +1,10 @@
 //! Sends an image archive to the cluster.
 
 use super::client::{Client, mismatched};
-use crate::terminal::{message::Failure, out::Out, progress::Meter, text::size};
+use crate::{
+    folder::tar,
+    terminal::{message::Failure, out::Out, progress::Meter, text::size},
+};
 use async_channel::Sender;
 use disco_model::{image::owner, local_files::is_image_name};
 use futures_lite::FutureExt as _;
@@ -9,7 +12,8 @@ use proto::v1::{self, push_progress::Progress};
 use std::{
     fs::File,
     io::{self, IsTerminal as _, Read as _, stdin},
-    os::fd::AsFd as _,
+    os::fd::{AsFd as _, OwnedFd},
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -43,7 +47,7 @@ impl Archive {
         let cannot = |error: io::Error| Failure::error(format!("cannot read the image from {shown}")).caused_by(&error);
         let save = format!("docker save {name} | disco image push {name}");
         let from = match file {
-            Some(path) => File::open(path),
+            Some(path) => Archive::file(Path::new(path)),
             None if stdin().is_terminal() => return Err(Failure::error("there is no image on standard input").hint(save)),
             None => stdin().as_fd().try_clone_to_owned().map(File::from),
         };
@@ -51,6 +55,21 @@ impl Archive {
             Some(archive) => Ok(archive),
             None => Err(Failure::negative(format!("{shown} is empty")).hint(save)),
         }
+    }
+
+    /// Opens an archive. A folder with an OCI layout is packed while it is read.
+    ///
+    /// # Errors
+    /// As open(2), or the folder is no layout.
+    pub fn file(path: &Path) -> io::Result<File> {
+        if !path.is_dir() {
+            return File::open(path);
+        }
+        let (folder, names) = (path.to_owned(), tar::layout_files(path)?);
+        let (from, mut to) = io::pipe()?;
+        // After an error, the node finds that the archive is not complete.
+        std::thread::spawn(move || tar::write_files(&folder, &names, &mut to));
+        Ok(OwnedFd::from(from).into())
     }
 
     /// Waits for the first bytes of the archive, because `docker save` may be slow to start. Returns `None` if the archive is empty.

@@ -1,33 +1,33 @@
-//! Sends the images that come from files or folders in the project folder. cluster.js declares such an image with `image: "./app.tar"` or
-//! `build: "."`.
+//! Sends the images that come from files or folders on this machine. cluster.js declares such an image with `image: "./app.tar"` or
+//! `build`.
 //!
-//! `disco apply` sends these images before it sends the modules. For a folder, the image is built on this machine with Docker, Podman or
-//! Buildah. The file `.disco/images` records the source of each image that was sent, so that an unchanged image is not sent again.
+//! `disco apply` sends these images before it sends the modules. The file `.disco/images` records the source of each image that was sent,
+//! so that an unchanged image is not sent again, and so that `disco plan` can name a changed one without a builder.
 
-use super::{archive::Archive, client::Client};
-use crate::{
-    folder::context::Context,
-    terminal::{message::Failure, out::Out},
+use super::{
+    archive::Archive,
+    builder::{Builder, Recipe},
+    client::Client,
 };
-use disco_model::project::Project;
+use crate::{
+    folder::{context::Context, guard::outside, modules::Modules},
+    terminal::{message::Failure, out::Out, text::plain},
+};
+use disco_model::{planned::PlannedChange, project::Project};
 use disco_os::digest::Digest;
-use disco_pki::random_bytes;
+use disco_script::Build;
+use proto::{v1, wire::to_proto};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
-    env::temp_dir,
-    fs::{self, File},
-    io::{ErrorKind, stderr},
-    os::fd::{AsFd as _, OwnedFd},
-    path::PathBuf,
-    process::{Command, Stdio},
+    fs::File,
+    io::{self, ErrorKind},
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    process::Stdio,
 };
 
 const SENT: &str = "images";
-
-/// The programs that can build an image, each with the arguments that make it write an archive. `disco` tries them in this order.
-const BUILDERS: [(&str, &[&str], &str); 3] =
-    [("docker", &["save"], ""), ("podman", &["save"], ""), ("buildah", &["push", "-q"], "docker-archive:/dev/stdout")];
 
 /// The record of a sent image: its source and its digest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,96 +36,183 @@ struct Sent {
     source: String,
     /// The digest in the cluster.
     digest: String,
+    /// See [`Recipe::fingerprint`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fingerprint: Option<String>,
 }
 
-/// Sends the images that the cluster lacks or that have changed. `names` are the image names as written in cluster.js. Returns whether it
-/// sent any.
+/// Sends those of the plan's local images that the cluster lacks or that have changed. Returns whether it sent any.
 ///
 /// # Errors
-/// A file is missing, an image cannot be built from its folder, or the cluster rejects an image.
-pub async fn send_changed(client: &mut Client, context: &Context, out: Out, project: &Project, names: &[String]) -> Result<bool, Failure> {
-    if names.is_empty() {
+/// A file is missing, an image cannot be built, or the cluster rejects an image.
+pub async fn send_changed(
+    client: &mut Client,
+    context: &Context,
+    out: Out,
+    project: &Project,
+    modules: &Modules,
+    plan: &v1::PlanReply,
+) -> Result<bool, Failure> {
+    if plan.local_images.is_empty() {
         return Ok(false);
     }
+    let sources = Source::all(context, out, modules, plan)?;
     let mut sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
-    let pushed = client.status(false).await.map_err(|e| e.failure("cannot see which images the cluster has"))?.images;
-    let mut is_any_new = false;
-    for name in names {
-        let (path, full) = (context.folder.join(name.trim_start_matches("./")), project.image_name(name));
-        let source = if path.is_dir() { Source::build(path).await? } else { Source::file(path)? };
-        let is_known =
-            |known: &Sent| known.source == source.id && pushed.iter().any(|image| image.name == full && image.digest == known.digest);
-        if sent.get(&full).is_some_and(is_known) {
-            continue;
+    let pushed = pushed(client).await?;
+    let (mut is_any_new, mut found) = (false, None);
+    for (name, source) in plan.local_images.iter().zip(sources) {
+        let full = project.image_name(name);
+        let known = |id: &str| sent.get(&full).filter(|known| known.source == id && pushed.get(&full) == Some(&known.digest)).cloned();
+        let record = match source {
+            Source::Archive(path) => {
+                let id = archive_id(&path).map_err(|error| unreadable(&path, &error))?;
+                match known(&id) {
+                    Some(known) => known,
+                    None => Sent { digest: send_file(client, out, &full, &path).await?, source: id, fingerprint: None },
+                }
+            }
+            Source::Built(recipe) => {
+                let builder = *found.insert(if let Some(builder) = found { builder } else { Builder::find().await? });
+                let (id, fingerprint) = recipe.run(builder, out).await?;
+                match known(&id) {
+                    Some(known) => Sent { fingerprint, ..known },
+                    None => Sent { digest: send_built(client, out, &full, builder, &id).await?, source: id, fingerprint },
+                }
+            }
+        };
+        if pushed.get(&full) != Some(&record.digest) {
+            out.say(format!("sent image {}", plain(name)));
+            is_any_new = true;
         }
-        let pushed = source.send(client, out, &full).await?;
-        out.say(format!("sent image {name}"));
-        sent.insert(full, Sent { source: source.id, digest: pushed });
-        is_any_new = true;
-    }
-    if is_any_new && context.socket.is_none() {
-        context.write_json(SENT, &sent)?;
+        // Written after each image, so that a build that fails does not make the next apply send the others again.
+        if sent.insert(full, record.clone()) != Some(record) && context.socket.is_none() {
+            sent.retain(|name, _| pushed.contains_key(name) || plan.local_images.iter().any(|own| project.image_name(own) == *name));
+            context.write_json(SENT, &sent)?;
+        }
     }
     Ok(is_any_new)
 }
 
-struct Source {
-    path: PathBuf,
-    id: String,
-    /// The index in [`BUILDERS`] of the program that built the image. `None`: the path is an archive.
-    builder: Option<usize>,
+/// A line of the plan for each local image whose source differs from what the cluster has. Builds nothing, and names the images about which
+/// it cannot tell.
+///
+/// # Errors
+/// A build names a file that it must not get, or the cluster does not answer.
+pub async fn changed(
+    client: &mut Client,
+    context: &Context,
+    out: Out,
+    project: &Project,
+    modules: &Modules,
+    plan: &v1::PlanReply,
+) -> Result<Vec<v1::PlannedChange>, Failure> {
+    if plan.local_images.is_empty() {
+        return Ok(Vec::new());
+    }
+    let sources = Source::all(context, out, modules, plan)?;
+    let sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
+    let pushed = pushed(client).await?;
+    let (mut changes, mut unknown) = (Vec::new(), Vec::new());
+    for (name, source) in plan.local_images.iter().zip(sources) {
+        let path = match &source {
+            Source::Archive(path) => Some(path.clone()),
+            Source::Built(recipe) => recipe.context(),
+        };
+        // A step between the plan and the apply may still make it.
+        if let Some(path) = path.filter(|path| !path.exists()) {
+            out.say(format!("warning: `disco apply` needs {}, which does not exist", plain(&path.display().to_string())));
+        }
+        let full = project.image_name(name);
+        // The plan has a line for each service that gets an image which the cluster lacks.
+        let Some(digest) = pushed.get(&full) else { continue };
+        let is_same = sent.get(&full).filter(|sent| sent.digest == *digest).and_then(|sent| match &source {
+            Source::Archive(path) => Some(archive_id(path).ok()? == sent.source),
+            Source::Built(recipe) => Some(*sent.fingerprint.as_ref()? == recipe.fingerprint().ok()??),
+        });
+        match is_same {
+            Some(true) => {}
+            Some(false) => changes.push(to_proto::planned(&PlannedChange::SourceChanged { image: name.clone() })),
+            None => unknown.push(plain(name)),
+        }
+    }
+    if !unknown.is_empty() {
+        out.say(format!("not compared: {}; `disco apply` first creates new images from them", unknown.join(", ")));
+    }
+    Ok(changes)
 }
 
-impl Source {
-    fn file(path: PathBuf) -> Result<Source, Failure> {
-        let digest = Digest::of_file(&path);
-        let digest = digest.map_err(|e| Failure::negative(format!("cannot read the image {}", path.display())).caused_by(&e))?;
-        Ok(Source { path, id: digest.as_str().to_owned(), builder: None })
-    }
+/// The digests of the cluster's images, by their full names.
+async fn pushed(client: &mut Client) -> Result<BTreeMap<String, String>, Failure> {
+    let status = client.status(false).await.map_err(|e| e.failure("cannot see which images the cluster has"))?;
+    Ok(status.images.into_iter().map(|image| (image.name, image.digest)).collect())
+}
 
-    /// Builds the image with the first builder program that is installed. The builder's output goes to standard error.
-    async fn build(path: PathBuf) -> Result<Source, Failure> {
-        let cannot = || Failure::negative(format!("cannot build the image of {}", path.display()));
-        // The program writes the image's id into this new file.
-        let note = temp_dir().join(format!("disco-image-{}", hex::encode(random_bytes::<8>())));
-        for (builder, (program, _, _)) in BUILDERS.iter().enumerate() {
-            let mut command = Command::new(program);
-            command.arg("build").arg("--iidfile").arg(&note).arg(&path).stdin(Stdio::null());
-            command.stdout(stderr().as_fd().try_clone_to_owned().map_err(|e| cannot().caused_by(&e))?);
-            match smol::unblock(move || command.status()).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => return Err(cannot().because(format!("{program}: {error}"))),
-                Ok(status) if !status.success() => return Err(cannot().because(format!("`{program} build` ended with {status}"))),
-                Ok(_) => {
-                    let id = fs::read_to_string(&note).map_err(|e| cannot().caused_by(&e))?;
-                    let _ = fs::remove_file(&note);
-                    return Ok(Source { path, id: id.trim().to_owned(), builder: Some(builder) });
+enum Source<'a> {
+    /// A file, or a folder with an OCI layout.
+    Archive(PathBuf),
+    Built(Box<Recipe<'a>>),
+}
+
+impl<'a> Source<'a> {
+    /// The sources of the plan's local images. Says what they take from outside of the project folder.
+    fn all(context: &'a Context, out: Out, modules: &'a Modules, plan: &'a v1::PlanReply) -> Result<Vec<Source<'a>>, Failure> {
+        let source = |name: &'a String| {
+            let (folder, path) = (context.folder.as_path(), context.folder.join(name.trim_start_matches("./")));
+            let build = match plan.builds.get(name) {
+                Some(json) => {
+                    let read = serde_json::from_str(json).map_err(|error| error.to_string()).and_then(|value| Build::read(&value));
+                    let unknown = |why| Failure::negative(format!("cannot build the image {name}")).because(why);
+                    Some(read.map_err(|why| unknown(why).hint("use a `disco` that is as new as the cluster"))?.1)
                 }
+                // Earlier releases send no options, and `image: "./web"` builds too.
+                None => (path.is_dir() && !path.join("oci-layout").exists()).then(|| Build { context: name.clone(), ..Build::default() }),
+            };
+            let (gets, source) = match build {
+                Some(build) => {
+                    let recipe = Recipe { name, build, folder, modules, architecture: &plan.architecture };
+                    (recipe.check()?, Source::Built(recipe.into()))
+                }
+                None => match outside(folder, &path) {
+                    Err(error) if error.kind() != ErrorKind::NotFound => return Err(unreadable(&path, &error)),
+                    real => (real.iter().flatten().map(|real| real.display().to_string()).collect(), Source::Archive(path)),
+                },
+            };
+            if !gets.is_empty() {
+                out.say(plain(&format!("the image {name} uses, from outside of the project folder: {}", gets.join(", "))));
             }
-        }
-        let failure = cannot().because("none of docker, podman and buildah is on this machine");
-        Err(failure.hint("install one of them, or name an archive: `image: \"./app.tar\"`"))
+            Ok(source)
+        };
+        plan.local_images.iter().map(source).collect()
     }
+}
 
-    /// Sends the image. Returns its digest in the cluster.
-    async fn send(&self, client: &mut Client, out: Out, name: &str) -> Result<String, Failure> {
-        let cannot = || Failure::negative(format!("cannot read the image {}", self.path.display()));
-        let Some(builder) = self.builder else {
-            let file = File::open(&self.path).map_err(|e| cannot().caused_by(&e))?;
-            let archive = Archive::of(file).await.map_err(|e| cannot().caused_by(&e))?;
-            return Ok(archive.ok_or_else(|| cannot().because("it is empty"))?.send(client, out, name).await?.digest);
-        };
-        let (program, save, to) = BUILDERS[builder];
-        let mut command = Command::new(program);
-        command.args(save).arg(&self.id).args(Some(to).filter(|to| !to.is_empty())).stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut saving = command.spawn().map_err(|e| cannot().caused_by(&e))?;
-        let output = File::from(OwnedFd::from(saving.stdout.take().expect("the stream is a pipe")));
-        let sent = match Archive::of(output).await.map_err(|e| cannot().caused_by(&e))? {
-            Some(archive) => archive.send(client, out, name).await.map(Some),
-            None => Ok(None),
-        };
-        // If the archive was not read to its end, the program gets SIGPIPE and ends, too.
-        let status = smol::unblock(move || saving.wait()).await.map_err(|e| cannot().caused_by(&e))?;
-        sent?.map(|pushed| pushed.digest).ok_or_else(|| cannot().because(format!("`{program} {}` ended with {status}", save[0])))
-    }
+fn unreadable(path: &Path, error: &io::Error) -> Failure {
+    Failure::negative(format!("cannot read the image {}", path.display())).caused_by(error)
+}
+
+fn archive_id(path: &Path) -> io::Result<String> {
+    // The index of a layout has the digests of all its other files.
+    let digest = if path.is_dir() { Digest::of_file(&path.join("index.json")) } else { Digest::of_file(path) };
+    Ok(digest?.as_str().to_owned())
+}
+
+/// Returns the image's digest in the cluster.
+async fn send_file(client: &mut Client, out: Out, name: &str, path: &Path) -> Result<String, Failure> {
+    let file = Archive::file(path).map_err(|error| unreadable(path, &error))?;
+    let archive = Archive::of(file).await.and_then(|archive| archive.ok_or_else(|| io::Error::other("it is empty")));
+    Ok(archive.map_err(|error| unreadable(path, &error))?.send(client, out, name).await?.digest)
+}
+
+/// Returns the image's digest in the cluster.
+async fn send_built(client: &mut Client, out: Out, name: &str, builder: Builder, id: &str) -> Result<String, Failure> {
+    let cannot = || Failure::negative(format!("cannot read the image {name} from its builder"));
+    let mut saving = builder.save(id).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(|e| cannot().caused_by(&e))?;
+    let output = File::from(OwnedFd::from(saving.stdout.take().expect("the stream is a pipe")));
+    let sent = match Archive::of(output).await.map_err(|e| cannot().caused_by(&e))? {
+        Some(archive) => archive.send(client, out, name).await.map(Some),
+        None => Ok(None),
+    };
+    // If the archive was not read to its end, the program gets SIGPIPE and ends, too.
+    let status = smol::unblock(move || saving.wait()).await.map_err(|e| cannot().caused_by(&e))?;
+    sent?.map(|pushed| pushed.digest).ok_or_else(|| cannot().because(format!("the builder ended with {status}")))
 }

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod archive;
+mod builder;
 pub mod certificate;
 pub mod client;
 pub mod identity;

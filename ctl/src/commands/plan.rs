@@ -3,7 +3,7 @@
 use super::session::ClusterSession;
 use crate::{
     args::Global,
-    cluster::{client::Client, local_files::LocalFiles},
+    cluster::{client::Client, local_files::LocalFiles, local_images},
     folder::{context::Context, modules::Modules},
     provider,
     render::{json, plan as difference},
@@ -38,10 +38,9 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         reply = ask_for_all(&mut session.client, &project, &modules).await?;
     }
     modules.check_protections(session.out, |service| !is_added(&reply.changes, service))?;
-    let v1::PlanReply { changes: all, local_images, open_ports, disks, .. } = reply;
-    if !local_images.is_empty() {
-        session.out.say(format!("not compared: {}; `disco apply` first creates new images from them", local_images.join(", ")));
-    }
+    let sources = local_images::changed(&mut session.client, &session.context, session.out, &project, &modules, &reply).await;
+    reply.changes.extend(sources.map_err(Failure::into_no)?);
+    let v1::PlanReply { changes: all, open_ports, disks, .. } = reply;
     let (later, mut changes): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| change.sign == LATER);
     changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));
     changes.extend(provider::disk_change_or_warning(&session.context, session.out, disks));

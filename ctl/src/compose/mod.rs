@@ -43,6 +43,8 @@ pub struct Stack {
     pub networks: links::SharedNetworks,
     /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
     pub secrets: BTreeMap<String, String>,
+    /// The private values that builds need, by the names that `{ env: NAME }` has in the declarations. They stay on this machine.
+    pub build_values: BTreeMap<String, String>,
     /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
     /// The protections that services ask for and Disco cannot give: the name of the service, and a message.
@@ -109,10 +111,11 @@ pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, r
         service.options.insert("links".to_owned(), json!(links));
     }
     let unprotected = declared.iter().flat_map(|service| service.unprotected.iter().map(|why| (full(service.name), why.clone()))).collect();
+    let build_values = declared.iter().flat_map(|service| service.build_values.clone()).collect();
     let services = declared.into_iter().map(|service| (full(service.name), service.options)).collect();
     let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
     let (file, secrets, warnings) = (file.to_owned(), secrets.into_values(), notes.into_texts());
-    let mut stack = Stack { name, file, services, networks, secrets, warnings, unprotected, shell_variables, outside_files };
+    let mut stack = Stack { name, file, services, networks, secrets, build_values, warnings, unprotected, shell_variables, outside_files };
     stack.drop_unused_secrets();
     Ok(stack)
 }

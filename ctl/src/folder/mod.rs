@@ -4,10 +4,11 @@
 pub mod cluster_js;
 pub mod context;
 pub mod files;
-mod guard;
+pub mod guard;
 pub mod journal;
 pub mod modules;
 pub mod packed;
 pub mod programs;
 pub mod removal;
-mod tar;
+pub mod sources;
+pub mod tar;

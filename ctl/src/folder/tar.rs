@@ -3,7 +3,12 @@
 //! The same files must always give the same bytes, even in later releases, because services restart when the digest of their files changes.
 //! So this code does not depend on a library, whose output could change one day.
 
-use std::io::{self, Write};
+use std::{
+    fs::{self, File},
+    io::{self, Read as _, Write},
+    os::unix::ffi::OsStrExt as _,
+    path::{Path, PathBuf},
+};
 
 const BLOCK: usize = 512;
 /// The longest name that fits into a header.
@@ -60,6 +65,36 @@ pub fn padding(bytes: u64) -> &'static [u8] {
 
 /// The end of an archive.
 pub const END: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
+
+/// The files of an OCI layout, as paths in its folder. Links are left out, because they may lead anywhere.
+///
+/// # Errors
+/// The folder is no layout.
+pub fn layout_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let blobs = Path::new("blobs/sha256");
+    let is_there =
+        |name: &Path| name.ancestors().all(|part| part == Path::new("") || !folder.join(part).is_symlink()) && folder.join(name).exists();
+    if !is_there(Path::new("index.json")) || !is_there(blobs) {
+        return Err(io::Error::other("it is a folder, but no OCI layout with index.json and blobs/sha256"));
+    }
+    let names = fs::read_dir(folder.join(blobs))?.map(|entry| Ok(blobs.join(entry?.file_name()))).collect::<io::Result<Vec<_>>>()?;
+    Ok(names.into_iter().chain(["index.json".into()]).filter(|name| is_there(name) && folder.join(name).is_file()).collect())
+}
+
+/// Writes an archive with these files of a folder.
+///
+/// # Errors
+/// As read(2) and write(2).
+pub fn write_files(folder: &Path, names: &[PathBuf], to: &mut impl Write) -> io::Result<()> {
+    for name in names {
+        let file = File::open(folder.join(name))?;
+        let bytes = file.metadata()?.len();
+        Header { name: name.as_os_str().as_bytes(), kind: Kind::File { bytes }, mode: 0o644, owner: (0, 0), modified: 0 }.write(to)?;
+        io::copy(&mut file.take(bytes), to)?;
+        to.write_all(padding(bytes))?;
+    }
+    to.write_all(&END)
+}
 
 fn block(name: &[u8], target: &[u8], letter: u8, bytes: u64, mode: u32, (uid, gid): (u32, u32), modified: u64) -> [u8; BLOCK] {
     let mut block = [0; BLOCK];

@@ -51,9 +51,9 @@ pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Mo
     let client = folder.cluster_client()?;
     let cannot = |error: CallError| error.failure("the cluster cannot run cluster.js");
     let mut planned = client.plan(modules.request(project)).await.map_err(cannot)?;
-    let (images, files) = (std::mem::take(&mut planned.local_images), std::mem::take(&mut planned.local_files));
-    let is_complete = images.is_empty() && files.is_empty();
-    send_changed(client, &context, out, project, &images).await?;
+    let files = std::mem::take(&mut planned.local_files);
+    let is_complete = planned.local_images.is_empty() && files.is_empty();
+    send_changed(client, &context, out, project, modules, &planned).await?;
     LocalFiles::pack(&context, out, files, modules).await?.send(client, out, project).await?;
     if !is_complete {
         planned = client.plan(modules.request(project)).await.map_err(cannot)?;

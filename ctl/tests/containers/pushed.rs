@@ -103,10 +103,10 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// A fake `docker` command. Instead of building an image, it reads the image's id and archive from files in the build folder.
-const DOCKER: &str = r#"#!/bin/sh
+/// A fake builder. Instead of building an image, it reads the image's id and archive from files in the build folder.
+const BUILDER: &str = r#"#!/bin/sh
 case $1 in
-    build) cat "$4/id" >"$3" && echo "$4" >"$0.folder" ;;
+    build) for folder; do :; done; cat "$folder/id" >"$3" && echo "$folder" >"$0.folder" && echo "$* V=$V" >>"$0.calls" ;;
     save) cat "$(cat "$0.folder")/image.tar" ;;
 esac
 "#;
@@ -130,10 +130,11 @@ fn images_are_built_from_folders_beside_the_script_and_sent_when_they_change() {
     project.write("web/id", "sha256:1");
     give("one", "file.tar");
     give("two", "web/image.tar");
-    let docker = folder.path().join("docker");
-    fs::write(&docker, DOCKER)
-        .and_then(|()| fs::set_permissions(&docker, Permissions::from_mode(0o755)))
-        .expect("this test made the folder");
+    // A `docker` without a daemon must not hide the next builder.
+    for (name, text) in [("docker", "#!/bin/sh\nexit 1"), ("podman", BUILDER)] {
+        let path = folder.path().join(name);
+        fs::write(&path, text).and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o755))).expect("this test made the folder");
+    }
     let path = format!("{}:{}", folder.path().display(), std::env::var("PATH").unwrap_or_default());
     let run = |arguments: &[&str]| {
         let output = project.command(arguments).env("PATH", &path).output().expect("disco starts");
@@ -153,8 +154,28 @@ fn images_are_built_from_folders_beside_the_script_and_sent_when_they_change() {
     wait_for(&project, "file", 1, "three");
     project.write("web/id", "sha256:2");
     give("four", "web/image.tar");
+    let planned = project.disco(&["plan"]);
+    assert_eq!((planned.status.code(), text(&planned.stdout).as_str()), (Some(2), "~ image ./web  its source has changed\n"));
     run(&["apply", "--yes"]);
     wait_for(&project, "folder", 1, "four");
+    project.ok(&["plan"]);
+
+    // One folder gives two images.
+    let service =
+        |target: &str| format!("  {target}: {{ build: {{ context: web, target: {target}, args: [V] }}, stop_signal: SIGKILL }}\n");
+    project.write("compose.yaml", &format!("name: s\nservices:\n{}{}", service("a"), service("b")));
+    project.write(".env", "V=private");
+    declare(&project, "cluster.stack(stack)");
+    let script = fs::read_to_string(project.path().join("cluster.js")).expect("this test wrote it");
+    project.write("cluster.js", &format!("import stack from './compose.yaml';\n{script}"));
+    assert_eq!(run(&["apply", "--yes"]).matches("sent image ./web#").count(), 2);
+    let calls = fs::read_to_string(folder.path().join("podman.calls")).expect("the builder wrote it");
+    for target in ["a", "b"] {
+        let call = format!("--target={target} --build-arg=V {}/web V=private", project.path().display());
+        assert!(calls.contains(&call) && calls.contains("--platform=linux/"), "{calls}");
+    }
+    project.write(".env", "V=other");
+    assert_eq!(text(&project.disco(&["plan"]).stdout).matches("its source has changed").count(), 2);
     project.ok(&["destroy", "--yes"]);
 }
 

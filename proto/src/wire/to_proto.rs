@@ -338,6 +338,7 @@ pub fn plan_reply(
         local_files,
         open_ports,
         disks,
+        ..Default::default()
     }
 }
 

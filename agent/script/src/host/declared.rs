@@ -2,6 +2,7 @@
 //! process validates them again, because the user's script may have tampered with them.
 
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 use crate::spec;
 use disco_model::{
@@ -16,6 +17,8 @@ use disco_model::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Declared {
     pub declaration: Declaration,
+    /// See `ScriptReport::builds`.
+    pub builds: BTreeMap<String, String>,
     /// In the order in which they were registered; `None` stands for a timer that the script has stopped.
     pub registrations: Vec<Option<RegistrationKind>>,
 }
@@ -27,8 +30,12 @@ impl Declared {
     /// A declaration is invalid. The message names the mistake.
     pub fn read(value: &Value, options: &Value) -> Result<Declared, String> {
         let mut declaration = Declaration { settings: settings(options), ..Declaration::default() };
+        let mut builds = BTreeMap::new();
         for (name, service) in value["services"].as_object().into_iter().flatten() {
             declaration.services.insert(name.clone(), spec::parse(name, service)?);
+            if let Some(build) = service.get("build") {
+                builds.insert(spec::build::Build::read(build)?.0, build.to_string());
+            }
         }
         for (key, value) in value["keys"].as_object().into_iter().flatten() {
             let value = value.as_str().ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
@@ -40,7 +47,7 @@ impl Declared {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));
         }
         let kinds = registrations.iter().map(|one| registration(one).ok_or_else(|| "a registration is malformed".to_owned()));
-        Ok(Declared { declaration, registrations: kinds.collect::<Result<_, _>>()? })
+        Ok(Declared { declaration, builds, registrations: kinds.collect::<Result<_, _>>()? })
     }
 
     /// The registrations that were not stopped, with their numbers.

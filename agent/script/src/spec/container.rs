@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::{
+    build::Build,
     fields::{Fields, boolean, cut, inside, integer, map, one_of, shown, text, texts},
     resources::size,
     surroundings,
@@ -93,7 +94,7 @@ const CAPABILITIES: &[&str] = &[
 ];
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    let name = match (fields.read("image", image)?, fields.read("build", beside)?) {
+    let name = match (fields.read("image", image)?, fields.read("build", |_, value| Ok(Build::read(value)?.0))?) {
         (Some(_), Some(_)) => return Err("`build` makes the image, so leave out `image`".into()),
         (Some(name), None) | (None, Some(name)) => name,
         (None, None) => {
@@ -158,7 +159,7 @@ fn beside(at: &str, value: &Value) -> Result<String, String> {
 }
 
 /// Normalizes a path: both `web/` and `./web` become `./web`. `None`: it is not a valid path inside the folder of cluster.js.
-fn plain_path(path: &str) -> Option<String> {
+pub(super) fn plain_path(path: &str) -> Option<String> {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let good =
         !path.is_empty() && !path.starts_with('/') && !parts.contains(&"..") && path.len() <= 256 && !path.contains(char::is_control);
@@ -338,7 +339,7 @@ mod tests {
             (with(&json!({ "image": "two words" })), "`image` must be the name of an image"),
             (with(&json!({ "image": "./../app.tar" })), "`image` must be a file or folder beside cluster.js"),
             (with(&json!({ "build": "." })), "`build` makes the image, so leave out `image`"),
-            (json!({ "build": "/srv" }), "`build` must be a file or folder beside cluster.js, like \"./web\", not \"/srv\""),
+            (json!({ "image": "./../a" }), "`image` must be a file or folder beside cluster.js, like \"./web\", not \"./../a\""),
             (with(&json!({ "volumes": ["data"] })), "`volumes[0]` must be like \"data:/var/lib/data\""),
             (with(&json!({ "volumes": ["data:data"] })), "`data` is not an absolute path inside the container"),
             (with(&json!({ "volumes": ["data:/"] })), "`/` is not an absolute path inside the container"),

@@ -7,6 +7,7 @@
 
 mod after;
 pub(crate) mod backups;
+pub(crate) mod build;
 mod container;
 mod fields;
 mod health;

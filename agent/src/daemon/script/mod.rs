@@ -272,6 +272,7 @@ impl Runner {
                     return Ok(Err(why));
                 }
                 report.registrations = declared.to_be_called();
+                report.builds = declared.builds;
                 let mut declaration = declared.declaration;
                 if let Some(name) = declaration.backups.iter().flat_map(|all| all.disks.keys()).find(|_| !self.node_facts.has_disks) {
                     return Ok(Err(format!(

@@ -137,11 +137,16 @@ impl Api {
         match answer {
             Answer::Written { index, result } => Ok(Reply::Write(to_proto::write_reply(index, result))),
             Answer::Read { index, view } => Ok(Reply::Read(to_proto::read_reply(index, view))),
-            Answer::Planned { mut changes, users, error, local_images, local_files, open_ports, disks } => {
+            Answer::Planned { mut changes, users, error, local_images, builds, local_files, open_ports, disks } => {
                 for user in users {
                     changes.push(with_files(user).await);
                 }
-                Ok(Reply::Plan(to_proto::plan_reply(changes, error, local_images, local_files, open_ports, disks)))
+                let reply = to_proto::plan_reply(changes, error, local_images, local_files, open_ports, disks);
+                Ok(Reply::Plan(v1::PlanReply {
+                    builds: builds.into_iter().collect(),
+                    architecture: std::env::consts::ARCH.into(),
+                    ..reply
+                }))
             }
             Answer::Evaluated { value, error } => Ok(Reply::Eval(v1::EvalReply { value, error })),
             Answer::Joined(admission) => Ok(Reply::Join(self.certify(admission)?)),

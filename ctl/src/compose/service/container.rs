@@ -1,16 +1,13 @@
 //! The image of a service, and the options of its container.
 
-use super::Service;
 use super::process::duration;
+use super::{Service, build};
 use crate::compose::yaml::{Node, Value};
 use serde_json::{Map as Options, Value as Json, json};
 
 pub fn read(service: &mut Service) -> Result<(), String> {
-    match (service.get("build"), service.get("image")) {
-        (Some(build), _) => {
-            let folder = build_folder(service, build)?;
-            service.set("build", folder);
-        }
+    match (build::of(service), service.get("image")) {
+        (Some(node), _) => build::read(service, node)?,
         (None, Some(image)) => service.set("image", image.string()?),
         (None, None) => return Err(service.place.error(format!("the service `{}` has neither `image` nor `build`", service.name))),
     }
@@ -75,37 +72,6 @@ pub fn restart(policy: &str, max: Option<u64>, backoff_ms: Option<u64>) -> Json 
     restart.extend(max.map(|max| ("max".to_owned(), json!(max))));
     restart.extend(backoff_ms.map(|ms| ("backoff".to_owned(), duration(ms))));
     restart.into()
-}
-
-/// The folder with the Dockerfile.
-fn build_folder(service: &Service, node: &Node) -> Result<String, String> {
-    let (mut context, mut place) = (".".to_owned(), &node.place);
-    match &node.value {
-        Value::Map(map) => {
-            for entry in &map.0 {
-                match entry.name.as_str() {
-                    "context" => (context, place) = (entry.value.string()?, &entry.place),
-                    "dockerfile" if ["Dockerfile", "./Dockerfile"].contains(&entry.value.string()?.as_str()) => {}
-                    "tags" | "labels" | "cache_from" | "cache_to" | "no_cache" | "pull" | "provenance" | "sbom" => {
-                        service.shared.notes.warn(&entry.place, format!("`build.{}` of `{}` has no effect", entry.name, service.name));
-                    }
-                    name if name.starts_with("x-") || entry.value.is_null() => {}
-                    name => {
-                        let why = "only a folder with a Dockerfile is built; build the image yourself, and send it with `disco image push`";
-                        return Err(entry.place.error(format!("`build.{name}` is not supported: {why}")));
-                    }
-                }
-            }
-        }
-        _ => context = node.string()?,
-    }
-    if context.contains("://") || context.starts_with("git@") {
-        return Err(place.error(format!("`{context}` is not supported: only a folder in the project folder is built")));
-    }
-    match service.path(&context, place)? {
-        path if path.starts_with("./") => Ok(path),
-        path => Err(place.error(format!("{path} is outside of the project folder"))),
-    }
 }
 
 /// `/dev/ttyUSB0`, `/dev/ttyUSB0:/dev/ttyUSB0:rwm`, or the long form. Returns its path and its rights.

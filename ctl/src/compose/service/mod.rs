@@ -3,6 +3,7 @@
 //! `FIELDS` lists every field of the Compose specification, so no field is ignored by mistake. An unsupported field is an error if the
 //! service would not work without it. If the service would still work, but differently, the field causes only a warning.
 
+mod build;
 mod container;
 mod deploy;
 mod given;
@@ -157,6 +158,8 @@ pub struct Service<'a> {
     pub member: Member,
     /// The protections that the service asks for and does not get, as messages.
     pub unprotected: Vec<String>,
+    /// See `Stack::build_values`.
+    pub build_values: std::collections::BTreeMap<String, String>,
 }
 
 /// The networks of a service, and the names under which other services reach it there.
@@ -190,6 +193,7 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
         options: Options::new(),
         member: Member::default(),
         unprotected: Vec::new(),
+        build_values: Default::default(),
     };
     service.check()?;
     service.set("compose", true);

@@ -49,6 +49,8 @@ pub struct Modules {
     pub secret_owners: BTreeMap<String, String>,
     /// The names of the variables whose values came from the environment of `disco`, for a Compose file or for `disco/env`.
     pub shell_variables: BTreeSet<String>,
+    /// See `Stack::build_values`.
+    pub build_values: BTreeMap<String, String>,
     /// See `Stack::outside_files`.
     pub outside_files: BTreeSet<PathBuf>,
     /// Warnings about the parts of the Compose files that have no effect.
@@ -121,6 +123,7 @@ impl Modules {
         let text = compose::script::module(&stack);
         self.secret_owners.extend(stack.secrets.keys().map(|secret| (secret.clone(), stack.name.clone())));
         self.secrets.extend(stack.secrets);
+        self.build_values.extend(stack.build_values);
         self.shell_variables.extend(stack.shell_variables);
         self.outside_files.extend(stack.outside_files);
         self.warnings.extend(stack.warnings);

@@ -133,13 +133,23 @@ impl Replica {
                 let before = self.state.largest_disk();
                 let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
                 let disks = WantedDisks { largest_gib, grows: largest_gib > before };
-                Answer::Planned { changes, users: users.unwrap_or_default(), error, local_images, local_files, open_ports, disks }
+                Answer::Planned {
+                    changes,
+                    users: users.unwrap_or_default(),
+                    error,
+                    local_images,
+                    builds: report.builds,
+                    local_files,
+                    open_ports,
+                    disks,
+                }
             }
             (Some(_), Err(error)) => Answer::Planned {
                 changes: Default::default(),
                 users: Default::default(),
                 error,
                 local_images: Default::default(),
+                builds: Default::default(),
                 local_files: Default::default(),
                 open_ports: Default::default(),
                 disks: Default::default(),

@@ -1,0 +1,347 @@
+//! Builds images on this machine with Docker, Podman or Buildah.
+
+use crate::{
+    folder::{guard::outside, modules::Modules, sources::Sources},
+    terminal::{message::Failure, out::Out},
+};
+use disco_os::digest::{Digest, Hasher};
+use disco_pki::random_bytes;
+use disco_script::{Build, BuildValue};
+use std::{
+    collections::BTreeMap,
+    env::{self, temp_dir},
+    fs,
+    io::{self, ErrorKind, Write as _, stderr},
+    os::fd::AsFd as _,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+/// A program that can build an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Builder(&'static str);
+
+impl Builder {
+    /// The first of the builders that works on this machine.
+    ///
+    /// # Errors
+    /// None does.
+    pub async fn find() -> Result<Builder, Failure> {
+        let mut failure = Failure::negative("cannot build images: none of docker, podman and buildah works on this machine");
+        for program in ["docker", "podman", "buildah"] {
+            // `docker version` fails without a daemon.
+            match smol::unblock(move || Command::new(program).arg("version").stdin(Stdio::null()).output()).await {
+                Ok(output) if output.status.success() => return Ok(Builder(program)),
+                Ok(output) => failure = failure.because(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim())),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => failure = failure.because(format!("{program}: {error}")),
+            }
+        }
+        Err(failure.hint("install or start one of them, or name an archive: `image: \"./app.tar\"`"))
+    }
+
+    /// The command that writes the image with this id to standard output.
+    pub fn save(self, id: &str) -> Command {
+        let mut command = Command::new(self.0);
+        match self.0 {
+            "buildah" => command.args(["push", "-q", id, "docker-archive:/dev/stdout"]),
+            _ => command.args(["save", id]),
+        };
+        command
+    }
+}
+
+/// A build, with what it needs from this machine.
+pub struct Recipe<'a> {
+    /// The name of the image.
+    pub name: &'a str,
+    pub build: Build,
+    /// The project folder.
+    pub folder: &'a Path,
+    pub modules: &'a Modules,
+    /// The nodes' processor, as Rust names it. Empty: an earlier release does not say.
+    pub architecture: &'a str,
+}
+
+impl Recipe<'_> {
+    /// Passes all paths through the guard. Returns what the build gets from outside of the project folder, for the user to see.
+    ///
+    /// # Errors
+    /// A path leads to the keys of a cluster. Or the modules do not name such a thing: the leader has made the options, and must not be
+    /// able to ask for whatever it likes.
+    pub fn check(&self) -> Result<Vec<String>, Failure> {
+        let build = &self.build;
+        let (mut gets, mut paths) = (Vec::new(), Vec::new());
+        for place in [&build.context].into_iter().chain(build.contexts.values()) {
+            match place.strip_prefix("oci-layout://") {
+                None if Build::is_address(place) => gets.push((place.as_str(), place.clone())),
+                layout => paths.push((place.as_str(), self.folder.join(layout.unwrap_or(place)))),
+            }
+        }
+        // A Dockerfile inside the context needs no mention of its own.
+        let is_inside = |path: &PathBuf| self.context().is_some_and(|folder| matches!(outside(&folder, path), Ok(None)));
+        let is_apart = |path: &PathBuf| !is_inside(path) || outside(self.folder, path).is_err();
+        paths.extend(self.dockerfile().filter(is_apart).map(|path| (build.dockerfile.as_deref().unwrap_or_default(), path)));
+        for value in build.args.values().chain(build.secrets.values()) {
+            match value {
+                BuildValue::File(path) => paths.push((path, self.folder.join(path))),
+                BuildValue::Variable(name) if !self.modules.build_values.contains_key(name) => {
+                    gets.push((name, format!("the variable {name}")));
+                }
+                _ => {}
+            }
+        }
+        for agent in &build.ssh {
+            match agent.split_once('=') {
+                Some((_, files)) => paths.extend(files.split(',').map(|path| (path, self.folder.join(path)))),
+                None => gets.push(("ssh", "your SSH agent".into())),
+            }
+        }
+        gets.extend(build.network.iter().filter(|network| *network == "host").map(|_| ("network", "this machine's network".into())));
+        for (written, path) in paths {
+            match outside(self.folder, &path) {
+                Ok(real) => gets.extend(real.map(|real| (written, real.display().to_string()))),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(self.cannot().because(format!("{}: {error}", path.display()))),
+            }
+        }
+        match gets.iter().find(|(written, _)| !self.modules.texts.values().any(|text| text.contains(written.trim_start_matches("./")))) {
+            Some((written, what)) => Err(self
+                .cannot()
+                .because(format!("the build would get {what}, but the modules do not name it"))
+                .hint(format!("write \"{written}\" in cluster.js as one string"))),
+            None => Ok(gets.into_iter().map(|(_, what)| what).collect()),
+        }
+    }
+
+    /// A digest of all that goes into the image from this machine. `None`: only a build can tell whether the image changes.
+    ///
+    /// # Errors
+    /// A file is missing or cannot be read.
+    pub fn fingerprint(&self) -> io::Result<Option<String>> {
+        if self.build.no_cache || Build::is_address(&self.build.context) {
+            return Ok(None);
+        }
+        // The name of the image stands for the options. As with the builders' caches, a changed secret does not count.
+        let mut hasher = Hasher::default();
+        hasher.update(self.architecture.as_bytes());
+        for sources in self.sources() {
+            sources.hash(&mut hasher)?;
+        }
+        // `.dockerignore` may leave out the Dockerfile.
+        if let Some(path) = self.dockerfile().filter(|path| path.is_file()) {
+            hasher.update(Digest::of_file(&path)?.as_str().as_bytes());
+        }
+        for value in self.build.args.values() {
+            if let BuildValue::Variable(name) = value {
+                hasher.update(format!("{:?}", self.variable(name)).as_bytes());
+            }
+        }
+        Ok(Some(hasher.finish().as_str().to_owned()))
+    }
+
+    /// Builds the image. Returns its id, and the fingerprint of its sources. The builder's output goes to standard error.
+    ///
+    /// # Errors
+    /// The build fails.
+    pub async fn run(&self, builder: Builder, out: Out) -> Result<(String, Option<String>), Failure> {
+        let failed = |error: io::Error| self.cannot().caused_by(&error);
+        for sources in self.sources() {
+            for list in sources.hide_keys().map_err(failed)? {
+                out.say(format!("added .disco to {}, so that no image gets the cluster's keys", list.display()));
+            }
+        }
+        // Taken first, so that a file that changes during the build counts as changed.
+        let fingerprint = self.fingerprint().ok().flatten();
+        // The builder writes the image's id into this new file.
+        let note = temp_dir().join(format!("disco-image-{}", hex::encode(random_bytes::<8>())));
+        let mut command = self.command(builder, &note)?;
+        command.stdin(Stdio::piped()).stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
+        let inline = self.build.inline.clone().unwrap_or_default();
+        let build = move || {
+            let mut child = command.spawn()?;
+            // A builder that does not read this has failed, and says why.
+            let _ = child.stdin.take().expect("the stream is a pipe").write_all(inline.as_bytes());
+            child.wait()
+        };
+        let status = smol::unblock(build).await.map_err(failed)?;
+        let id = fs::read_to_string(&note);
+        let _ = fs::remove_file(&note);
+        if !status.success() {
+            let failure = self.cannot().because(format!("`{} build` ended with {status}", builder.0));
+            let needs_plugin = builder.0 == "docker" && self.needs_buildkit();
+            return Err(if needs_plugin { failure.hint("`secrets`, `ssh` and `contexts` need Docker's plugin buildx") } else { failure });
+        }
+        Ok((id.map_err(failed)?.trim().to_owned(), fingerprint))
+    }
+
+    fn command(&self, builder: Builder, note: &Path) -> Result<Command, Failure> {
+        let build = &self.build;
+        let mut command = Command::new(builder.0);
+        command.current_dir(self.folder).arg("build").arg("--iidfile").arg(note);
+        // Podman and Buildah otherwise drop HEALTHCHECK, and Buildah has no cache. As variables, these also reach a `docker` that is Podman.
+        command.env("BUILDAH_FORMAT", "docker").env("BUILDAH_LAYERS", "true");
+        // An attestation has the time in it, so each build would give a new image.
+        command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
+        command.envs(self.needs_buildkit().then_some(("DOCKER_BUILDKIT", "1")));
+        let processor = [("x86_64", "amd64"), ("aarch64", "arm64")].into_iter().find(|(rust, _)| *rust == self.architecture);
+        let mut flags: Vec<(&str, String)> = processor.map(|(_, go)| ("platform", format!("linux/{go}"))).into_iter().collect();
+        match (&build.inline, &build.dockerfile) {
+            (Some(_), _) => flags.push(("file", "-".into())),
+            (None, Some(file)) => flags.push(("file", self.dockerfile().map_or_else(|| file.clone(), |path| path.display().to_string()))),
+            (None, None) => {}
+        }
+        flags.extend(build.target.clone().map(|target| ("target", target)));
+        flags.extend(build.network.clone().map(|network| ("network", network)));
+        flags.extend(build.ssh.iter().map(|agent| ("ssh", agent.clone())));
+        flags.extend(build.hosts.iter().map(|(name, address)| ("add-host", format!("{name}:{address}"))));
+        flags.extend(build.contexts.iter().map(|(name, place)| ("build-context", format!("{name}={place}"))));
+        // Each user of a machine can read command lines, so private values go through the environment.
+        let mut private = BTreeMap::new();
+        let value_of =
+            |variable: &str| self.variable(variable).ok_or_else(|| self.cannot().because(format!("the variable {variable} is not set")));
+        for (name, value) in &build.args {
+            let argument = match value {
+                BuildValue::Variable(variable) => match value_of(variable)? {
+                    value if steers_builders(name) && env::var(name).ok().as_ref() != Some(&value) => format!("{name}={value}"),
+                    value => {
+                        private.insert(name.clone(), value);
+                        name.clone()
+                    }
+                },
+                BuildValue::Text(text) | BuildValue::File(text) => format!("{name}={text}"),
+            };
+            flags.push(("build-arg", argument));
+        }
+        for (number, (name, value)) in build.secrets.iter().enumerate() {
+            let source = match value {
+                BuildValue::Variable(variable) => {
+                    private.insert(format!("DISCO_BUILD_SECRET_{number}"), value_of(variable)?);
+                    format!("env=DISCO_BUILD_SECRET_{number}")
+                }
+                BuildValue::File(path) | BuildValue::Text(path) => format!("src={path}"),
+            };
+            flags.push(("secret", format!("id={name},{source}")));
+        }
+        command.envs(private).args(flags.into_iter().map(|(flag, value)| format!("--{flag}={value}")));
+        command.args(build.pull.then_some("--pull")).args(build.no_cache.then_some("--no-cache"));
+        command.arg(self.context().unwrap_or_else(|| build.context.clone().into()));
+        Ok(command)
+    }
+
+    fn cannot(&self) -> Failure {
+        Failure::negative(format!("cannot build the image {}", self.name))
+    }
+
+    fn needs_buildkit(&self) -> bool {
+        !(self.build.secrets.is_empty() && self.build.ssh.is_empty() && self.build.contexts.is_empty())
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        self.modules.build_values.get(name).cloned().or_else(|| env::var(name).ok())
+    }
+
+    /// `None`: the context is an address.
+    pub fn context(&self) -> Option<PathBuf> {
+        (!Build::is_address(&self.build.context)).then(|| self.folder.join(&self.build.context).components().collect())
+    }
+
+    /// `None`: it is no file on this machine.
+    fn dockerfile(&self) -> Option<PathBuf> {
+        self.context()
+            .filter(|_| self.build.inline.is_none())
+            .map(|folder| folder.join(self.build.dockerfile.as_deref().unwrap_or("Dockerfile")))
+    }
+
+    fn sources(&self) -> Vec<Sources> {
+        let main = self.context().map(|folder| Sources::new(&folder, self.build.dockerfile.as_deref().unwrap_or("Dockerfile")));
+        let others = self.build.contexts.values().filter(|place| !Build::is_address(place));
+        main.into_iter().chain(others.map(|place| Sources::new(&self.folder.join(place), "Dockerfile"))).collect()
+    }
+}
+
+/// Whether a variable of this name would change what the builder itself does. Such an argument has to stand in the command line.
+fn steers_builders(name: &str) -> bool {
+    const NAMES: [&str; 8] =
+        ["PATH", "HOME", "TMPDIR", "BASH_ENV", "GODEBUG", "GCONV_PATH", "REGISTRY_AUTH_FILE", "EXPERIMENTAL_BUILDKIT_SOURCE_POLICY"];
+    const BEGINNINGS: [&str; 14] = [
+        "LD_",
+        "XDG_",
+        "DOCKER_",
+        "BUILDKIT_",
+        "BUILDX_",
+        "BUILDAH_",
+        "PODMAN_",
+        "CONTAINER_",
+        "CONTAINERS_",
+        "_CONTAINERS_",
+        "STORAGE_",
+        "SSL_",
+        "SSH_",
+        "GIT_",
+    ];
+    let is_credential = ["TOKEN", "PASSWORD", "SECRET", "_KEY"].iter().any(|end| name.ends_with(end));
+    NAMES.contains(&name) || name.starts_with("BASH_FUNC_") || (!is_credential && BEGINNINGS.iter().any(|begin| name.starts_with(begin)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    fn with_recipe<T>(options: &Value, is_written: bool, look: impl FnOnce(&Recipe) -> T) -> T {
+        let top = tempfile::tempdir().unwrap();
+        for file in ["app/web/Dockerfile", "app/.disco/admin.key", "other/Dockerfile"] {
+            let path = top.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, "")).unwrap();
+        }
+        let mut modules = Modules::default();
+        modules.texts.extend(is_written.then(|| ("cluster.js".into(), options.to_string())));
+        modules.build_values.insert("private".into(), "hunter2".into());
+        let (name, build) = Build::read(options).unwrap();
+        look(&Recipe { name: &name, build, folder: &top.path().join("app"), modules: &modules, architecture: "aarch64" })
+    }
+
+    #[test]
+    fn the_builder_gets_all_options_and_no_secret_in_its_command_line() {
+        let private = json!({ "env": "private" });
+        let options = json!({ "context": "web", "dockerfile": "a", "target": "live", "args": { "V": "7", "GIT_TOKEN": private },
+            "secrets": { "a": private, "b": { "file": "b.txt" } }, "cache": false });
+        with_recipe(&options, true, |recipe| {
+            let command = recipe.command(Builder("buildah"), Path::new("id")).unwrap();
+            let line = command.get_args().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+            let expected = "build --iidfile id --platform=linux/arm64 --file=./web/a --target=live --build-arg=GIT_TOKEN --build-arg=V=7 \
+                --secret=id=a,env=DISCO_BUILD_SECRET_0 --secret=id=b,src=b.txt --no-cache ./web";
+            assert_eq!(line.replace(recipe.folder.to_str().unwrap(), "."), expected);
+            for (name, value) in
+                [("GIT_TOKEN", "hunter2"), ("DISCO_BUILD_SECRET_0", "hunter2"), ("BUILDAH_FORMAT", "docker"), ("BUILDAH_LAYERS", "true")]
+            {
+                assert!(command.get_envs().any(|set| set == (name.as_ref(), Some(value.as_ref()))), "{name}");
+            }
+        });
+        with_recipe(&json!({ "args": { "LD_PRELOAD": private } }), true, |recipe| {
+            assert!(recipe.command(Builder("docker"), Path::new("id")).unwrap().get_envs().all(|(name, _)| name != "LD_PRELOAD"));
+        });
+    }
+
+    #[test]
+    fn a_build_gets_no_keys_and_only_what_the_modules_name() {
+        let check = |options: &Value, is_written| {
+            with_recipe(options, is_written, |recipe| recipe.check().map_err(|failure| failure.in_one_line()))
+        };
+        assert_eq!(check(&json!("web"), false), Ok(Vec::new()));
+        for options in [
+            json!(".disco"),
+            json!({ "context": "web", "dockerfile": "../.disco/admin.key" }),
+            json!({ "secrets": { "a": { "file": ".disco/admin.key" } } }),
+            json!({ "contexts": { "a": "web/../.disco" } }),
+            json!({ "ssh": ["a=web,.disco/admin.key"] }),
+        ] {
+            assert!(check(&options, true).unwrap_err().contains("holds the keys of a cluster"), "{options}");
+        }
+        for (options, named) in [(json!("../other"), "/other"), (json!({ "args": { "A": { "env": "B" } } }), "the variable B")] {
+            assert!(matches!(&check(&options, true).unwrap()[..], [one] if one.ends_with(named)), "{options}");
+            assert!(check(&options, false).unwrap_err().contains("the modules do not name it"), "{options}");
+        }
+    }
+}
