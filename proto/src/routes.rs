@@ -11,6 +11,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use disco_model::limits::LARGE_MESSAGE_BYTES_MAX;
 use tonic::{Status, body::Body, server::NamedService};
 use tower_service::Service;
 
@@ -21,6 +22,8 @@ use crate::{
 
 /// The largest join request: a certificate request of about 300 bytes, names, and up to 16 labels.
 const JOIN_BYTES_MAX: usize = 16 * 1024;
+/// The methods whose requests may contain a version of a project.
+const CARRY_VERSIONS: [&str; 3] = ["Write", "Plan", "Forward"];
 
 type Reply = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Infallible>> + Send>>;
 type Handler = Arc<dyn Fn(http::Request<Body>) -> Reply + Send + Sync>;
@@ -29,13 +32,21 @@ type Handler = Arc<dyn Fn(http::Request<Body>) -> Reply + Send + Sync>;
 #[derive(Clone)]
 pub struct Routes {
     message_bytes_max: usize,
+    may_apply: Arc<dyn Fn(&http::Extensions) -> bool + Send + Sync>,
     handlers: Arc<Vec<(&'static str, Handler)>>,
 }
 
 impl Routes {
     /// Creates routes without any services. `limits` sets the maximum message size.
     pub fn new(limits: &ServerLimits) -> Routes {
-        Routes { message_bytes_max: limits.message_bytes_max, handlers: Arc::new(Vec::new()) }
+        Routes { message_bytes_max: limits.message_bytes_max, may_apply: Arc::new(|_| false), handlers: Arc::new(Vec::new()) }
+    }
+
+    /// Lets the callers for whom `may_apply` is true send whole versions to the services that are added after this call. A request is in
+    /// memory before its service sees who has sent it, so other callers keep the smaller limit.
+    #[must_use]
+    pub fn versions_from(self, may_apply: impl Fn(&http::Extensions) -> bool + Send + Sync + 'static) -> Routes {
+        Routes { may_apply: Arc::new(may_apply), ..self }
     }
 
     /// Adds the service for administrators.
@@ -43,7 +54,8 @@ impl Routes {
     pub fn disco<T: disco_server::Disco>(self, service: Arc<T>) -> Routes {
         let bytes = self.message_bytes_max;
         let server = disco_server::DiscoServer::from_arc(service);
-        self.add(server.max_decoding_message_size(bytes).max_encoding_message_size(bytes))
+        let server = server.max_encoding_message_size(LARGE_MESSAGE_BYTES_MAX);
+        self.add(server.clone().max_decoding_message_size(bytes), Some(server.max_decoding_message_size(LARGE_MESSAGE_BYTES_MAX)))
     }
 
     /// Adds the service for joining. It accepts callers without a certificate, so its messages must be small.
@@ -51,7 +63,7 @@ impl Routes {
     pub fn join<T: join_server::Join>(self, service: Arc<T>) -> Routes {
         let bytes = self.message_bytes_max;
         let server = join_server::JoinServer::from_arc(service);
-        self.add(server.max_decoding_message_size(JOIN_BYTES_MAX.min(bytes)).max_encoding_message_size(bytes))
+        self.add(server.max_decoding_message_size(JOIN_BYTES_MAX.min(bytes)).max_encoding_message_size(bytes), None)
     }
 
     /// Adds the service that nodes use to call each other.
@@ -59,7 +71,8 @@ impl Routes {
     pub fn peer<T: peer_server::Peer>(self, service: Arc<T>) -> Routes {
         let bytes = self.message_bytes_max;
         let server = peer_server::PeerServer::from_arc(service);
-        self.add(server.max_decoding_message_size(bytes).max_encoding_message_size(bytes))
+        let server = server.max_encoding_message_size(LARGE_MESSAGE_BYTES_MAX);
+        self.add(server.clone().max_decoding_message_size(bytes), Some(server.max_decoding_message_size(LARGE_MESSAGE_BYTES_MAX)))
     }
 
     /// Adds a service that is not gRPC. It gets all requests whose path begins with `/name/`, and must enforce its own limits.
@@ -76,12 +89,18 @@ impl Routes {
         self
     }
 
-    fn add<S>(mut self, service: S) -> Routes
+    /// `for_versions`: the same service with a higher limit.
+    fn add<S>(mut self, service: S, for_versions: Option<S>) -> Routes
     where
         S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + NamedService + Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
     {
-        let handler: Handler = Arc::new(move |request| Box::pin(service.clone().call(request)));
+        let may_apply = self.may_apply.clone();
+        let handler: Handler = Arc::new(move |request| {
+            let method = request.uri().path().rsplit('/').next().unwrap_or_default();
+            let is_large = CARRY_VERSIONS.contains(&method) && may_apply(request.extensions());
+            Box::pin(for_versions.as_ref().filter(|_| is_large).unwrap_or(&service).clone().call(request))
+        });
         Arc::make_mut(&mut self.handlers).push((S::NAME, handler));
         self
     }

@@ -5,7 +5,7 @@ use super::{
     ids::ClusterId,
     limits::{
         COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN,
-        RESTORE_AFTER_MS_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX,
+        RESTORE_AFTER_MS_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN,
     },
     secret::{SecretValue, is_secret_name},
     units::{duration, size},
@@ -105,9 +105,9 @@ impl Backups {
 
     /// # Errors
     /// A sentence that names the option whose value is not allowed.
-    pub fn check(&self) -> Result<(), BackupsError> {
-        if self.volumes.len().max(self.sizes.len()).max(self.disks.len()) > VOLUMES_MAX {
-            return Err(BackupsError::TooManyVolumes);
+    pub fn check(&self, volumes_max: usize) -> Result<(), BackupsError> {
+        if self.volumes.len().max(self.sizes.len()).max(self.disks.len()) > volumes_max {
+            return Err(BackupsError::TooManyVolumes(volumes_max));
         }
         if self.sizes.values().any(|bytes| !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(bytes)) {
             return Err(BackupsError::Size);
@@ -194,7 +194,7 @@ impl fmt::Display for Backup {
 /// What is wrong with the options of volumes and their copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupsError {
-    TooManyVolumes,
+    TooManyVolumes(usize),
     Size,
     DiskSize(String),
     DiskWithSize(String),
@@ -213,7 +213,7 @@ pub enum BackupsError {
 impl fmt::Display for BackupsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::TooManyVolumes => write!(f, "the script names more than {VOLUMES_MAX} volumes"),
+            Self::TooManyVolumes(max) => write!(f, "the script names more than {max} volumes"),
             Self::Size => write!(f, "`size` must be between {} and {}", size(VOLUME_BYTES_MIN), size(VOLUME_BYTES_MAX)),
             Self::DiskSize(name) => write!(f, "volume `{name}`: `disk` must be from \"1GiB\" to \"{DISK_GIB_MAX}GiB\""),
             Self::DiskWithSize(name) => write!(f, "volume `{name}`: `disk` is a limit already, so leave out `size`"),

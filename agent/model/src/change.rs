@@ -1,6 +1,6 @@
 //! The payload of `Command::Project`: changes within one project.
 
-use super::{project::Project, script::Declaration, service::ServiceSpec, topic::Topic};
+use super::{project::Project, script::Declaration, service::ServiceSpec, topic::Topic, version::Version};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -59,6 +59,12 @@ pub enum ProjectChange {
         #[n(1)]
         links: BTreeMap<String, Option<LinkTarget>>,
     },
+    /// Stores a version, and makes it the one whose script the leader runs. The leader makes this change from `Op::Apply`.
+    #[n(12)]
+    Apply(#[n(0)] Box<Version>),
+    /// Makes the stored version with this number the one whose script the leader runs.
+    #[n(13)]
+    ReturnTo(#[n(0)] u32),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -75,11 +81,11 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | KvDelete(_) => Topic::Keys(project),
-            ModulesPut(_) | ModulesRollback => Topic::Modules(project),
+            ModulesPut(_) | ModulesRollback | ReturnTo(_) => Topic::Modules(project),
             ServiceSet { .. } => Topic::Service(project),
             Declare { .. } => Topic::Declaration(project),
             Remove | SecretRemove(_) | Links { .. } => Topic::Cluster,
-            ScriptError(_) | ScriptLed(_) | SecretSet { .. } => Topic::Leader,
+            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | Apply(_) => Topic::Leader,
         }
     }
 
@@ -90,14 +96,15 @@ impl ProjectChange {
             ServiceSet { spec, .. } => spec.kind().max(6),
             KvSet { .. } | KvDelete(_) | ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove => 6,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
+            Apply(_) | ReturnTo(_) => 8,
         }
     }
 
     pub(super) fn adds(&self) -> bool {
         use self::ProjectChange::*;
         match self {
-            KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } => true,
-            KvDelete(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove | SecretRemove(_) => false,
+            KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
+            KvDelete(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove | SecretRemove(_) | ReturnTo(_) => false,
         }
     }
 }

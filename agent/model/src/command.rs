@@ -382,6 +382,18 @@ pub enum Command {
     /// Creates a single-task service with the same environment as the named service. `disco run` then runs a program in that task (kind 7).
     #[n(99)]
     ServiceRun(#[n(0)] String),
+    /// A part of the encoding of a command that is too large for one log entry (kind 8). The parts follow each other in the log, and the
+    /// command takes effect with the last one. If the leader is lost before that, the next entry discards them.
+    #[n(120)]
+    Piece {
+        /// The number of bytes in the parts before this one.
+        #[n(0)]
+        at: u64,
+        #[cbor(n(1), with = "minicbor::bytes")]
+        bytes: Vec<u8>,
+        #[n(2)]
+        is_last: bool,
+    },
     // ---- several projects on one cluster (kind 6)
     #[n(75)]
     Project {
@@ -429,7 +441,7 @@ impl Command {
             Scale(_) => Topic::Size,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
-            InstanceEnd { .. } => Topic::Leader,
+            InstanceEnd { .. } | Piece { .. } => Topic::Leader,
             AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => Topic::Cluster,
             // Clients cannot request these commands directly. They send another `Op`, from which the leader makes the command.
             TokenCreate { .. } | NodeRemove(_) | NodeDrain { .. } | NodePrefer { .. } | CaIntroduce(_) | KindsAllow(_) => Topic::Leader,
@@ -449,6 +461,8 @@ impl Command {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
             Configure(change) => change.launch.is_some(),
             Project { change, .. } => change.adds(),
+            // The leader has checked the whole command.
+            Piece { .. } => false,
             Scale(_) | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) | InstanceSet { .. } | Destroy => false,
             Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => false,
             InstanceSeen { .. } | Leading(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | ServiceScale { .. } => false,
@@ -478,7 +492,7 @@ impl Command {
             TaskSeen { tasks, .. } if tasks.iter().any(|task| task.held_files.is_some() || task.note.is_some()) => 8,
             TaskSeen { tasks, .. } if tasks.iter().any(|task| task.has_new_fields()) => 7,
             TaskPlace { .. } | TaskStop(_) | TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } => 2,
-            Volume(VolumeChange::Damaged { .. }) => 8,
+            Volume(VolumeChange::Damaged { .. }) | Piece { .. } => 8,
             Volume(_) | ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,
             NodePrefer { .. } | MinNodes { .. } => 3,

@@ -18,9 +18,7 @@ impl Command {
             ProjectChange::ScriptError(error) => Command::ScriptError(error),
             ProjectChange::ScriptLed(term) => Command::ScriptLed(term),
             ProjectChange::ServiceSet { name, spec } => Command::ServiceSet { name, spec },
-            ProjectChange::Remove | ProjectChange::SecretSet { .. } | ProjectChange::SecretRemove(_) | ProjectChange::Links { .. } => {
-                Command::Project { project, change }
-            }
+            change => Command::Project { project, change },
         }
     }
 }

@@ -29,14 +29,15 @@ pub const CLOCKS_SET_SINCE_MS: u64 = 1_735_689_600_000;
 /// How often a node that is not a Raft member sends a report.
 pub const REPORT_INTERVAL_MS: u64 = 1_000;
 
-/// Maximum size of the uncompacted log in memory; a peer that is further behind gets a snapshot.
+/// Maximum size of the uncompacted log in memory, unless the state is larger; a peer that is further behind gets a snapshot.
 pub const LOG_BYTES_MAX: usize = 512 * 1024;
 /// Number of log entries from before the snapshot that are kept, so that a peer that was briefly absent does not need the snapshot.
 pub const LOG_ENTRIES_KEPT: u64 = 64;
-/// Maximum size of one encoded command.
+/// Maximum size of one log entry. A version and a declaration may be larger: they take several entries (`Command::Piece`).
 pub const COMMAND_BYTES_MAX: usize = 320 * 1024;
+pub const PIECE_BYTES: usize = 256 * 1024;
 /// Maximum size of one encoded snapshot of the state.
-pub const SNAPSHOT_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub const SNAPSHOT_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services) are refused. Data added by nodes and by
 /// the plan has its own limits, and fits into the rest of `SNAPSHOT_BYTES_MAX`.
 pub const STATE_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX / 8 * 5;
@@ -82,11 +83,10 @@ pub const KEYS_MAX: usize = 4096;
 pub const KV_BYTES_MAX: usize = 1024 * 1024;
 
 /// Maximum size of one secret.
-pub const SECRET_BYTES_MAX: usize = 16 * 1024;
-pub const SECRETS_MAX: usize = 256;
+pub const SECRET_BYTES_MAX: usize = 128 * 1024;
 /// Maximum size of all secrets together, encrypted. A node's orders may contain all of them, and must still fit into
-/// `WIRE_MESSAGE_BYTES_MAX` along with the node's tasks.
-pub const SECRETS_BYTES_MAX: usize = 128 * 1024;
+/// `LARGE_MESSAGE_BYTES_MAX` along with the node's tasks.
+pub const SECRETS_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// Maximum number of clients whose last answers are remembered. A further client gets Busy until another client's answers are old enough to
 /// be forgotten.
@@ -128,16 +128,17 @@ pub const HANDSHAKES_MAX: usize = 96;
 pub const AWAITING_CLIENT_HELLO_MAX: usize = 128;
 pub const HANDSHAKE_TIMEOUT_MS: u64 = 5_000;
 pub const STREAMS_PER_CONNECTION_MAX: u32 = 32;
-/// Maximum size of one gRPC message on the wire.
+/// Maximum size of one gRPC request, and of the larger messages: all answers, and a version from a caller who may apply it.
 pub const WIRE_MESSAGE_BYTES_MAX: usize = 512 * 1024;
+pub const LARGE_MESSAGE_BYTES_MAX: usize = 12 * 1024 * 1024;
 
 /// Memory that a script may allocate in addition to what an empty executor needs.
 pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum size of all modules of one script together.
-pub const SCRIPT_SOURCE_BYTES_MAX: usize = 256 * 1024;
-pub const SCRIPT_MODULES_MAX: usize = 64;
+pub const SCRIPT_SOURCE_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const SCRIPT_MODULES_MAX: usize = 4096;
 /// Maximum size of one message between a script executor and the process that started it.
-pub const SCRIPT_FRAME_BYTES_MAX: usize = 1024 * 1024;
+pub const SCRIPT_FRAME_BYTES_MAX: usize = 2 * SCRIPT_SOURCE_BYTES_MAX;
 /// How deep a value in such a message may be nested.
 pub const SCRIPT_VALUE_DEPTH_MAX: usize = 64;
 /// Maximum time that a script may run without yielding. A longer run counts as an endless loop.
@@ -188,27 +189,28 @@ pub const LOG_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Maximum number of projects of a cluster, including the first one. Each project whose hooks run for a long time needs a script executor
 /// of its own.
-pub const PROJECTS_MAX: usize = 16;
+pub const PROJECTS_MAX: usize = 256;
 /// Scripts run one at a time. If one takes longer than this, the next project's script starts in parallel.
 pub const SCRIPT_TURN_MS: u64 = 250;
-pub const SERVICES_MAX: usize = 128;
+pub const SERVICES_MAX: usize = 2048;
 /// Maximum number of services, including removed ones, whose user numbers the state remembers.
 pub const SERVICE_USERS_KEPT: usize = 4 * SERVICES_MAX;
-pub const TASKS_MAX: usize = 1024;
+pub const TASKS_MAX: usize = 4096;
 /// Maximum number of tasks on one node.
 pub const TASKS_PER_NODE_MAX: usize = 256;
 /// Approximate limit on the total size of one node's orders.
-pub const ORDERS_BYTES_MAX: usize = 256 * 1024;
+pub const ORDERS_BYTES_MAX: usize = 1024 * 1024;
+pub const PORTS_PER_SERVICE_MAX: usize = 1024;
 pub const COMMAND_ARGUMENTS_MAX: usize = 128;
 /// Maximum number of connections that one node forwards for links and public ports at the same time.
 pub const LINK_CONNECTIONS_MAX: usize = 500;
 /// Maximum number of links of one service, and maximum number of TCP ports of one task that links can reach.
-pub const LINKS_PER_SERVICE_MAX: usize = 64;
+pub const LINKS_PER_SERVICE_MAX: usize = 128;
 pub const LISTENING_PORTS_MAX: usize = 32;
 /// Maximum number of certificates that the cluster keeps, including those of names that are not public any more.
-pub const CERTIFICATES_MAX: usize = 128;
+pub const CERTIFICATES_MAX: usize = 2 * PUBLIC_HOSTS_MAX;
 /// Maximum number of names whose DNS records the cluster sets, including names whose records it has yet to remove.
-pub const DNS_NAMES_MAX: usize = 128;
+pub const DNS_NAMES_MAX: usize = 2 * PUBLIC_HOSTS_MAX;
 /// Maximum size of one certificate chain, as PEM.
 pub const CERTIFICATE_CHAIN_BYTES_MAX: usize = 16 * 1024;
 /// A certificate that the user supplied is reported as a problem when it expires within this time, or within a third of its lifetime if
@@ -231,8 +233,8 @@ pub(crate) const AUTHORITY_URL_BYTES_MAX: usize = 256;
 /// within about a second. Once `DRAIN_MS` has passed, the runner waits for requests that are still in flight (`TaskCall::Stop`).
 pub const DRAIN_MS: u64 = 3_000;
 /// Limits for public names: the number of hosts, the number of names (host plus path), the length of a host, and the length of a path.
-pub const PUBLIC_HOSTS_MAX: usize = 64;
-pub const PUBLIC_NAMES_MAX: usize = 256;
+pub const PUBLIC_HOSTS_MAX: usize = 1024;
+pub const PUBLIC_NAMES_MAX: usize = 4096;
 pub(crate) const PUBLIC_HOST_BYTES_MAX: usize = 253;
 pub(crate) const PUBLIC_PATH_BYTES_MAX: usize = 256;
 /// Limits for the connections of visitors to one node: the total number, and the number from one address. From `VISITORS_CROWDED` on,
@@ -258,7 +260,7 @@ pub const WRONG_LOGINS_KEPT: usize = 1024;
 pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
 /// Maximum number of volumes of all projects together.
-pub const VOLUMES_MAX: usize = 256;
+pub const VOLUMES_MAX: usize = 2048;
 /// The range of a volume's `size`. At the smallest size, ext4 takes up a third of the volume for its own use. The maximum exists because a
 /// file on ext4 must be smaller than 16 TiB.
 pub(crate) const VOLUME_BYTES_MIN: u64 = 16 << 20;
@@ -297,12 +299,15 @@ pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
 /// How long the data of a new volume may take to arrive.
 pub(crate) const IMPORT_MS_MAX: u64 = 24 * 3_600_000;
 /// Maximum size of one service's declaration, encoded.
-pub const SERVICE_SPEC_BYTES_MAX: usize = 16 * 1024;
+pub const SERVICE_SPEC_BYTES_MAX: usize = 128 * 1024;
 /// Maximum size of everything that a script declares, encoded.
-pub const DECLARATION_BYTES_MAX: usize = 256 * 1024;
+pub const DECLARATION_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum length of the stored error text of a failed script run.
 pub const SCRIPT_ERROR_BYTES_MAX: usize = 4096;
-pub const MODULE_SETS_KEPT: usize = 5;
+/// A project keeps this many versions, but fewer if they take more than `VERSIONS_BYTES_KEPT`. It always keeps the newest one, and the one
+/// that a rollback returns to.
+pub const VERSIONS_KEPT: usize = 10;
+pub const VERSIONS_BYTES_KEPT: usize = 2 * 1024 * 1024;
 pub const REGISTRATIONS_MAX: usize = 64;
 /// The shortest interval of `every`.
 pub const EVERY_MS_MIN: u64 = 100;
@@ -349,7 +354,7 @@ pub const IMAGES_FETCHED_MAX: usize = 2;
 pub const LAYERS_FETCHED_MAX: usize = 3;
 /// Maximum number of images that users have pushed to the cluster, and maximum length of an image's name, including the registry's host and
 /// the tag.
-pub const IMAGES_PUSHED_MAX: usize = 256;
+pub const IMAGES_PUSHED_MAX: usize = 2048;
 pub const IMAGE_NAME_BYTES_MAX: usize = 512;
 /// A pushed image that no service needs is deleted after this long.
 pub const IMAGE_UNUSED_MS_MAX: u64 = 24 * 3_600_000;

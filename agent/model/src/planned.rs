@@ -21,6 +21,14 @@ coded! {
         ServiceRemoved = "service_removed" { service: String, tasks: usize, lost: Option<String> },
         /// The tasks will run as another Unix user after a step other than `disco apply`.
         UserChanges = "user_changes" { service: String, when: String, cannot: Option<String> },
+        /// The secrets that come from one Compose file. `by_hand`: those of `changed` that `disco secret set` has set.
+        SecretsChanged = "secrets_changed" {
+            stack: String, added: Vec<String>, changed: Vec<String>, by_hand: Vec<String>, removed: Vec<String>, restarts: Vec<String>
+        },
+        /// Variables whose values come from the shell of `disco`.
+        ShellRead = "shell_read" { variables: Vec<String> },
+        /// A file outside of the project folder.
+        FileRead = "file_read" { path: String },
         FilesHeld = "files_held" { path: String, files: String },
         /// What `disco apply` makes this image from has changed since it was sent.
         SourceChanged = "source_changed" { image: String },
@@ -48,7 +56,9 @@ impl PlannedChange {
         match self {
             ServiceRemoved { .. } | PortClosed { .. } | DiskLimitChanged { to_gib: 0, .. } => '-',
             ServiceAdded { .. } | KeyAdded { .. } | PortOpened { .. } | DiskLimitChanged { from_gib: 0, .. } => '+',
-            UserChanges { .. } | Drift { .. } => '!',
+            SecretsChanged { changed, removed, .. } if changed.is_empty() && removed.is_empty() => '+',
+            SecretsChanged { added, changed, .. } if added.is_empty() && changed.is_empty() => '-',
+            UserChanges { .. } | Drift { .. } | ShellRead { .. } | FileRead { .. } => '!',
             _ => '~',
         }
     }
@@ -63,6 +73,9 @@ impl PlannedChange {
             | UserChanges { service, .. } => {
                 format!("service {service}")
             }
+            SecretsChanged { stack, .. } => format!("secrets of {stack}"),
+            ShellRead { .. } => "from the shell".into(),
+            FileRead { .. } => "from outside of the folder".into(),
             FilesHeld { path, .. } => format!("files {path}"),
             SourceChanged { image } => format!("image {image}"),
             KeyAdded { key, .. } | KeyChanged { key, .. } => format!("key {key}"),
@@ -98,7 +111,20 @@ impl PlannedChange {
             UserChanges { when: text, .. }
             | KeyAdded { value: text, .. }
             | VolumeCopiesChanged { options: text, .. }
+            | FileRead { path: text }
             | Drift { what: text } => text.clone(),
+            SecretsChanged { added, changed, by_hand, removed, restarts, .. } => {
+                let lists = [
+                    ("new:", added),
+                    ("another value:", changed),
+                    ("this undoes `disco secret set` of", by_hand),
+                    ("no longer set:", removed),
+                    ("restarts", restarts),
+                ];
+                let lists = lists.iter().filter(|(_, names)| !names.is_empty());
+                lists.map(|(words, names)| format!("{words} {}", names.join(", "))).collect::<Vec<_>>().join("; ")
+            }
+            ShellRead { variables } => variables.join(", "),
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
             SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),

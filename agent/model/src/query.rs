@@ -26,6 +26,7 @@ use super::{
     task::{Orders, TaskNumber, TaskRecord},
     token::{ShownToken, TokenLabels, TokenRecord},
     topic::Topic,
+    version::{Draft, PlanOf, VersionView},
     volume::{GivenUpVolume, VolumeView},
 };
 use alloc::{
@@ -79,11 +80,10 @@ pub enum Request {
     },
     /// A node's report about itself.
     Report(Report),
-    /// What would change in a project if these modules were applied. `modules` maps each path to its source code. With `None`, plans a
-    /// rollback to the previous modules. The leader runs `configure` and records its calls without carrying them out.
+    /// What would change in a project with another version. The leader runs `configure` and records its calls without carrying them out.
     Plan {
         project: Project,
-        modules: Option<BTreeMap<String, String>>,
+        of: PlanOf,
     },
     /// Evaluates an expression against the live cluster, on the leader, as a project's script.
     Eval {
@@ -147,12 +147,15 @@ pub enum Op {
     UpgradeFinish,
     /// Sets a secret. The leader encrypts the value.
     SecretSet { project: Project, name: String, value: SecretValue },
+    /// Stores a version. The leader encrypts its secrets.
+    Apply { project: Project, draft: Box<Draft> },
 }
 
 impl Op {
     pub fn topic(&self) -> Topic {
         match self {
             Op::Command(command) => command.topic(),
+            Op::Apply { project, .. } => Topic::Modules(project.clone()),
             Op::TokenCreate { .. } | Op::NodeRemove(_) | Op::NodeDrain { .. } | Op::NodePrefer { .. } => Topic::Cluster,
             Op::CaRotate(_) | Op::UpgradeFinish | Op::SecretSet { .. } => Topic::Cluster,
         }
@@ -193,6 +196,8 @@ pub enum Query {
     ProjectStatus(Project),
     /// The secrets of a project, without their values.
     Secrets(Project),
+    /// The stored versions of a project, oldest first.
+    History(Project),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -234,21 +239,7 @@ pub enum Answer {
         members: Vec<Peer>,
         log: LogFacts,
     },
-    /// What applying the modules in `Request::Plan` would change, and the script's error if there is one.
-    Planned {
-        changes: Vec<PlannedChange>,
-        users: Vec<UserChange>,
-        error: String,
-        /// See `Declaration::local_images`.
-        local_images: Vec<String>,
-        /// See `ScriptReport::builds`.
-        builds: BTreeMap<String, String>,
-        /// See `Declaration::missing_files`.
-        local_files: Vec<WantedFiles>,
-        /// The ports that the services of all projects need open after the change.
-        open_ports: BTreeSet<OpenPort>,
-        disks: WantedDisks,
-    },
+    Planned(Box<Plan>),
     /// The printed value of an expression, or the script's error.
     Evaluated {
         value: String,
@@ -281,6 +272,25 @@ impl From<Reason> for Answer {
     fn from(reason: Reason) -> Answer {
         Answer::Refused { code: reason.refusal_code(), why: alloc::format!("{reason}"), reason: Some(Box::new(reason)) }
     }
+}
+
+/// What applying the version in `Request::Plan` would change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    pub changes: Vec<PlannedChange>,
+    pub users: Vec<UserChange>,
+    /// Why the script has failed, or why the cluster would refuse what it declares.
+    pub error: String,
+    pub warnings: Vec<String>,
+    /// See `Declaration::local_images`.
+    pub local_images: Vec<String>,
+    /// See `Declaration::missing_files`.
+    pub local_files: Vec<WantedFiles>,
+    /// The ports that the services of all projects need open after the change.
+    pub open_ports: BTreeSet<OpenPort>,
+    pub disks: WantedDisks,
+    /// The images for `Draft::images`. `None`: the upgrade is not finished, so the cluster takes no `Op::Apply`.
+    pub images: Option<BTreeMap<String, Digest>>,
 }
 
 /// Where a node can get an image without a registry.
@@ -359,6 +369,7 @@ pub enum View {
     /// `None`: the cluster keeps no list of administrators yet, because its upgrade is not finished.
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
+    History(Vec<VersionView>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -46,6 +46,7 @@ coded! {
         NoNode = "no_node" { node: String },
         NoInstance = "no_instance" { instance: String },
         NoService = "no_service" { service: String },
+        NoVersion = "no_version" { version: u32 },
         NoEarlierVersion = "no_earlier_version" { service: String },
         NoLink = "no_link" { service: String, link: String },
         NoProject = "no_project" { project: String },
@@ -78,9 +79,13 @@ impl Reason {
     /// One of the [`CODES`].
     pub fn refusal_code(&self) -> &'static str {
         match self {
-            NoNode { .. } | NoInstance { .. } | NoService { .. } | NoEarlierVersion { .. } | NoLink { .. } | NoProject { .. } => {
-                "not_found"
-            }
+            NoNode { .. }
+            | NoInstance { .. }
+            | NoService { .. }
+            | NoEarlierVersion { .. }
+            | NoLink { .. }
+            | NoProject { .. }
+            | NoVersion { .. } => "not_found",
             NoVolume { .. } | NoGivenUpVolume { .. } | NoToken { .. } | NoAdmin { .. } => "not_found",
             VolumeExists { .. } => "taken",
             VolumeInUse { .. } => "in_use",
@@ -99,6 +104,7 @@ impl fmt::Display for Reason {
             NoNode { node } => write!(f, "no node `{node}`"),
             NoInstance { instance } => write!(f, "no instance `{instance}`"),
             NoService { service } => write!(f, "no service `{service}`"),
+            NoVersion { version } => write!(f, "there is no version {version}; `disco history` lists those that the cluster has"),
             NoEarlierVersion { service } => write!(f, "service `{service}` has no earlier version to go back to"),
             NoLink { service, link } => write!(f, "service `{service}` has no link `{link}`"),
             NoProject { project } => write!(f, "there is no project `{project}`"),

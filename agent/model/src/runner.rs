@@ -8,7 +8,7 @@ use crate::{
     container::ImageConfig,
     digest::Digest,
     ids::{ClusterId, NodeId},
-    limits::{NODE_LAYERS_MAX, SECRETS_BYTES_MAX, SERVICE_SPEC_BYTES_MAX},
+    limits::LARGE_MESSAGE_BYTES_MAX,
     secret::TaskSecrets,
     task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
@@ -22,8 +22,8 @@ pub const SOCKET: &str = "runner.sock";
 pub const RUNNER_PID: &str = "runner.pid";
 /// The folder of the volumes, in the runner's folder.
 pub const VOLUMES: &str = "volumes";
-/// The largest messages contain a service's declaration and its secrets, or the digests of all layers that a node keeps.
-pub const MESSAGE_BYTES_MAX: usize = 4 * SERVICE_SPEC_BYTES_MAX + SECRETS_BYTES_MAX + 40 * NODE_LAYERS_MAX;
+/// The largest messages contain a part of the node's orders: a task with its secrets, or the public names with their certificates.
+pub const MESSAGE_BYTES_MAX: usize = LARGE_MESSAGE_BYTES_MAX;
 
 /// The facts about the node that each task gets in its environment.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -1,7 +1,8 @@
 //! What the cluster stores about a script: its modules, what it declared and what it registered.
 
 use super::{
-    backup::Backups, digest::Digest, local_volumes::LocalVolumes, project::Project, service::ServiceSpec, settings::SettingsChange,
+    backup::Backups, digest::Digest, local_volumes::LocalVolumes, project::Project, rights::Rights, service::ServiceSpec,
+    settings::SettingsChange, version::SealedSecrets,
 };
 use alloc::{
     boxed::Box,
@@ -11,7 +12,7 @@ use alloc::{
 };
 use minicbor::{Decode, Encode};
 
-/// The modules of a project's folder, as `disco apply` or the bootstrap sent them.
+/// A stored version of a project (see `version`). Before kind 8 it has only the modules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ModuleSet {
     /// Log index of the command that contained these modules.
@@ -22,12 +23,30 @@ pub struct ModuleSet {
     /// The source of each module, by its path inside the folder. The entry point is `cluster.js`.
     #[n(2)]
     pub files: BTreeMap<String, String>,
+    /// The number that people see: 1, 2, 3. It stays if the same version is applied again. See [`ScriptRecord::numbered`].
+    #[n(3)]
+    pub number: Option<u32>,
+    /// The number of the version that was in force when this one came.
+    #[n(4)]
+    pub previous: Option<u32>,
+    /// Set when its declaration first takes effect.
+    #[n(5)]
+    pub was_in_force: Option<bool>,
+    /// `None`: an earlier release has applied it, and has set the secrets one by one.
+    #[n(6)]
+    pub secrets: Option<SealedSecrets>,
+    /// The images of its services, by their names in the cluster. A name that is missing here is looked up anew.
+    #[n(7)]
+    pub images: Option<BTreeMap<String, Digest>>,
+    /// `None`: whoever applied it may do everything.
+    #[n(8)]
+    pub rights: Option<Rights>,
 }
 
 /// The replicated record of one project's script.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ScriptRecord {
-    /// Newest last, at most `limits::MODULE_SETS_KEPT`.
+    /// Newest last, at most `limits::VERSIONS_KEPT`.
     #[n(0)]
     pub sets: VecDeque<ModuleSet>,
     /// The version of the active modules; 0: none.
@@ -57,6 +76,15 @@ pub struct ScriptRecord {
     /// declaring what they declared there, so that an upgrade changes no service.
     #[n(9)]
     pub local_volumes: Option<LocalVolumes>,
+    /// Set if a rollback has chosen `version` (kind 8).
+    #[n(10)]
+    pub is_return: Option<bool>,
+    /// The volumes of each stack that has secrets (kind 8). Its secrets stay as long as one of them has data.
+    #[n(11)]
+    pub stack_volumes: Option<BTreeMap<String, BTreeSet<String>>>,
+    /// The `ModuleSet::number` of the version whose declaration the services follow (kind 8).
+    #[n(12)]
+    pub number_in_force: Option<u32>,
 }
 
 impl ScriptRecord {
@@ -64,10 +92,29 @@ impl ScriptRecord {
         self.sets.iter().find(|s| s.version == self.version)
     }
 
-    /// The modules that a rollback returns to.
+    /// The version whose declaration the services follow.
+    pub fn in_force(&self) -> Option<&ModuleSet> {
+        self.sets.iter().find(|set| if set.number.is_some() { set.number == self.number_in_force } else { set.version == self.applied })
+    }
+
+    /// The versions with their numbers. Those of earlier releases are counted from 1, and get these numbers with the next apply.
+    pub fn numbered(&self) -> impl Iterator<Item = (u32, &ModuleSet)> {
+        (1..).zip(&self.sets).map(|(place, set)| (set.number.unwrap_or(place), set))
+    }
+
+    pub fn with_number(&self, number: u32) -> Option<&ModuleSet> {
+        self.numbered().find(|(known, _)| *known == number).map(|(_, set)| set)
+    }
+
+    /// The number of the version that a rollback from `set` returns to.
+    pub fn previous_of(&self, set: &ModuleSet) -> Option<u32> {
+        let earlier = || self.numbered().take_while(|(_, other)| other.version != set.version).last().map(|(number, _)| number);
+        if set.number.is_some() { set.previous } else { earlier() }
+    }
+
+    /// The version that a rollback returns to.
     pub fn before(&self) -> Option<&ModuleSet> {
-        let at = self.sets.iter().position(|set| set.version == self.version)?;
-        self.sets.get(at.checked_sub(1)?)
+        self.with_number(self.previous_of(self.current()?)?)
     }
 }
 
@@ -170,6 +217,8 @@ pub struct KnownImages {
     pub by_name: BTreeMap<String, Digest>,
     /// True if these modules were applied before. The image names must then resolve to the same images as before.
     pub stay: bool,
+    /// See `ModuleSet::images`.
+    pub pinned: BTreeMap<String, Digest>,
     /// The images that users have pushed, by their full names. No registry is asked for them.
     pub pushed: BTreeMap<String, Digest>,
     /// The `VOLUME`s of the images that the project's services run, by the images' names.
@@ -204,6 +253,8 @@ pub struct ScriptReport {
     pub registrations: Vec<Registration>,
     /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire again after this call.
     pub stopped: Vec<u32>,
+    /// What looks like a mistake in the script, for `disco plan`.
+    pub warnings: Vec<String>,
     /// JSON (or, for `eval`, a printed form).
     pub value: String,
 }

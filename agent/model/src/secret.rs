@@ -40,6 +40,13 @@ impl SecretName {
     }
 }
 
+impl ServiceSpec {
+    /// The secrets with the password and the certificate of its public names. Its tasks do not get them.
+    pub fn secrets_for_visitors(&self) -> impl Iterator<Item = &str> {
+        self.public.iter().flat_map(|public| [&public.password, &public.certificate]).flatten().map(String::as_str)
+    }
+}
+
 /// Whether a secret may have this name. Only characters that need no quotes in a shell are allowed.
 pub fn is_secret_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);

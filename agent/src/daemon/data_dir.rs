@@ -23,8 +23,8 @@ use std::{
 };
 
 /// The size limit for all files except the store. The largest of these files is `assignment`, which holds the node's orders from the leader
-/// (`limits::ORDERS_BYTES_MAX`).
-const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// (`limits::LARGE_MESSAGE_BYTES_MAX`).
+const FILE_BYTES_MAX: u64 = 2 * disco_model::limits::LARGE_MESSAGE_BYTES_MAX as u64;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DataDirError {

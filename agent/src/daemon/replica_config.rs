@@ -53,6 +53,7 @@ pub(crate) fn replica_config(
             _ => Some(CertificateAuthority::lets_encrypt()),
         },
         clients_max: limits::CLIENTS_MAX,
+        piece_bytes: limits::PIECE_BYTES,
         timings: timings(config),
         build: program.build,
         on_trial: program.store.trial().map(|trial| trial.before_knows),

@@ -10,6 +10,6 @@ pub mod local_files;
 pub mod local_images;
 pub mod ready;
 pub mod rollout;
-pub mod stack_secrets;
 pub mod status_watch;
+pub mod version;
 pub mod watcher;

@@ -1,8 +1,8 @@
 //! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are running.
 
-use super::{held_files, plan, session::ClusterSession};
+use super::{held_files, history, plan, session::ClusterSession};
 use crate::{
-    cluster::{local_files::LocalFiles, local_images::send_changed, rollout, stack_secrets::set_secrets},
+    cluster::{local_files::LocalFiles, local_images::send_changed, rollout, version},
     folder::modules::Modules,
     provider,
     render::{json, plan as difference},
@@ -26,20 +26,24 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
     if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned).await? || !files.is_empty() {
         planned = plan::ask(&mut session.client, &project, &modules).await?;
     }
-    let changes = planned.changes;
+    let changes = std::mem::take(&mut planned.changes);
+    plan::warn(session.out, &planned);
     modules.check_protections(session.out, |service| !plan::is_added(&changes, service))?;
     let ports = planned.open_ports.as_ref();
     let role = provider::disk_change_or_warning(&session.context, session.out, planned.disks);
     let shown = [&changes[..], &provider::port_changes_or_warning(&session.context, session.out, ports), role.as_slice()].concat();
     let drift = provider::drift_or_warning(&session.context, session.out);
     drift.iter().for_each(|line| session.out.say(format!("drift: {line}")));
-    if !modules.secrets.is_empty() {
+    plan::say_reads(session.out, &modules);
+    // An earlier release does not compare secrets.
+    let has_unseen_secrets = !planned.knows_versions && !modules.secrets.is_empty();
+    if has_unseen_secrets {
         let names = modules.secrets.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
         session.out.say(format!("this sets the secrets of the Compose files: {names}; a service restarts if one of its secrets changes"));
     }
     if shown.is_empty() {
         session.out.say("nothing to change; loading the script again");
-        if !modules.secrets.is_empty() && !ask(session.out, yes, "Set these secrets?").await? {
+        if has_unseen_secrets && !ask(session.out, yes, "Set these secrets?").await? {
             return Err(Failure::negative("nothing was applied"));
         }
     } else {
@@ -54,18 +58,16 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
         provider::permit_disks(&session.context, session.out, disks);
     }
     files.send(&mut session.client, session.out, &project).await?;
-    set_secrets(&mut session.client, &project, &modules).await?;
-    let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
-    let reply = session.client.change(&project, put).await.map_err(|e| e.failure(CANNOT))?;
+    let index = version::send(&mut session.client, &project, &modules, &planned).await.map_err(|e| e.failure(CANNOT))?;
     session.note_pushed(&modules);
-    let document = serde_json::json!({ "index": reply.index, "changes": shown.iter().map(json::planned).collect::<Vec<_>>() });
+    let document = serde_json::json!({ "index": index, "changes": shown.iter().map(json::planned).collect::<Vec<_>>() });
     if !wait {
         provider::change_ports(&session.context, session.out, ports);
         provider::repair_or_warning(&session.context, session.out);
         return done(&session, &document, &format!("sent {} to the cluster", modules.summary()));
     }
     let progress = Progress::new(session.out);
-    let status = rollout::until_loaded(&mut session.client, &project, reply.index).await?;
+    let status = rollout::until_loaded(&mut session.client, &project, index).await?;
     session.remember(&status).await;
     progress.line(format!("loaded {}", modules.summary()));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
@@ -81,7 +83,8 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
     if let Some(failure) = rolled.as_ref().err().filter(|_| !held.is_empty()) {
         session.out.say(format!("warning: {}", failure.in_one_line()));
     }
-    let status = if held.is_empty() { rolled? } else { held_files::settle(&mut session, &project, &mut modules, held, overwrite).await? };
+    let status =
+        if held.is_empty() { rolled? } else { held_files::settle(&mut session, &project, &mut modules, &planned, held, overwrite).await? };
     let names = unfinished(&project, &status);
     if !names.is_empty() {
         let names = names.join(", ");
@@ -115,17 +118,24 @@ fn unfinished(project: &Project, status: &v1::Status) -> Vec<String> {
     own.filter(|service| service.roll != "done").map(|service| service.name.clone()).collect()
 }
 
-/// `disco apply --rollback`: makes the cluster use the previous modules again.
-pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Result<Exit, Failure> {
+/// `disco apply --rollback`: brings back the version with this number, or else the one that was in force before the present one.
+pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: bool, wait: bool) -> Result<Exit, Failure> {
     let what = "cannot return to the previous modules";
     let project = session.project()?;
     let before = rollout::script_of(&session.client.status(false).await.map_err(|e| e.failure(what))?, &project).version;
     if before == 0 {
         return Err(Failure::negative(what).because(format!("no modules were ever applied to project `{project}`")));
     }
-    let asked = v1::PlanRequest { rollback: true, project: project.name().to_owned(), ..Default::default() };
+    let asked = v1::PlanRequest { rollback: true, version: number, project: project.name().to_owned(), ..Default::default() };
     let mut reply = session.client.plan(asked).await.map_err(|e| e.failure(what).into_no())?;
     reply.changes.retain(|change| change.sign != plan::LATER);
+    // The write names the version, so that an apply in the meantime does not change where it leads.
+    let number = match number {
+        Some(_) if !reply.knows_versions => return Err(Failure::negative(what).because(history::TOO_OLD)),
+        None if reply.knows_versions => history::previous(&history::read(&mut session.client, &project, false).await?),
+        number => number,
+    };
+    plan::warn(session.out, &reply);
     let role = provider::disk_change_or_warning(&session.context, session.out, reply.disks.filter(|_| reply.error.is_empty()));
     if reply.error.is_empty() {
         reply.changes.extend(role.clone());
@@ -139,14 +149,16 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
         // plan.
         session.out.say(format!("warning: cannot find out what would change: {}", crate::terminal::text::plain(&reply.error)));
     }
-    let question = format!("Return to the modules from before version {}?", before);
+    let question =
+        number.map_or(format!("Return to the modules from before version {before}?"), |number| format!("Return to version {number}?"));
+    let words = number.map_or("the previous modules are in force again".to_owned(), |number| format!("version {number} is in force again"));
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
     }
     if let Some(disks) = role.and(reply.disks) {
         provider::permit_disks(&session.context, session.out, disks);
     }
-    let back = Change::ModulesRollback(v1::ModulesRollback {});
+    let back = number.map_or(Change::ModulesRollback(v1::ModulesRollback {}), |version| Change::ReturnTo(v1::ReturnTo { version }));
     let written = session.client.change(&project, back).await.map_err(|e| e.failure(what))?;
     let document = serde_json::json!({ "index": written.index, "changes": reply.changes.iter().map(json::planned).collect::<Vec<_>>() });
     if !wait {
@@ -154,17 +166,17 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
         if reply.error.is_empty() {
             provider::change_ports(&session.context, session.out, reply.open_ports.as_ref());
         }
-        return done(&session, &document, "the previous modules are in force again");
+        return done(&session, &document, &words);
     }
     let progress = Progress::new(session.out);
     let version = rollout::script_of(&session.client.status(false).await.map_err(|e| e.failure(what))?, &project).version;
     let status = rollout::until_loaded(&mut session.client, &project, version).await?;
-    progress.line(format!("loaded version {version} again"));
+    progress.line(format!("loaded version {} again", number.map_or(version, u64::from)));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
     let names: Vec<String> = status.services.into_iter().map(|s| s.name).filter(|name| project.owns(name)).collect();
     let status = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
     held_files::of(&project, &status).iter().for_each(|held| session.out.say(format!("warning: {}", held_files::describe(held))));
-    done(&session, &document, "the previous modules are in force again")
+    done(&session, &document, &words)
 }
 
 fn done(session: &ClusterSession, document: &serde_json::Value, words: &str) -> Result<Exit, Failure> {

@@ -4,13 +4,13 @@
 
 use super::session::ClusterSession;
 use crate::{
-    cluster::rollout,
+    cluster::{rollout, version},
     folder::modules::Modules,
     terminal::{message::Failure, progress::Progress, prompt::ask, text::plain},
 };
 use disco_model::{container::Agreement, project::Project};
 use disco_pki::random_bytes;
-use proto::v1::{self, project_write::Change};
+use proto::v1;
 use std::io::{self, IsTerminal as _};
 
 /// What the project's services lack.
@@ -35,6 +35,7 @@ pub async fn settle(
     session: &mut ClusterSession,
     project: &Project,
     modules: &mut Modules,
+    planned: &v1::PlanReply,
     held: Vec<v1::HeldFiles>,
     overwrite: bool,
 ) -> Result<v1::Status, Failure> {
@@ -54,9 +55,8 @@ pub async fn settle(
     let volumes = session.client.status(false).await.map_err(|e| e.failure("cannot replace the files"))?.volumes;
     let newest_volume = volumes.iter().map(|volume| volume.number).max().unwrap_or(0);
     modules.overwrite(agreed, Agreement { id: u64::from_le_bytes(random_bytes()), newest_volume });
-    let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
-    let reply = session.client.change(project, put).await.map_err(|e| e.failure("cannot replace the files"))?;
-    let status = rollout::until_loaded(&mut session.client, project, reply.index).await?;
+    let index = version::send(&mut session.client, project, modules, planned).await.map_err(|e| e.failure("cannot replace the files"))?;
+    let status = rollout::until_loaded(&mut session.client, project, index).await?;
     let changed = status.services.into_iter().filter(|service| project.owns(&service.name) && service.roll == "going");
     let (names, progress) = (changed.map(|service| service.name).collect::<Vec<_>>(), Progress::new(session.out));
     let status = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;

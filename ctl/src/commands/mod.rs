@@ -17,6 +17,7 @@ pub mod exec;
 pub mod forward;
 mod health;
 mod held_files;
+pub mod history;
 pub mod image;
 mod import;
 pub mod init;
@@ -77,8 +78,9 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Node(command) => node::run(session()?, command).await,
         // Exit code 2 of `disco plan` means "there are changes", so its errors exit with 1.
         Command::Plan => plan::before_or_after(&global, out, spawner).await.map_err(Failure::into_no),
-        Command::Apply { yes, rollback: true, wait, .. } => apply::rollback(session()?, yes, wait).await,
-        Command::Apply { yes, rollback: false, wait, overwrite } => apply::run(session()?, yes, wait, overwrite).await,
+        Command::Apply { yes, rollback: true, version, wait, .. } => apply::rollback(session()?, version, yes, wait).await,
+        Command::History { stale } => history::run(session()?, stale).await,
+        Command::Apply { yes, rollback: false, wait, overwrite, .. } => apply::run(session()?, yes, wait, overwrite).await,
         Command::Image(command) => image::run(session()?, command).await,
         Command::Volume(command) => volume::run(session()?, command).await,
         Command::Project(command) => project::run(session()?, command).await,

@@ -14,7 +14,7 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::project::Project;
+use disco_model::{planned::PlannedChange, project::Project};
 use proto::{Spawner, v1};
 
 /// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as a change of a service's Unix user.
@@ -40,6 +40,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     modules.check_protections(session.out, |service| !is_added(&reply.changes, service))?;
     let sources = local_images::changed(&mut session.client, &session.context, session.out, &project, &modules, &reply).await;
     reply.changes.extend(sources.map_err(Failure::into_no)?);
+    warn(session.out, &reply);
     let v1::PlanReply { changes: all, open_ports, disks, .. } = reply;
     let (later, mut changes): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| change.sign == LATER);
     changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));
@@ -47,9 +48,10 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let drift = provider::drift_or_warning(&session.context, session.out);
     if session.out.json {
         let drift = drift.iter().map(|line| json::drift(line));
-        session.out.document(&changes.iter().chain(&later).map(json::planned).chain(drift).collect())?;
+        session.out.document(&changes.iter().chain(&later).chain(&reads(&modules)).map(json::planned).chain(drift).collect())?;
     } else {
         session.out.data(difference::lines(&changes, session.out.paint))?;
+        say_reads(session.out, &modules);
         later.iter().for_each(|change| session.out.say(format!("later: {} {}", plain(&change.subject), plain(&change.detail))));
         drift.iter().for_each(|line| session.out.say(format!("drift: {line}")));
     }
@@ -85,6 +87,22 @@ async fn ask_for_all(client: &mut Client, project: &Project, modules: &Modules) 
     // An earlier release does not know the options into which Compose files are turned.
     let is_older = modules.has_stacks && !reply.knows_compose;
     Err(failure.hint(if is_older { "Compose files need the cluster on this release: run `disco upgrade`" } else { "nothing was changed" }))
+}
+
+pub fn warn(out: Out, planned: &v1::PlanReply) {
+    planned.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+}
+
+/// What the modules take from outside of the project folder.
+fn reads(modules: &Modules) -> Vec<v1::PlannedChange> {
+    let variables: Vec<String> = modules.shell_variables.iter().cloned().collect();
+    let shell = (!variables.is_empty()).then_some(PlannedChange::ShellRead { variables });
+    let files = modules.outside_files.iter().map(|path| PlannedChange::FileRead { path: path.display().to_string() });
+    shell.into_iter().chain(files).map(|read| proto::wire::to_proto::planned(&read)).collect()
+}
+
+pub fn say_reads(out: Out, modules: &Modules) {
+    reads(modules).iter().for_each(|read| out.say(format!("{}: {}", read.subject, plain(&read.detail))));
 }
 
 /// Whether the plan adds this service.

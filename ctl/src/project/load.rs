@@ -5,13 +5,13 @@
 //! cluster has none yet, or if they have changed since this folder last sent them.
 
 use crate::{
-    cluster::{client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, stack_secrets::set_secrets},
+    cluster::{client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, version},
     folder::{modules, modules::Modules},
     project::{Project as Folder, disks, ports},
-    terminal::message::Failure,
+    terminal::{message::Failure, text::plain},
 };
 use disco_model::project::Project;
-use proto::v1::{self, project_write::Change};
+use proto::v1;
 
 const STEP: &str = "load cluster.js";
 
@@ -41,12 +41,11 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     loaded.map_err(|failure| failure.hint("the cluster keeps running; correct cluster.js and run `disco apply`"))
 }
 
-/// Sends the local images and files that the script refers to. Adds the list of these files to `modules`. Returns the disks that the script
-/// declares.
+/// Sends the local images and files that the script refers to. Adds the list of these files to `modules`. Returns the plan.
 ///
 /// # Errors
 /// The script fails, or an image or a file is missing or refused.
-pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<Option<v1::WantedDisks>, Failure> {
+pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<v1::PlanReply, Failure> {
     let (context, out) = (folder.context.clone(), folder.out);
     let client = folder.cluster_client()?;
     let cannot = |error: CallError| error.failure("the cluster cannot run cluster.js");
@@ -58,7 +57,12 @@ pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Mo
     if !is_complete {
         planned = client.plan(modules.request(project)).await.map_err(cannot)?;
     }
-    Ok(planned.disks.filter(|wanted| planned.error.is_empty() && wanted.largest_gib > 0))
+    Ok(planned)
+}
+
+/// The disks that a script declares, if any.
+fn wanted_disks(planned: &v1::PlanReply) -> Option<v1::WantedDisks> {
+    planned.disks.filter(|wanted| planned.error.is_empty() && wanted.largest_gib > 0)
 }
 
 /// Whether any project has sent modules to the cluster.
@@ -70,17 +74,18 @@ async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_firs
     let mut modules = modules.clone();
     let status = folder.cluster_client()?.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
     modules.check_protections(folder.out, |name| status.services.iter().any(|service| service.name == project.full_name(name)))?;
-    if let Some(wanted) = send_local(folder, project, &mut modules).await? {
+    let planned = send_local(folder, project, &mut modules).await?;
+    planned.warnings.iter().for_each(|warning| folder.progress.line(format!("warning: {}", plain(warning))));
+    if let Some(wanted) = wanted_disks(&planned) {
         // The leader names the size of the disks, and a bootstrap shows no plan. So the nodes' role changes only for the cluster's first
         // modules: until then, the leader has run only the scripts of this folder.
         let permit_or_check = if is_first { disks::permit } else { disks::check };
         permit_or_check(folder.kind(), &folder.context, wanted, |line| folder.progress.line(line));
     }
-    set_secrets(folder.cluster_client()?, project, &modules).await?;
-    let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
-    let reply = folder.cluster_client()?.change(project, put).await.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;
+    let sent = version::send(folder.cluster_client()?, project, &modules, &planned).await;
+    let index = sent.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;
     folder.context.write_pushed(&modules.digest())?;
-    Ok(reply.index)
+    Ok(index)
 }
 
 /// If `new` is true, the modules were just sent, and a service that does not run is an error. Otherwise `disco` only prints a line about

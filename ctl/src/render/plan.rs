@@ -27,9 +27,16 @@ pub fn summary(changes: &[v1::PlannedChange]) -> String {
     format!("{} to add, {} to change, {} to remove", count("+"), count("~"), count("-"))
 }
 
-/// The names of the services that are new or changed.
+/// The names of the services that are new or changed, or that restart with another secret.
 pub fn services(changes: &[v1::PlannedChange]) -> Vec<String> {
-    changes.iter().filter_map(service).collect()
+    let mut names: Vec<String> = changes.iter().filter_map(service).collect();
+    for change in changes.iter().filter_map(|change| PlannedChange::read(&change.coded.as_ref()?.into())) {
+        if let PlannedChange::SecretsChanged { mut restarts, .. } = change {
+            restarts.retain(|name| !names.contains(name));
+            names.extend(restarts);
+        }
+    }
+    names
 }
 
 /// The service that this line adds or changes.

@@ -1,13 +1,14 @@
 //! Converts project-related messages between protobuf and `model`.
 
-use super::refusal::invalid;
+use super::refusal::{invalid, refuse};
 use crate::v1;
 use disco_model::{
     change::LinkTarget,
     command::{Command, ProjectChange},
     project::Project,
-    query::{Op, ProjectView, Query, SecretView},
+    query::{Op, ProjectView, Query, Request, SecretView},
     secret::SecretValue,
+    version::{Draft, PlanOf, StackSecret, VersionView},
 };
 use tonic::Status;
 
@@ -27,6 +28,8 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         Wire::KvDelete(delete) => ProjectChange::KvDelete(delete.key),
         Wire::ModulesPut(put) => ProjectChange::ModulesPut(put.files.into_iter().collect()),
         Wire::ModulesRollback(v1::ModulesRollback {}) => ProjectChange::ModulesRollback,
+        Wire::Apply(apply) => return Ok(Op::Apply { project, draft: Box::new(draft(apply)?) }),
+        Wire::ReturnTo(to) => ProjectChange::ReturnTo(to.version),
         Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
         Wire::SecretSet(set) => return Ok(Op::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
         Wire::SecretRemove(remove) => ProjectChange::SecretRemove(remove.name),
@@ -35,6 +38,24 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         }
     };
     Ok(Op::Command(Command::Project { project, change }))
+}
+
+fn draft(v1::Apply { files, secrets, images }: v1::Apply) -> Result<Draft, Status> {
+    let secret = |v1::StackSecret { name, stack, value }| (name, StackSecret { stack, value: SecretValue::new(value) });
+    let image = |(name, digest): (String, String)| Ok((name, digest.parse().map_err(|_| invalid("images", &digest))?));
+    let images = images.into_iter().map(image).collect::<Result<_, Status>>()?;
+    Ok(Draft { files: files.into_iter().collect(), secrets: secrets.into_iter().map(secret).collect(), images })
+}
+
+/// # Errors
+/// `invalid`, naming the field.
+pub fn plan(v1::PlanRequest { files, rollback, project, secrets, version }: v1::PlanRequest) -> Result<Request, Status> {
+    let of = match rollback {
+        true if !files.is_empty() => return Err(refuse("invalid", "`rollback` cannot be used together with `files`")),
+        true => PlanOf::Rollback(version),
+        false => PlanOf::Draft(draft(v1::Apply { files, secrets, ..Default::default() })?),
+    };
+    Ok(Request::Plan { project: named(&project)?, of })
 }
 
 fn link(v1::LinkChange { name, target, port }: v1::LinkChange) -> Result<(String, Option<LinkTarget>), Status> {
@@ -51,12 +72,27 @@ pub fn query(read: v1::ProjectRead) -> Result<Query, Status> {
         Wire::KvGet(get) => Query::ProjectKey { project, key: get.key },
         Wire::KvList(list) => Query::ProjectKeys { project, prefix: list.prefix, after: list.after, limit: list.limit },
         Wire::Secrets(v1::SecretList {}) => Query::Secrets(project),
+        Wire::History(v1::HistoryQuery {}) => Query::History(project),
     })
 }
 
 pub fn secrets(secrets: Vec<SecretView>) -> v1::Secrets {
     let info = |SecretView { name, changed_ms, used_by }| v1::SecretInfo { name, changed_ms, used_by };
     v1::Secrets { secrets: secrets.into_iter().map(info).collect() }
+}
+
+pub(super) fn history(versions: Vec<VersionView>) -> v1::History {
+    let version = |VersionView { number, applied_ms, standing, is_current, previous, files, images, secrets }| v1::Version {
+        number,
+        applied_ms,
+        state: standing.as_str().into(),
+        is_current,
+        previous,
+        files,
+        images,
+        secrets,
+    };
+    v1::History { versions: versions.into_iter().map(version).collect() }
 }
 
 pub fn status(view: ProjectView) -> v1::Project {

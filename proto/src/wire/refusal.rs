@@ -95,7 +95,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::Joined(_)
         | Answer::Reported { .. }
         | Answer::Leaderless { .. }
-        | Answer::Planned { .. }
+        | Answer::Planned(_)
         | Answer::Evaluated { .. }
         | Answer::Recover(_)
         | Answer::Backup(_)

@@ -8,7 +8,7 @@ use disco_model::{
     codec,
     container::Image,
     copies::{MoveStep, Repository},
-    disk::{DiskRecord, WantedDisks},
+    disk::DiskRecord,
     event::Event,
     ids::{ClusterId, MemberId, NodeId},
     image::ImageView,
@@ -19,7 +19,7 @@ use disco_model::{
     open_port::OpenPort,
     planned::PlannedChange,
     public::PublicName,
-    query::{Peer, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
+    query::{Peer, Plan, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
     runner::{OldProcess, WhyOld},
     schedule::{Run, Schedule},
     service::{Rollout, single_of},
@@ -60,6 +60,7 @@ pub fn read_reply(index: u64, view: View) -> v1::ReadReply {
         }
         View::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
         View::Admins(admins) => Wire::Admins(admins::listing(admins)),
+        View::History(versions) => Wire::History(projects::history(versions)),
         View::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
         View::Events(events) => Wire::Events(v1::Events { events: events.into_iter().map(event).collect() }),
         View::Member(view) => Wire::Member(v1::Member {
@@ -319,19 +320,17 @@ fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v
     }
 }
 
-pub fn plan_reply(
-    changes: Vec<PlannedChange>,
-    error: String,
-    local_images: Vec<String>,
-    local_files: Vec<WantedFiles>,
-    open: BTreeSet<OpenPort>,
-    disks: WantedDisks,
-) -> v1::PlanReply {
+/// The caller has turned `users` into `changes`.
+pub fn plan_reply(plan: Plan) -> v1::PlanReply {
+    let Plan { changes, users: _, error, warnings, local_images, local_files, open_ports: open, disks, images } = plan;
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
     let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
     v1::PlanReply {
         knows_compose: true,
+        knows_versions: images.is_some(),
+        images: images.into_iter().flatten().map(|(name, digest)| (name, digest.to_string())).collect(),
+        warnings,
         changes: changes.iter().map(planned).collect(),
         error,
         local_images,

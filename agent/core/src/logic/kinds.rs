@@ -51,3 +51,7 @@ pub(crate) const ORDERED_REMOVAL: u32 = 8;
 pub const COMPOSE: u32 = 8;
 /// Refusals and notes of tasks are stored with their codes, and the digest of the state leaves out sentences.
 pub const CODES: u32 = 8;
+/// An apply is one version, with its secrets and images.
+pub(crate) const VERSIONS: u32 = 8;
+/// The limits are those of `limits`, and a command may take several log entries.
+pub(crate) const CAPACITY: u32 = 8;

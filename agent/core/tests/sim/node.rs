@@ -332,6 +332,8 @@ impl Machine {
             authority: Some(Authority::address()),
             on_stop_end_tasks: false,
             clients_max: if forgets { FEW_CLIENTS } else { CLIENTS_MAX },
+            // Most versions and declarations then take two or three entries.
+            piece_bytes: 200,
             timings: Timings {
                 heartbeat_ms: 200,
                 election_min_ms: 1000,

@@ -248,7 +248,7 @@ impl World {
         let to = self.any_host();
         let request = match self.rng.below(2) {
             0 => Request::Eval { project: Project::FIRST, expression: "1 + 1".into() },
-            _ => Request::Plan { project: Project::FIRST, modules: Some(self.write_modules(true, &Project::FIRST)) },
+            _ => Request::Plan { project: Project::FIRST, of: self.write_modules(true, &Project::FIRST).into() },
         };
         self.counts.add(Count::ScriptAsked);
         self.call(Caller::Onlooker, to, Principal::Admin, Rc::new(Body::Ask(request)), 8_000);
@@ -260,7 +260,7 @@ impl World {
                 assert!(!error.is_empty() || value == "1 + 1", "violation: `disco eval` returned the wrong value {value}");
                 self.counts.add(Count::ScriptAnswers);
             }
-            Some(Answer::Planned { .. }) => self.counts.add(Count::ScriptAnswers),
+            Some(Answer::Planned(_)) => self.counts.add(Count::ScriptAnswers),
             None | Some(Answer::Busy | Answer::Unavailable { .. } | Answer::AskLeader { .. }) => {}
             Some(other) => panic!("violation: `disco eval` or `disco plan` got {other:?}"),
         }

@@ -34,7 +34,7 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
         backups.disks.extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }
     backups.volumes.retain(|_, backup| *backup != NIGHTLY);
-    backups.check()?;
+    backups.check(disco_model::limits::VOLUMES_MAX)?;
     Ok((backups != Backups::default()).then(|| Box::new(backups)))
 }
 

@@ -3,9 +3,8 @@
 use serde_json::Value;
 
 use super::fields::{Fields, integer, one_of, shown};
+use disco_model::limits::PORTS_PER_SERVICE_MAX;
 use disco_model::service::{PortSpec, ServiceSpec};
-
-const PORTS_MAX: usize = 64;
 
 /// Call this after `env` has been read, because this function also checks `env.PORT`. A service with ports must not set `PORT`, because the
 /// node sets it to the port that it assigns. The exception is a service with an image: it may set `PORT`, because inside a container the
@@ -22,8 +21,8 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
 
 fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, String> {
     let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of ports, not {}", shown(value))) };
-    if items.len() > PORTS_MAX {
-        return Err(format!("`{at}` has {} ports, but at most {PORTS_MAX} are allowed", items.len()));
+    if items.len() > PORTS_PER_SERVICE_MAX {
+        return Err(format!("`{at}` has {} ports, but at most {PORTS_PER_SERVICE_MAX} are allowed", items.len()));
     }
     let ports = items.iter().enumerate().map(|(i, item)| port(&format!("{at}[{i}]"), item)).collect::<Result<Vec<_>, _>>()?;
     for (i, one) in ports.iter().enumerate() {

@@ -3,7 +3,7 @@
 //! The replicated state has the digests of images that users have pushed to the cluster. For all other images, this module asks a registry.
 //! A tag like `nginx:1` can point to a newer image at any time, but only `disco apply` and `disco plan` look for newer images.
 //! A new leader also runs the script's `configure`, and this must not update any service. So a new leader reuses the digests of the last
-//! declaration (`ScriptCall::images`).
+//! declaration (`ScriptCall::images`). A stored version has the digests that its plan showed.
 
 use crate::drivers::{
     images::{Images, Login},
@@ -77,7 +77,7 @@ pub(super) async fn resolve<'a>(
         let name = registries.project.image_name(&image.name);
         let before = known.by_name.get(&name).copied();
         let pushed = || known.pushed.get(&full_name(&name)).copied();
-        let now = match found.get(&name).copied().or(before.filter(|_| known.stay)).or_else(pushed) {
+        let now = match found.get(&name).copied().or(before.filter(|_| known.stay)).or(known.pinned.get(&name).copied()).or_else(pushed) {
             Some(digest) => digest,
             None if owner(&name).is_some() && registries.is_plan => continue,
             None if owner(&name).is_some() => {

@@ -130,7 +130,12 @@ impl Api {
     /// The routes of the three gRPC services and of the program download. The TCP port and `control.sock` have the same routes.
     pub fn routes(self: &Arc<Api>, limits: &ServerLimits) -> Routes {
         let api = self.clone();
+        let doorman = self.clone();
         Routes::new(limits)
+            .versions_from(move |caller| {
+                let request = tonic::Request::from_parts(Default::default(), caller.clone(), ());
+                doorman.authorizer.admin_manager_or_deployer(&request, "apply").is_ok()
+            })
             .disco(Arc::new(disco::DiscoService(self.clone())))
             .join(Arc::new(join::JoinService(self.clone())))
             .peer(Arc::new(peer::PeerService(self.clone())))

@@ -93,13 +93,7 @@ impl Api {
                 Request::Write { id, op }
             }
             Wire::Read(read) => Request::Read { stale: read.stale, query: from_proto::query(read)? },
-            Wire::Plan(plan) if plan.rollback && !plan.files.is_empty() => {
-                return Err(refusal::refuse("invalid", "`rollback` cannot be used together with `files`"));
-            }
-            Wire::Plan(plan) => Request::Plan {
-                project: projects::named(&plan.project)?,
-                modules: (!plan.rollback).then(|| plan.files.into_iter().collect()),
-            },
+            Wire::Plan(plan) => projects::plan(plan)?,
             Wire::Eval(eval) => Request::Eval { project: projects::named(&eval.project)?, expression: eval.expression },
             Wire::AdminIssue(issue) => admins::question(issue)?,
             Wire::Join(v1::JoinForward { request, session }) => {
@@ -137,16 +131,11 @@ impl Api {
         match answer {
             Answer::Written { index, result } => Ok(Reply::Write(to_proto::write_reply(index, result))),
             Answer::Read { index, view } => Ok(Reply::Read(to_proto::read_reply(index, view))),
-            Answer::Planned { mut changes, users, error, local_images, builds, local_files, open_ports, disks } => {
-                for user in users {
-                    changes.push(with_files(user).await);
+            Answer::Planned(mut plan) => {
+                for user in std::mem::take(&mut plan.users) {
+                    plan.changes.push(with_files(user).await);
                 }
-                let reply = to_proto::plan_reply(changes, error, local_images, local_files, open_ports, disks);
-                Ok(Reply::Plan(v1::PlanReply {
-                    builds: builds.into_iter().collect(),
-                    architecture: std::env::consts::ARCH.into(),
-                    ..reply
-                }))
+                Ok(Reply::Plan(to_proto::plan_reply(*plan)))
             }
             Answer::Evaluated { value, error } => Ok(Reply::Eval(v1::EvalReply { value, error })),
             Answer::Joined(admission) => Ok(Reply::Join(self.certify(admission)?)),

@@ -87,10 +87,10 @@ others have changed in the cluster's AWS resources.",
     },
     Spec {
         words: &["apply"],
-        operands: &[],
+        operands: &[may_have("VERSION")],
         flags: &[
             YES,
-            switch("rollback", "return to the modules that were applied before"),
+            switch("rollback", "bring back the version that was in force before, or VERSION of `disco history`"),
             switch("overwrite", "let changed files replace what services have written to them"),
             NO_WAIT,
         ],
@@ -98,13 +98,34 @@ others have changed in the cluster's AWS resources.",
         about: "Shows the plan and asks, then waits until every changed service runs as declared or has failed. The exit status is 1 if a
 service has failed or the script fails; a failed script changes nothing. If you interrupt the wait, the cluster continues.",
         parse: |w| {
+            let version = match w.operand(0) {
+                Some(text) if !w.switch("rollback") => {
+                    return Err(Failure::error(format!("`{text}` needs `--rollback`"))
+                        .hint("`disco apply` takes cluster.js from this folder, or from `--dir`"));
+                }
+                text => text
+                    .map(|text| {
+                        text.parse()
+                            .map_err(|_| Failure::error(format!("`{text}` is no version")).hint("`disco history` lists the versions"))
+                    })
+                    .transpose()?,
+            };
             Ok(Command::Apply {
+                version,
                 yes: w.switch("yes"),
                 rollback: w.switch("rollback"),
                 wait: !w.switch("no-wait"),
                 overwrite: w.switch("overwrite"),
             })
         },
+    },
+    Spec {
+        words: &["history"],
+        operands: &[],
+        flags: &[STALE],
+        summary: "list the versions that were applied",
+        about: "A version has the modules, files, images and Compose secrets of one apply. `disco apply --rollback VERSION` brings it back.",
+        parse: |w| Ok(Command::History { stale: w.switch("stale") }),
     },
 ];
 
@@ -153,9 +174,14 @@ mod tests {
             ("status", Command::Status { watch: false, stale: false }),
             ("status --watch --stale", Command::Status { watch: true, stale: true }),
             ("plan", Command::Plan),
-            ("apply", Command::Apply { yes: false, rollback: false, wait: true, overwrite: false }),
-            ("apply --yes --rollback --no-wait", Command::Apply { yes: true, rollback: true, wait: false, overwrite: false }),
-            ("apply --overwrite", Command::Apply { yes: false, rollback: false, wait: true, overwrite: true }),
+            ("apply", Command::Apply { version: None, yes: false, rollback: false, wait: true, overwrite: false }),
+            (
+                "apply --yes --rollback --no-wait",
+                Command::Apply { version: None, yes: true, rollback: true, wait: false, overwrite: false },
+            ),
+            ("apply --rollback 3", Command::Apply { version: Some(3), yes: false, rollback: true, wait: true, overwrite: false }),
+            ("history", Command::History { stale: false }),
+            ("apply --overwrite", Command::Apply { version: None, yes: false, rollback: false, wait: true, overwrite: true }),
             ("init --image", Command::Init { image: true, provider: "local".into(), compose: None, eject: false }),
             (
                 "init compose.yaml --eject",

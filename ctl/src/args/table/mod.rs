@@ -91,9 +91,14 @@ pub enum Command {
         stale: bool,
     },
     Plan,
+    History {
+        stale: bool,
+    },
     Apply {
         yes: bool,
         rollback: bool,
+        /// The target of the rollback.
+        version: Option<u32>,
         wait: bool,
         overwrite: bool,
     },

@@ -188,11 +188,13 @@ impl Modules {
 
     /// Builds the request that asks what these modules would change in a project.
     pub fn request(&self, project: &Project) -> proto::v1::PlanRequest {
-        proto::v1::PlanRequest { files: self.files(), project: project.name().to_owned(), rollback: false }
-    }
-
-    pub fn files(&self) -> std::collections::HashMap<String, String> {
-        self.texts.clone().into_iter().collect()
+        let secret = |(name, value): (&String, &String)| proto::v1::StackSecret {
+            name: name.clone(),
+            stack: self.secret_owners.get(name).cloned().unwrap_or_default(),
+            value: value.clone().into_bytes(),
+        };
+        let (files, secrets) = (self.texts.clone().into_iter().collect(), self.secrets.iter().map(secret).collect());
+        proto::v1::PlanRequest { files, secrets, project: project.name().to_owned(), ..Default::default() }
     }
 }
 

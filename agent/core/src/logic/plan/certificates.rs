@@ -10,7 +10,7 @@ use disco_model::{
     certificate::{CertificateChange, CertificateProblem, CertificateRecord, IssuedCertificate},
     codec,
     command::Command,
-    limits::{CERTIFICATES_MAX, ORDER_MS_MAX},
+    limits::ORDER_MS_MAX,
     problem::Problem,
     public::is_wildcard,
 };
@@ -91,7 +91,7 @@ fn useless<'a>(input: &PlanInput<'a>) -> impl Iterator<Item = &'a str> {
     // If the state has the maximum number of records, forget the unused certificate that expires first. Otherwise there would be no room
     // for the certificate of a new name.
     let first_to_end = former.iter().min_by_key(|(_, record)| record.issued.as_ref().map_or(0, |issued| issued.until_ms));
-    let dropped = first_to_end.filter(|_| records.count() >= CERTIFICATES_MAX).map(|(name, _)| name.as_str());
+    let dropped = first_to_end.filter(|_| records.count() >= input.state.capacity().certificates).map(|(name, _)| name.as_str());
     let ended = former.into_iter().filter(move |(_, record)| !record.is_worth_keeping(now_ms)).map(|(name, _)| name.as_str());
     ended.filter(move |name| Some(*name) != dropped).chain(dropped)
 }

@@ -1,6 +1,6 @@
 //! Lists what `disco apply` would change, so that the user can check the changes first (`disco plan`).
 
-use super::kept_data::KeptData;
+use super::{borders, kept_data::KeptData};
 use crate::logic::state::State;
 use disco_model::{
     backup::Backups,
@@ -9,7 +9,8 @@ use disco_model::{
     notice,
     planned::PlannedChange,
     project::Project,
-    script::Declaration,
+    script::{Declaration, ModuleSet},
+    secret::SecretName,
     service::{Replicas, ServiceRecord, ServiceSpec, single_of},
     settings::{BelowMin, Settings},
     units::duration,
@@ -23,8 +24,10 @@ const SHOWN_BYTES_MAX: usize = 60;
 type Differences = Vec<(String, String)>;
 
 /// Compares a project's declaration with the state. The cluster's options, the services and the keys are matched by name. The names in
-/// `declaration` must be full names, which include the project's name.
-pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> Vec<PlannedChange> {
+/// `declaration` must be full names, which include the project's name. `set` is the version that declares it, and `is_return` says
+/// whether a rollback has chosen that version.
+pub fn changes(state: &State, project: &Project, declaration: &Declaration, set: &ModuleSet, is_return: bool) -> Vec<PlannedChange> {
+    let secrets = &state.secret_changes(project, set, is_return);
     let mut changes = Vec::new();
     let short = |name: &str| project.short_name(name).into_owned();
     // Invalid settings are skipped here. They are reported when the script is applied.
@@ -40,8 +43,10 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
         unused_volumes(state, project, declaration).filter(|name| !merges.iter().any(|merge| merge.from == *name)).collect();
     for (name, spec) in &declaration.services {
         let empty = empty_volumes(state, project, name, spec, &unused, &merges);
-        let waits = state.missing_secret(name, spec).map(|why| format!("it waits, because {why}"));
-        let (service, notes) = (short(name), || waits.into_iter().chain(empty).chain(kept.notes(name)).collect());
+        let missing = spec.secrets().find(|secret| !secrets.set.contains_key(*secret) && state.secret(project, secret).is_none());
+        let waits = missing.map(|secret| format!("it waits, because {}", SecretName::new(project.clone(), secret).missing()));
+        let gained = || borders::gained(project, state.services.get(name).map(ServiceRecord::spec), spec, set);
+        let (service, notes) = (short(name), || gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name)).collect());
         let Some(known) = state.services.get(name) else {
             changes.push(PlannedChange::ServiceAdded {
                 service,
@@ -64,6 +69,7 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
         let tasks = state.tasks_of(name).filter(|t| t.wanted).count();
         changes.push(PlannedChange::ServiceRemoved { service: short(name), tasks, lost: kept.lost_with(name) });
     }
+    changes.extend(borders::secrets(state, project, declaration, set, secrets));
     for Merge { from, into, below, .. } in &merges {
         changes.push(PlannedChange::VolumeMerged { volume: short(from), into: short(into), below: below.clone() });
     }
@@ -107,7 +113,8 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
 /// The project's volumes that no declared service uses.
 fn unused_volumes<'a>(state: &'a State, project: &Project, declaration: &Declaration) -> impl Iterator<Item = &'a str> {
     let own = state.volumes().map(|(name, _)| name).filter(|name| !name.starts_with('/') && project.owns(name));
-    own.filter(|name| !declaration.services.values().any(|spec| spec.data().any(|used| used == *name)))
+    let used: BTreeSet<&str> = declaration.services.values().flat_map(ServiceSpec::data).collect();
+    own.filter(move |name| !used.contains(name))
 }
 
 /// Warns if the service gets a new, empty volume while an existing volume is no longer used. This often means that the user has changed the

@@ -6,6 +6,7 @@ use disco_model::{command::Command, limits::IMAGE_UNUSED_MS_MAX};
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let is_old = |name: &&str| input.observed.image_unused_since(name).is_some_and(|since| since + IMAGE_UNUSED_MS_MAX <= input.now.mono);
     // The leader updates `image_unused_since` only once a minute, so check the present state, too.
-    let unused = input.state.pushed_images().map(|(name, _)| name).filter(is_old).filter(|name| !input.state.needs_image(name));
+    let needed = std::cell::LazyCell::new(|| input.state.needed_images());
+    let unused = input.state.pushed_images().map(|(name, _)| name).filter(is_old).filter(|name| !needed.contains(*name));
     decisions.extend(unused.map(|name| Decision::Propose(Command::ImageRemove(name.to_owned()))));
 }

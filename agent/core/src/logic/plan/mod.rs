@@ -6,6 +6,7 @@
 mod address;
 mod attachment;
 mod backups;
+mod borders;
 mod certificates;
 mod changes;
 mod copies;
@@ -42,6 +43,7 @@ mod volumes;
 pub(crate) use address::provider_view;
 pub use backups::notes as copies_notes;
 pub(crate) use backups::period_begin;
+pub(crate) use borders::{dead_links, not_restored};
 pub(crate) use certificates::order_failed;
 pub use certificates::{CertificateStep, renewal_ms};
 pub use changes::changes;

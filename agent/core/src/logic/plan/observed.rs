@@ -420,7 +420,8 @@ impl Observed {
         }
         self.images_looked_at = Some(now);
         let before = std::mem::take(&mut self.unused_images);
-        for (name, image) in state.pushed_images().filter(|(name, _)| !state.needs_image(name)) {
+        let needed = state.needed_images();
+        for (name, image) in state.pushed_images().filter(|(name, _)| !needed.contains(*name)) {
             let same = before.get(name).filter(|(pushed, _)| *pushed == image.pushed_ms);
             self.unused_images.insert(name.to_owned(), *same.unwrap_or(&(image.pushed_ms, now)));
         }

@@ -3,10 +3,10 @@
 //! Running tasks are never moved for a better balance. If no node is suitable, the error message contains the reason. The filters run one
 //! after the other, and the filter that excludes the last remaining node determines the reason.
 
-use crate::logic::state::{State, has_labels, too_many_volumes};
+use crate::logic::state::{State, has_labels};
 use disco_model::{
     ids::NodeId,
-    limits::{ORDERS_BYTES_MAX, TASKS_PER_NODE_MAX, VOLUMES_MAX},
+    limits::TASKS_PER_NODE_MAX,
     node::NodeRecord,
     service::{Reserve, ServiceSpec},
     task::{TaskRecord, TaskState},
@@ -197,8 +197,8 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             return Err("no node takes tasks".into());
         }
-        if self.volumes.len() + spec.data().filter(|name| !self.volumes.contains_key(name)).count() > VOLUMES_MAX {
-            return Err(too_many_volumes());
+        if self.volumes.len() + spec.data().filter(|name| !self.volumes.contains_key(name)).count() > self.state.capacity().volumes {
+            return Err(self.state.too_many_volumes());
         }
         fit.retain(|s| !self.is_in_use(s, service, spec));
         if fit.is_empty() {
@@ -219,11 +219,11 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             return Err(format!("each node has {TASKS_PER_NODE_MAX} tasks already"));
         }
-        fit.retain(|s| s.orders_bytes + spec.weight() <= ORDERS_BYTES_MAX);
+        fit.retain(|s| s.orders_bytes + spec.weight() <= self.state.capacity().orders_bytes);
         if fit.is_empty() {
             return Err(format!(
                 "on each node, the commands and environments of all tasks would together exceed {}",
-                size(ORDERS_BYTES_MAX as u64)
+                size(self.state.capacity().orders_bytes as u64)
             ));
         }
         let reserved = spec.reserved();

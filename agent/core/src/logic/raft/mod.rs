@@ -28,6 +28,9 @@ use raft::{
 };
 use std::sync::Arc;
 
+/// A leader takes no further command while this much of its log is not committed.
+const UNCOMMITTED_BYTES_MAX: usize = 1 << 20;
+
 #[derive(Debug, thiserror::Error)]
 pub enum RaftError {
     #[error("the stored {what} is not readable: {why}")]
@@ -172,7 +175,8 @@ impl Consensus {
             check_quorum: true,
             max_size_per_msg: 64 * 1024,
             max_inflight_msgs: 16,
-            max_uncommitted_size: 1 << 20,
+            // `propose` has the limit, because it must not stop between the pieces of a command.
+            max_uncommitted_size: raft::NO_LIMIT,
             max_committed_size_per_ready: 64 * 1024,
             ..Config::default()
         };
@@ -240,10 +244,18 @@ impl Consensus {
         self.node.raft.set_priority(if reluctant { -1 } else { 0 });
     }
 
-    /// Proposes an entry. Returns the term and index that the entry will have if it is committed.
-    pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64), NotProposed> {
+    /// Appends entries that follow each other without a gap. Returns the term and the index of the last one.
+    ///
+    /// # Errors
+    /// This node does not lead, or too much is not committed yet.
+    pub fn propose(&mut self, entries: Vec<Vec<u8>>) -> Result<(u64, u64), NotProposed> {
         self.can_propose()?;
-        self.node.propose(Vec::new(), data).map_err(|_| NotProposed::Full)?;
+        if self.node.raft.uncommitted_size() > UNCOMMITTED_BYTES_MAX {
+            return Err(NotProposed::Full);
+        }
+        for data in entries {
+            self.node.propose(Vec::new(), data).map_err(|_| NotProposed::Full)?;
+        }
         Ok((self.node.raft.term, self.node.raft.raft_log.last_index()))
     }
 

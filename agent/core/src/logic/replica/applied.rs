@@ -2,14 +2,14 @@
 
 use super::{Config, outbox::Outbox, own_seat::OwnSeat};
 use crate::logic::state::State;
-use disco_model::limits::{LOG_BYTES_MAX, SNAPSHOT_BYTES_MAX};
+use disco_model::limits::LOG_BYTES_MAX;
 use std::sync::Arc;
 
 /// Take a snapshot after this many applied entries.
 const ENTRIES_PER_SNAPSHOT: u64 = 4096;
 /// While this node runs a new program on trial, it does not compact its log, because a wrong snapshot would still exist after a return to
 /// the previous program. If the log exceeds this size, the node stops, and the previous program starts again.
-const TRIAL_LOG_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX;
+const TRIAL_LOG_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// After this long without a new entry, also compact a log of more than `IDLE_ENTRIES` entries.
 const IDLE_MS: u64 = 5_000;
 const IDLE_ENTRIES: u64 = 256;
@@ -53,9 +53,11 @@ impl Applied {
             return;
         }
         let many_entries = consensus.entries_since_snapshot() >= ENTRIES_PER_SNAPSHOT;
-        let many_bytes = consensus.log_bytes() > LOG_BYTES_MAX / 2 && consensus.entries_since_snapshot() > 0;
+        let is_long = |bytes: usize| consensus.log_bytes() > bytes && consensus.entries_since_snapshot() > 0;
+        // A snapshot costs as much as the state is large, so a large state gets a longer log.
+        let many_bytes = is_long((LOG_BYTES_MAX / 2).max((consensus.state_bytes() - consensus.log_bytes()) / 2));
         // Compact the log of an idle node. Otherwise the entries of its last busy period would stay in memory until it is busy again.
-        let idle = now >= self.at + IDLE_MS && consensus.entries_since_snapshot() > IDLE_ENTRIES;
+        let idle = now >= self.at + IDLE_MS && (consensus.entries_since_snapshot() > IDLE_ENTRIES || is_long(LOG_BYTES_MAX / 2));
         if consensus.take_wants_snapshot() || many_entries || many_bytes || idle {
             consensus.compact(Arc::new(state.encode()));
         }

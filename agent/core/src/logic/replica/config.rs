@@ -52,6 +52,8 @@ pub struct Config {
     pub on_stop_end_tasks: bool,
     /// Maximum number of clients whose answers the leader remembers. Requests from any further clients get `Busy`.
     pub clients_max: usize,
+    /// A larger version or declaration is cut into pieces of this size.
+    pub piece_bytes: usize,
     pub timings: Timings,
     pub build: Build,
     /// Set after an upgrade, until the new program is confirmed (`Input::Confirmed`). An unconfirmed program may compute a wrong state. So

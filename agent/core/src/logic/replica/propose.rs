@@ -1,20 +1,24 @@
 //! Turns a command into a log entry, or refuses it.
 
 use super::{Config, Replica, own_seat::OwnSeat, time::Time};
-use crate::logic::{kinds, raft::NotProposed, state::State};
+use crate::logic::{
+    kinds,
+    raft::NotProposed,
+    state::{State, into_pieces},
+};
 use disco_model::{
     codec,
-    command::{Command, Proposal},
+    command::{Command, ProjectChange, Proposal},
     ids::RequestId,
-    limits::{COMMAND_BYTES_MAX, STATE_BYTES_MAX},
+    limits::COMMAND_BYTES_MAX,
     node::NodeRecord,
 };
 
 /// Why a command did not become a log entry.
 pub(super) enum Refusal {
     TooLarge(usize),
-    /// The state has this many bytes, which is above the limit, so it must not grow.
-    NoRoom(usize),
+    /// The state is above its limit, so it must not grow. The text says so.
+    NoRoom(String),
     /// The named node runs a build that does not understand the command.
     TooOld(String),
     /// An upgrade is not finished: older programs must still be able to read the log.
@@ -37,7 +41,7 @@ impl Replica {
             return Err(Refusal::TooOld(old.name.clone()));
         }
         if command.adds() {
-            check_room(&self.state, &self.seat)?;
+            check_room(&self.state, &self.seat).map_err(Refusal::NoRoom)?;
         }
         let stamp_ms = match self.is_setting_clock_back() {
             false => self.time.reading(self.now.mono),
@@ -47,11 +51,15 @@ impl Replica {
             true => return Err(Refusal::Raft(NotProposed::Full)),
         };
         let Some(consensus) = self.seat.consensus_mut() else { return Err(Refusal::Raft(NotProposed::NotLeader)) };
-        let bytes = codec::encode(&Proposal { stamp_ms, term: consensus.term(), request, command, fence });
-        if bytes.len() > COMMAND_BYTES_MAX {
-            return Err(Refusal::TooLarge(bytes.len()));
+        let (term, size) = (consensus.term(), self.config.piece_bytes);
+        let is_cut = may_be_cut(&command) && self.state.allows(kinds::CAPACITY) && codec::encoded_len(&command) > size;
+        let commands = if is_cut { into_pieces(&command, size) } else { vec![command] };
+        let entries: Vec<_> =
+            commands.into_iter().map(|command| codec::encode(&Proposal { stamp_ms, term, request, command, fence })).collect();
+        if let Some(entry) = entries.iter().find(|entry| entry.len() > COMMAND_BYTES_MAX) {
+            return Err(Refusal::TooLarge(entry.len()));
         }
-        let proposed = consensus.propose(bytes).map_err(Refusal::Raft)?;
+        let proposed = consensus.propose(entries).map_err(Refusal::Raft)?;
         // Make no plan until the command that raises the ceiling is applied. Otherwise the plan could give a seat to a node whose program
         // is too old for the new ceiling.
         if let Some(leading) = self.leading.as_mut().filter(|_| raises) {
@@ -70,10 +78,6 @@ impl Replica {
     }
 }
 
-pub(super) fn no_room(taken: usize) -> String {
-    format!("the cluster's state has {taken} bytes, but at most {STATE_BYTES_MAX} are allowed; delete keys or remove services first")
-}
-
 /// Runs on the leader. If the state has little room for new clients, returns a command that forgets the clients whose requests are too
 /// old to be repeated.
 pub(super) fn forget_clients(state: &State, config: &Config, time: &Time, now: u64) -> Option<Command> {
@@ -87,10 +91,24 @@ pub(super) fn forget_clients(state: &State, config: &Config, time: &Time, now: u
 
 /// Refuses a command that adds data if the state is too large. First checks an estimate, which is cheap: the size of the last snapshot.
 /// The snapshot may contain data that was deleted since. So if the estimate is above the limit, the state is encoded and measured.
-fn check_room(state: &State, seat: &OwnSeat) -> Result<(), Refusal> {
-    if seat.consensus().is_none_or(|consensus| consensus.state_bytes() <= STATE_BYTES_MAX) {
+pub(super) fn check_room(state: &State, seat: &OwnSeat) -> Result<(), String> {
+    let most = state.capacity().state_bytes;
+    if seat.consensus().is_none_or(|consensus| consensus.state_bytes() <= most) {
         return Ok(());
     }
-    let taken = state.encode().len();
-    if taken > STATE_BYTES_MAX { Err(Refusal::NoRoom(taken)) } else { Ok(()) }
+    match codec::encoded_len(state) {
+        taken if taken <= most => Ok(()),
+        taken => {
+            Err(format!("the cluster's state has {taken} bytes, but at most {most} are allowed; delete keys or remove services first"))
+        }
+    }
+}
+
+/// Only versions and declarations are large enough to need pieces.
+fn may_be_cut(command: &Command) -> bool {
+    use ProjectChange::{Apply, Declare, ModulesPut};
+    matches!(
+        command,
+        Command::ModulesPut(_) | Command::Declare { .. } | Command::Project { change: Apply(_) | ModulesPut(_) | Declare { .. }, .. }
+    )
 }

@@ -5,8 +5,8 @@ use super::{
     joining::admission,
     outbox::Outbox,
     own_seat::OwnSeat,
-    propose::{NOT_YET, Refusal, no_room},
-    sealed::seal_secret,
+    propose::{NOT_YET, Refusal},
+    sealed::{seal_secret, seal_version},
 };
 use crate::logic::{
     compat, kinds, plan,
@@ -15,7 +15,7 @@ use crate::logic::{
     token,
 };
 use disco_model::{
-    command::{Command, Proposal},
+    command::{Command, ProjectChange, Proposal},
     ids::{MemberId, RequestId, Ticket},
     limits::{COMMAND_BYTES_MAX, REQUEST_TIMEOUT_MS, REQUESTS_PENDING_MAX},
     node::Role,
@@ -88,7 +88,7 @@ impl Replica {
             (Request::Read { stale, query }, Principal::Admin | Principal::Node(_) | Principal::Script { .. }) => {
                 self.handle_read(ticket, stale, query)
             }
-            (Request::Plan { project, modules }, Principal::Admin) => self.handle_plan(ticket, project, modules, true),
+            (Request::Plan { project, of }, Principal::Admin) => self.handle_plan(ticket, project, of, true),
             (Request::Eval { project, expression }, Principal::Admin) => self.handle_eval(ticket, project, expression),
             (Request::Recover { lost }, Principal::Admin) => self.handle_recover(ticket, &lost),
             (Request::Backup { index }, Principal::Admin) => self.handle_backup(ticket, index),
@@ -120,7 +120,10 @@ impl Replica {
         match request {
             Request::Write { id, op } if op.topic() == Topic::Modules(own.clone()) => self.handle_write(ticket, id, op, None),
             Request::Read { stale, query: Query::Status } => self.handle_read(ticket, stale, Query::ProjectStatus(own.clone())),
-            Request::Plan { project, modules } if project == *own => self.handle_plan(ticket, project, modules, false),
+            Request::Read { stale, query: Query::History(project) } if project == *own => {
+                self.handle_read(ticket, stale, Query::History(project))
+            }
+            Request::Plan { project, of } if project == *own => self.handle_plan(ticket, project, of, false),
             _ => self.outbox.refuse(ticket, "denied", format!("this certificate may apply project `{own}` and nothing else")),
         }
     }
@@ -171,6 +174,13 @@ impl Replica {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
                 match seal_secret(keyring, SecretName { project, name }, &value) {
                     Ok(command) => command,
+                    Err(why) => return self.outbox.refuse(ticket, "invalid", why),
+                }
+            }
+            Op::Apply { project, draft } => {
+                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                match seal_version(keyring, &project, *draft) {
+                    Ok(version) => Command::Project { project, change: ProjectChange::Apply(Box::new(version)) },
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
@@ -234,7 +244,7 @@ impl Replica {
                 self.pending.writes.add(index, Waiting { term, deadline, ticket, token });
             }
             Err(Refusal::TooLarge(bytes)) => self.outbox.reply(ticket, Reason::RequestTooLarge { bytes, max: COMMAND_BYTES_MAX }.into()),
-            Err(Refusal::NoRoom(taken)) => self.outbox.refuse(ticket, "limit", no_room(taken)),
+            Err(Refusal::NoRoom(why)) => self.outbox.refuse(ticket, "limit", why),
             Err(Refusal::TooOld(name)) => self.outbox.refuse(
                 ticket,
                 "too_old",
@@ -251,7 +261,7 @@ impl Replica {
 
     /// Applies a committed entry, and answers the client that waits for it.
     pub(super) fn apply(&mut self, index: u64, term: u64, proposal: Proposal) {
-        let topic = proposal.command.topic();
+        let topic = self.state.completed_by(&proposal.command).as_ref().unwrap_or(&proposal.command).topic();
         let set_back = matches!(proposal.command, Command::ClockSetBack(_));
         let checks = proposal.command == Command::StateCheck;
         let from = proposal.stamp_ms.max(self.state.stamp_ms);

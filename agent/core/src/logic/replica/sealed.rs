@@ -1,13 +1,19 @@
 //! Seals secrets for the log, and opens them again, with the cluster's key.
 
 use super::Config;
-use crate::logic::{seal::Sealer, state::SecretRecord};
+use crate::logic::{
+    seal::Sealer,
+    state::{SecretRecord, bounded},
+};
 use disco_model::{
     codec,
     command::{Command, ProjectChange},
     io::Keyring,
-    limits::SECRET_BYTES_MAX,
-    secret::{REGISTRY, SecretName, SecretValue},
+    limits::{NAME_BYTES_MAX, SECRET_BYTES_MAX},
+    project::Project,
+    secret::{REGISTRY, SecretName, SecretValue, is_secret_name},
+    service::is_name,
+    version::{Draft, SealedSecrets, StackSecret, Version},
 };
 
 /// The log command that sets a secret.
@@ -15,14 +21,36 @@ use disco_model::{
 /// # Errors
 /// Why the value is not allowed.
 pub(super) fn seal_secret(keyring: &Keyring, key: SecretName, value: &SecretValue) -> Result<Command, String> {
+    let sealed = seal(&Sealer::new(&keyring.secrets_key), &key, value)?;
+    Ok(Command::Project { project: key.project, change: ProjectChange::SecretSet { name: key.name, sealed } })
+}
+
+/// The version for the log.
+///
+/// # Errors
+/// Which secret is not allowed, and why.
+pub(super) fn seal_version(keyring: &Keyring, project: &Project, draft: Draft) -> Result<Version, String> {
+    let (sealer, mut secrets) = (Sealer::new(&keyring.secrets_key), SealedSecrets::new());
+    for (name, StackSecret { stack, value }) in draft.secrets {
+        let refuse = |why: String| format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX));
+        // A version must not replace the login for a registry.
+        if !is_secret_name(&name) || name.contains('/') || !is_name(&stack) {
+            return Err(refuse("no secret of a stack has such a name".into()));
+        }
+        let sealed = seal(&sealer, &SecretName::new(project.clone(), &name), &value).map_err(refuse)?;
+        secrets.insert(name, StackSecret { stack, value: sealed.into() });
+    }
+    Ok(Version { files: draft.files, secrets: Some(secrets), images: Some(draft.images), rights: None })
+}
+
+fn seal(sealer: &Sealer, key: &SecretName, value: &SecretValue) -> Result<Vec<u8>, String> {
     if value.as_bytes().is_empty() || value.as_bytes().len() > SECRET_BYTES_MAX {
         return Err(format!("a secret must have 1 to {SECRET_BYTES_MAX} bytes, but this one has {}", value.as_bytes().len()));
     }
     if key.name.starts_with(REGISTRY) && value.as_login().is_none() {
         return Err("the login for a registry must have the form USER:PASSWORD".into());
     }
-    let sealed = Sealer::new(&keyring.secrets_key).seal(&codec::encode(&key), value.as_bytes());
-    Ok(Command::Project { project: key.project, change: ProjectChange::SecretSet { name: key.name, sealed } })
+    Ok(sealer.seal(&codec::encode(key), value.as_bytes()))
 }
 
 /// Decrypts a secret for a node or a service. Returns `None` for the key of the cluster's backups, which nodes and services never get.

@@ -1,7 +1,11 @@
 //! The answers to queries about the state.
 
 use super::{Replica, applied::Applied, backup::backup_note, certificates::certificates_view, own_seat::OwnSeat};
-use crate::logic::{plan, plan::Unplaced, state::State};
+use crate::logic::{
+    plan,
+    plan::Unplaced,
+    state::{SecretRecord, State},
+};
 use disco_model::{
     ids::MemberId,
     image::{ImageView, PushedImage, owner},
@@ -34,6 +38,7 @@ impl Replica {
             }
             Query::Member => View::Member(member_view(&self.state, &self.seat, &self.applied)),
             Query::Admins => View::Admins(self.state.admins.clone()),
+            Query::History(project) => View::History(self.state.history(project)),
             Query::Secrets(project) => View::Secrets(secrets_view(project, &self.state)),
         }
     }
@@ -176,9 +181,13 @@ fn keys_view(project: &Project, prefix: &str, after: &str, limit: u32, state: &S
 }
 
 fn secrets_view(project: &Project, state: &State) -> Vec<SecretView> {
-    let own = state.secrets.iter().flatten().filter(|(key, _)| key.project == *project);
-    own.map(|(key, record)| SecretView { name: key.name.clone(), changed_ms: record.changed_ms, used_by: state.users_of_secret(key) })
-        .collect()
+    let mut users = state.users_of_secrets(project);
+    let view = |(name, record): (&str, &SecretRecord)| SecretView {
+        name: name.into(),
+        changed_ms: record.changed_ms,
+        used_by: users.remove(name).unwrap_or_default(),
+    };
+    state.secrets_of(project).map(view).collect()
 }
 
 fn projects(state: &State) -> Vec<ProjectView> {
@@ -217,10 +226,11 @@ fn volumes(state: &State) -> Vec<VolumeView> {
 }
 
 fn pushed_images(state: &State) -> Vec<ImageView> {
+    let mut users = state.users_of_images();
     let view = |(name, record): (&str, &PushedImage)| ImageView {
         name: name.to_owned(),
         record: record.clone(),
-        used_by: state.users_of_image(name),
+        used_by: users.remove(name).unwrap_or_default().into_iter().collect(),
     };
     state.pushed_images().map(view).collect()
 }

@@ -15,6 +15,7 @@ use disco_model::{
     refusal::Reason,
     settings::{Settings, SettingsChange},
     token::TokenRecord,
+    topic::Topic,
 };
 
 /// The code of a refusal that is only temporary: the client may send the same request again.
@@ -62,6 +63,7 @@ impl State {
     /// Applies the entry at `index`, which was written by the leader of `term`. Returns the index at which the command took effect: for a
     /// retry, this is the index of the first try.
     pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
+        let Some(command) = self.join_pieces(proposal.command) else { return (index, Outcome::Done) };
         if let Some(id) = proposal.request
             && let Some(answered) = self.clients.answer(id)
         {
@@ -80,7 +82,15 @@ impl State {
         // anything.
         let outcome = match proposal.fence {
             Some(fence) if fence != term => Outcome::refused("stale", format!("the script ran in term {fence}, this is term {term}")),
-            _ => self.carry_out(index, proposal.command),
+            _ => {
+                let may_free_secrets = matches!(command.topic(), Topic::Declaration(_))
+                    || matches!(command, Command::RolloutEnded { .. } | Command::Volume(_));
+                let outcome = self.carry_out(index, command);
+                if may_free_secrets && outcome == Outcome::Done {
+                    self.drop_left_secrets();
+                }
+                outcome
+            }
         };
         if let Some(id) = proposal.request {
             let by_number = !self.allows(kinds::ANSWERS_BY_AGE);
@@ -127,7 +137,7 @@ impl State {
             Command::CaAdvance { from, force } => self.ca_advance(from, force),
             Command::NodeCertificateStatus { node, certificate_status } => self.node_certificate_status(node, certificate_status),
             Command::ModulesPut(files) => self.modules_put(first, index, files),
-            Command::ModulesRollback => self.modules_rollback(first),
+            Command::ModulesRollback => self.modules_rollback(first, None),
             Command::Declare { version, declaration } => self.declare(first, index, version, *declaration),
             Command::ScriptError(error) => self.script_error(first, &error),
             Command::ScriptLed(term) => self.script_led(first, term),
@@ -152,6 +162,7 @@ impl State {
             Command::ImageSet { name, digest, bytes } => self.image_set(name, digest, bytes),
             Command::ImageRemove(name) => self.image_remove(&name),
             Command::StateCheck => Outcome::Done,
+            Command::Piece { .. } => Outcome::refused("invalid", "the pieces make no command".into()),
             Command::Noticed(problems) => self.notice(problems),
             Command::Project { project, change } => self.change_project(index, &project, change),
             Command::InstanceEnd { operation, why } => self.instance_end(operation, why),

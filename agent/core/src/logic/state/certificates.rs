@@ -7,8 +7,7 @@ use disco_model::{
     certificate::{AcmeAccount, CertificateChange, CertificateOrder, CertificateProblem, CertificateRecord, Finalized, IssuedCertificate},
     codec,
     limits::{
-        CERTIFICATE_CHAIN_BYTES_MAX, CERTIFICATE_ENDS_SOON_MS, CERTIFICATES_COUNTED_MS, CERTIFICATES_MAX, CERTIFICATES_PER_NAME_MAX,
-        EVENT_TEXT_BYTES_MAX,
+        CERTIFICATE_CHAIN_BYTES_MAX, CERTIFICATE_ENDS_SOON_MS, CERTIFICATES_COUNTED_MS, CERTIFICATES_PER_NAME_MAX, EVENT_TEXT_BYTES_MAX,
     },
     project::Project,
     public::is_wildcard,
@@ -119,9 +118,10 @@ impl State {
 
     /// The record of a name. Creates it if it does not exist and there is room for it.
     fn certificate_entry(&mut self, name: String) -> Result<&mut CertificateRecord, Outcome> {
+        let certificates_max = self.capacity().certificates;
         let certificates = self.certificates.get_or_insert_default();
-        if certificates.by_name.len() >= CERTIFICATES_MAX && !certificates.by_name.contains_key(&name) {
-            return Err(Outcome::refused("limit", format!("a cluster keeps at most {CERTIFICATES_MAX} certificates")));
+        if certificates.by_name.len() >= certificates_max && !certificates.by_name.contains_key(&name) {
+            return Err(Outcome::refused("limit", format!("a cluster keeps at most {certificates_max} certificates")));
         }
         Ok(certificates.by_name.entry(name).or_default())
     }

@@ -10,7 +10,7 @@ use disco_model::{
     copies::{CopyRecord, CopySource, EarlierCopy, Keeper, Repository},
     ids::NodeId,
     limits::{
-        COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX,
+        COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX,
         REPOSITORIES_PER_VOLUME_MAX, VOLUME_KEPT_MS,
     },
     refusal::Reason,
@@ -43,6 +43,7 @@ impl State {
     /// Records that this volume, and the volumes of linked services, are due to be copied. The leader then tells the volumes' nodes to make
     /// the copies.
     pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> Outcome {
+        let repositories_max = self.capacity().repositories;
         let short = bounded(name, NAME_BYTES_MAX);
         if name.starts_with('/') {
             return Outcome::refused("invalid", format!("{short} is a folder of a node: the cluster copies only volumes"));
@@ -62,7 +63,7 @@ impl State {
             },
         };
         if !self.has_repository_for(&volume, &keeper) {
-            return Outcome::refused("limit", format!("there are copies in {REPOSITORIES_MAX} places, the most a cluster keeps"));
+            return Outcome::refused("limit", format!("there are copies in {repositories_max} places, the most a cluster keeps"));
         }
         let linked = self.copied_with(name);
         let first = linked.first().map_or(volume.number, |(_, first)| first.number);
@@ -95,7 +96,8 @@ impl State {
 
     /// Whether the keeper has a repository for the next copy, or the limit allows creating one.
     pub(crate) fn has_repository_for(&self, volume: &VolumeRecord, keeper: &Keeper) -> bool {
-        self.open_repository(volume, keeper).is_some() || self.repositories().count() < REPOSITORIES_MAX
+        let repositories_max = self.capacity().repositories;
+        self.open_repository(volume, keeper).is_some() || self.repositories().count() < repositories_max
     }
 
     fn make_due(&mut self, name: &str, volume: &VolumeRecord, keeper: Keeper, is_planned: bool, turn: (u64, u32)) {

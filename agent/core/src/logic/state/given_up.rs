@@ -8,7 +8,7 @@ use super::{State, apply::Outcome, events::bounded};
 use crate::logic::kinds;
 use disco_model::{
     ids::NodeId,
-    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
+    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     project::Project,
     refusal::Reason,
     service::is_name,
@@ -59,12 +59,13 @@ impl State {
     /// # Errors
     /// There are too many given-up volumes.
     pub(super) fn give_up_volume(&mut self, name: &str) -> Result<(), Outcome> {
+        let volumes_max = self.capacity().volumes;
         let since_ms = self.stamp_ms;
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
         // A name that begins with `/` is a folder that belongs to the node. Only its record is removed, and its data is not deleted.
-        if !name.starts_with('/') && volumes.given_up.len() >= VOLUMES_MAX {
+        if !name.starts_with('/') && volumes.given_up.len() >= volumes_max {
             let remedy = "`disco volume rm NAME.NUMBER` deletes the data of one";
-            return Err(Outcome::refused("limit", format!("the data of {VOLUMES_MAX} given-up volumes is still there: {remedy}")));
+            return Err(Outcome::refused("limit", format!("the data of {volumes_max} given-up volumes is still there: {remedy}")));
         }
         // In a restored cluster, a volume may still be on a node of the old cluster. Then there is no data to keep.
         if let Some(record) = volumes.by_name.remove(name)
@@ -142,6 +143,7 @@ impl State {
 
     /// Records a volume that has no data and no name yet.
     pub(super) fn new_volume(&mut self, name: String, node: NodeId, import: u64) -> Result<&mut GivenUpVolume, Outcome> {
+        let volumes_max = self.capacity().volumes;
         let project = Project::of(&name);
         if !is_name(&project.short_name(&name)) {
             let name = bounded(&name, NAME_BYTES_MAX);
@@ -157,8 +159,8 @@ impl State {
         self.open_project(&project)?;
         let (since_ms, is_filled) = (self.stamp_ms, self.filled_mark());
         let volumes = self.volumes.get_or_insert_default();
-        if volumes.by_name.len().max(volumes.given_up.len()) >= VOLUMES_MAX {
-            return Err(Outcome::refused("limit", super::too_many_volumes()));
+        if volumes.by_name.len().max(volumes.given_up.len()) >= volumes_max {
+            return Err(Outcome::refused("limit", self.too_many_volumes()));
         }
         volumes.last += 1;
         let number = volumes.last;

@@ -9,13 +9,13 @@ use disco_model::{
     digest::Digest,
     ids::NodeId,
     image::{PushedImage, full_name},
-    limits::{IMAGE_NAME_BYTES_MAX, IMAGES_PUSHED_MAX, NAME_BYTES_MAX},
+    limits::{IMAGE_NAME_BYTES_MAX, NAME_BYTES_MAX},
     local_files::FileList,
     node::{NodeRecord, NodeState},
     project::Project,
-    service::{ServiceRecord, ServiceSpec},
+    service::ServiceSpec,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     pub fn pushed_images(&self) -> impl Iterator<Item = (&str, &PushedImage)> {
@@ -23,13 +23,14 @@ impl State {
     }
 
     pub(super) fn image_set(&mut self, name: String, digest: Digest, bytes: u64) -> Outcome {
+        let images_max = self.capacity().images;
         if name.len() > IMAGE_NAME_BYTES_MAX || name.chars().any(char::is_control) || full_name(&name) != name {
             return Outcome::refused("invalid", format!("`{}` is no full name of an image", bounded(&name, NAME_BYTES_MAX)));
         }
         let images = self.images.get_or_insert_default();
-        if images.len() >= IMAGES_PUSHED_MAX && !images.contains_key(&name) {
+        if images.len() >= images_max && !images.contains_key(&name) {
             let why = format!(
-                "there are {IMAGES_PUSHED_MAX} pushed images already, the most a cluster keeps; `disco image ls` shows those that no \
+                "there are {images_max} pushed images already, the most a cluster keeps; `disco image ls` shows those that no \
                  service uses, and `disco image rm` removes one"
             );
             return Outcome::refused("limit", why);
@@ -58,12 +59,16 @@ impl State {
 
     /// The services whose newest version or whose tasks use the pushed image with this full name.
     pub fn users_of_image(&self, name: &str) -> Vec<String> {
-        let uses = |spec: &ServiceSpec| uses_image(spec, name);
-        let runs = |service: &ServiceRecord| {
-            let specs = self.tasks_of(&service.name).filter(|task| task.wanted).filter_map(|task| service.specs.get(&task.version));
-            specs.chain([service.spec()]).any(uses)
-        };
-        self.services.values().filter(|service| runs(service)).map(|service| service.name.clone()).collect()
+        self.users_of_images().remove(name).unwrap_or_default().into_iter().collect()
+    }
+
+    /// `users_of_image` for all images at once.
+    pub(crate) fn users_of_images(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let mut users: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (service, spec) in self.specs_in_use() {
+            image_names(spec).for_each(|name| _ = users.entry(name).or_default().insert(service.name.clone()));
+        }
+        users
     }
 
     /// The name and digest of each image that a project's services currently use.
@@ -83,10 +88,11 @@ impl State {
         own.filter_map(|service| known(service.spec().container.as_ref()?)).collect()
     }
 
-    /// Whether this pushed image is referenced by any stored version of a service or of a project's modules.
-    pub(crate) fn needs_image(&self, name: &str) -> bool {
-        let mut specs = self.services.values().flat_map(|service| service.specs.values());
-        specs.any(|spec| uses_image(spec, name)) || self.files_of_modules().any(|image| image.name == name)
+    /// The full names of the images that a stored version of a service or of a project refers to.
+    pub(crate) fn needed_images(&self) -> BTreeSet<String> {
+        let specs = self.services.values().flat_map(|service| service.specs.values());
+        let of_projects = self.images_of_versions().map(|(name, _)| full_name(name)).chain(self.files_of_modules().map(|image| image.name));
+        specs.flat_map(image_names).chain(of_projects).collect()
     }
 
     /// The images that every manager must have. These are the pushed images, and their earlier versions that services may still need. Files
@@ -99,8 +105,9 @@ impl State {
         let used =
             containers.flat_map(|container| Some(container.image.clone()).filter(is_pushed).into_iter().chain(container.file_images()));
         let pushed = self.pushed_images().map(|(name, image)| Image { name: name.into(), digest: Some(image.digest) });
+        let earlier = self.images_of_versions().map(|(name, digest)| Image { name: name.clone(), digest: Some(*digest) }).filter(is_pushed);
         let all: BTreeMap<Option<Digest>, Image> =
-            used.chain(self.files_of_modules()).chain(pushed).map(|image| (image.digest, image)).collect();
+            earlier.chain(used).chain(self.files_of_modules()).chain(pushed).map(|image| (image.digest, image)).collect();
         all.into_values().filter(|image| image.digest.is_some()).collect()
     }
 
@@ -129,10 +136,8 @@ impl State {
     }
 }
 
-/// Whether a service uses the pushed image with this full name, either as its container image or as the image that holds files uploaded
-/// with cluster.js.
-fn uses_image(spec: &ServiceSpec, name: &str) -> bool {
-    let has_name =
-        |container: &ContainerSpec| full_name(&container.image.name) == name || container.file_images().any(|files| files.name == name);
-    spec.container.as_deref().is_some_and(has_name)
+/// The full names of a service's image, and of the images that hold its files from beside cluster.js.
+fn image_names(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    let files = spec.container.iter().flat_map(|container| container.file_images()).map(|files| files.name);
+    spec.container.iter().map(|container| full_name(&container.image.name)).chain(files)
 }

@@ -5,7 +5,6 @@ use disco_model::{
     dns::DnsProvider,
     ids::NodeId,
     ingress::{INGRESS_LABEL, IngressTable, Route},
-    limits::{DNS_NAMES_MAX, PUBLIC_HOSTS_MAX, PUBLIC_NAMES_MAX},
     project::Project,
     public::{ANSWER_TIMEOUT_MS, Public, PublicName},
     secret::{SecretName, SecretValue},
@@ -55,12 +54,13 @@ impl State {
     }
 
     pub(super) fn dns_names_change(&mut self, name: String, is_set: bool) -> Outcome {
+        let dns_names_max = self.capacity().dns_names;
         let names = self.dns_names.get_or_insert_default();
         if !is_set {
             return Outcome::Existed(names.remove(&name));
         }
-        if names.len() >= DNS_NAMES_MAX && !names.contains(&name) {
-            return Outcome::refused("limit", format!("the cluster sets the DNS records of at most {DNS_NAMES_MAX} names"));
+        if names.len() >= dns_names_max && !names.contains(&name) {
+            return Outcome::refused("limit", format!("the cluster sets the DNS records of at most {dns_names_max} names"));
         }
         names.insert(name);
         Outcome::Done
@@ -79,6 +79,8 @@ impl State {
     /// # Errors
     /// Two services have conflicting public names or certificates, or there are too many public names.
     pub fn check_public(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
+        let public_names_max = self.capacity().public_names;
+        let public_hosts_max = self.capacity().public_hosts;
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));
         let mut known: BTreeMap<&PublicName, &str> = BTreeMap::new();
@@ -123,9 +125,9 @@ impl State {
             }
         }
         let hosts: BTreeSet<&str> = known.keys().map(|name| name.host.as_str()).collect();
-        if hosts.len() > PUBLIC_HOSTS_MAX || known.len() > PUBLIC_NAMES_MAX {
+        if hosts.len() > public_hosts_max || known.len() > public_names_max {
             return Err(format!(
-                "the services would have {} public names on {} hosts, but at most {PUBLIC_NAMES_MAX} on {PUBLIC_HOSTS_MAX} are allowed",
+                "the services would have {} public names on {} hosts, but at most {public_names_max} on {public_hosts_max} are allowed",
                 known.len(),
                 hosts.len()
             ));

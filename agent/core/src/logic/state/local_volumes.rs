@@ -1,11 +1,10 @@
 //! The volumes that stand for files and folders beside cluster.js: which content their services get, and how two of them become one.
 
-use super::{State, too_many_volumes};
+use super::State;
 use crate::logic::kinds;
 use disco_model::{
     container::{LocalFiles, Mount, MountSource, contains},
     ids::NodeId,
-    limits::VOLUMES_MAX,
     local_files::volume_name,
     local_volumes::{LocalVolumes, Merge, below},
     project::Project,
@@ -75,6 +74,7 @@ impl State {
     /// # Errors
     /// Which volumes are apart, and what to do.
     pub fn check_together(&self, project: &Project, declaration: &Declaration) -> Result<BTreeMap<String, NodeId>, String> {
+        let volumes_max = self.capacity().volumes;
         let short = |name: &str| project.short_name(name).into_owned();
         let name_of = |node: NodeId| self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
         let mut nodes: BTreeMap<&str, NodeId> = self.volumes().map(|(name, volume)| (name, volume.node)).collect();
@@ -113,8 +113,8 @@ impl State {
                 nodes.extend(spec.data().map(|data| (data, home)));
             }
         }
-        if nodes.len() > VOLUMES_MAX {
-            return Err(too_many_volumes());
+        if nodes.len() > volumes_max {
+            return Err(self.too_many_volumes());
         }
         Ok(nodes.into_iter().map(|(name, node)| (name.to_owned(), node)).collect())
     }

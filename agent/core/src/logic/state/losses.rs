@@ -6,14 +6,7 @@
 //! the restore is cancelled if their node returns.
 
 use super::{State, apply::Outcome, events::bounded, rough};
-use disco_model::{
-    copies::CopySource,
-    ids::NodeId,
-    lease::Lease,
-    limits::{NAME_BYTES_MAX, VOLUMES_MAX},
-    node::NodeState,
-    volume::GivenUpVolume,
-};
+use disco_model::{copies::CopySource, ids::NodeId, lease::Lease, limits::NAME_BYTES_MAX, node::NodeState, volume::GivenUpVolume};
 
 /// What the cluster restores if the node of a volume is lost.
 pub struct Loss {
@@ -31,6 +24,7 @@ impl State {
     /// # Errors
     /// Why the cluster cannot restore this volume by itself now, as text for the user.
     pub fn loss(&self, name: &str) -> Result<Loss, String> {
+        let volumes_max = self.capacity().volumes;
         let from = self.volume(name).ok_or_else(|| format!("there is no volume `{}`", bounded(name, NAME_BYTES_MAX)))?.node;
         let mut loss = Loss { after_ms: 0, parts: Vec::new() };
         for (name, volume) in self.used_with(name, from) {
@@ -62,7 +56,7 @@ impl State {
                 loss.after_ms = loss.after_ms.max(spec.and_then(Lease::of).ok_or_else(may_write)?.0);
             }
         }
-        if self.volumes().count().max(self.given_up_volumes().count() + loss.parts.len()) >= VOLUMES_MAX {
+        if self.volumes().count().max(self.given_up_volumes().count() + loss.parts.len()) >= volumes_max {
             return Err("there are too many volumes: `disco volume rm NAME.NUMBER` deletes a given-up one".into());
         }
         Ok(loss)
@@ -129,6 +123,7 @@ impl State {
     }
 
     fn arriving_in_vain(&self) -> Option<(GivenUpVolume, &'static str)> {
+        let volumes_max = self.capacity().volumes;
         self.arriving().filter(|(_, source)| !source.together.is_empty()).find_map(|(new, source)| {
             let why = match self.volume(&new.name).filter(|old| old.number == source.replaces) {
                 None => "the volume was removed or replaced meanwhile",
@@ -138,7 +133,7 @@ impl State {
                 _ if source.together.iter().any(|other| self.given_up_volume(*other).is_err()) => {
                     "another volume of its services has failed"
                 }
-                _ if self.given_up_volumes().count() >= VOLUMES_MAX => "there are too many given-up volumes",
+                _ if self.given_up_volumes().count() >= volumes_max => "there are too many given-up volumes",
                 _ => return None,
             };
             Some((new.clone(), why))

@@ -8,6 +8,7 @@ mod after;
 mod apply;
 mod authority;
 mod backups;
+mod capacity;
 mod certificates;
 mod clients;
 mod copies;
@@ -27,6 +28,7 @@ mod local_volumes;
 mod losses;
 mod members;
 mod moves;
+mod pieces;
 mod projects;
 mod recovery;
 mod removal;
@@ -37,9 +39,11 @@ mod secrets;
 mod services;
 mod shared_folders;
 mod sizes;
+mod stack_secrets;
 mod tasks;
 mod time;
 mod users;
+mod versions;
 mod volumes;
 
 pub(crate) use apply::BUSY;
@@ -49,16 +53,17 @@ pub use disco_model::units::rough;
 pub use disks::DiskVolume;
 pub(super) use events::bounded;
 pub(super) use instances::HOUR_MS;
+pub(crate) use pieces::into_pieces;
 pub use projects::ProjectRecord;
 pub use restore::{ClusterBackup, Origin};
-pub use script::{ENTRY, digest};
-pub(crate) use script::{NO_EARLIER_MODULES, check_modules};
-pub use secrets::SecretRecord;
+pub use script::digest;
+pub use secrets::{SecretRecord, SetBy};
 pub(crate) use services::has_labels;
+pub(crate) use stack_secrets::SecretChanges;
 pub use time::SetBack;
 pub use users::ServiceUsers;
+pub use versions::ENTRY;
 pub use volumes::Volumes;
-pub(super) use volumes::too_many_volumes;
 
 use crate::logic::kinds;
 use disco_model::{
@@ -202,6 +207,9 @@ pub struct State {
     /// The backup from which the cluster was restored (kind 7); `None` if it was not restored.
     #[n(66)]
     pub origin: Option<Origin>,
+    /// The beginning of a command whose last piece is still to come (kind 8).
+    #[n(67)]
+    pub pieces: Option<minicbor::bytes::ByteVec>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -8,7 +8,7 @@ use super::{State, apply::Outcome, events::bounded};
 use disco_model::{
     copies::{Keeper, Move, MovePart, MoveStep, Repository},
     ids::NodeId,
-    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX, VOLUMES_MAX},
+    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     refusal::Reason,
     service::ServiceSpec,
     volume::{GivenUpVolume, VolumeRecord},
@@ -37,6 +37,8 @@ impl State {
     }
 
     pub(super) fn volume_move(&mut self, name: &str, to: NodeId) -> Outcome {
+        let repositories_max = self.capacity().repositories;
+        let volumes_max = self.capacity().volumes;
         let Some(from) = self.volume(name).map(|volume| volume.node) else {
             return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
         };
@@ -60,7 +62,7 @@ impl State {
         }
         let (now, is_filled) = (self.stamp_ms, self.filled_mark());
         let volumes = self.volumes.get_or_insert_default();
-        if volumes.given_up.len() + all.len() > VOLUMES_MAX || volumes.repositories.len() + all.len() > REPOSITORIES_MAX {
+        if volumes.given_up.len() + all.len() > volumes_max || volumes.repositories.len() + all.len() > repositories_max {
             return Outcome::refused(
                 "limit",
                 "there are too many given-up volumes or copies: `disco volume rm NAME.NUMBER` deletes one".into(),

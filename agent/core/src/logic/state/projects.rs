@@ -4,7 +4,7 @@
 //! them there. As long as there is only one project, the state therefore has the same encoding as in those releases.
 
 use super::{KvRecord, State, apply::Outcome};
-use disco_model::{command::ProjectChange, limits::PROJECTS_MAX, project::Project, refusal::Reason, script::ScriptRecord};
+use disco_model::{command::ProjectChange, project::Project, refusal::Reason, script::ScriptRecord};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
@@ -62,13 +62,18 @@ impl State {
 
     /// Creates the project if it does not exist yet. Called when modules or a key for the project arrive.
     pub(super) fn open_project(&mut self, project: &Project) -> Result<(), Outcome> {
-        if project.is_first() || self.record_of(project).is_some() {
-            return Ok(());
+        self.check_room_for(project)?;
+        if !project.is_first() {
+            self.projects.get_or_insert_default().entry(project.clone()).or_default();
         }
-        if self.projects().count() >= PROJECTS_MAX {
-            return Err(Outcome::because(Reason::TooManyProjects { max: PROJECTS_MAX }));
+        Ok(())
+    }
+
+    pub(super) fn check_room_for(&self, project: &Project) -> Result<(), Outcome> {
+        let max = self.capacity().projects;
+        if self.script_of(project).is_none() && self.projects().count() >= max {
+            return Err(Outcome::because(Reason::TooManyProjects { max }));
         }
-        self.projects.get_or_insert_default().insert(project.clone(), ProjectRecord::default());
         Ok(())
     }
 
@@ -81,7 +86,9 @@ impl State {
             ProjectChange::KvSet { key, value } => self.kv_set(project, index, key, value),
             ProjectChange::KvDelete(key) => self.kv_delete(project, &key),
             ProjectChange::ModulesPut(files) => self.modules_put(project, index, files),
-            ProjectChange::ModulesRollback => self.modules_rollback(project),
+            ProjectChange::ModulesRollback => self.modules_rollback(project, None),
+            ProjectChange::Apply(version) => self.version_put(project, index, *version),
+            ProjectChange::ReturnTo(number) => self.modules_rollback(project, Some(number)),
             ProjectChange::Declare { version, declaration } => self.declare(project, index, version, *declaration),
             ProjectChange::ScriptError(error) => self.script_error(project, &error),
             ProjectChange::ScriptLed(term) => self.script_led(project, term),

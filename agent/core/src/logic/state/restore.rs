@@ -12,6 +12,7 @@ use disco_model::{
     container::{LocalFiles, MountSource, Packed, image_name},
     copies::{CopyRecord, EarlierCopy, LATEST, Repository},
     ids::{ClusterId, MemberId, NodeId},
+    image::{PushedImage, full_name},
     local_files::{FileList, Found},
     node::NodeState,
     project::Project,
@@ -173,7 +174,7 @@ impl State {
             // These belong to the old nodes and machines, or to the old CA. Only the old managers had the files of pushed images.
             ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
-            kinds_allowed: _, admins: _, images: _, noticed: _, origin: _,
+            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _,
         } = backup.state;
         (self.settings, self.kv, self.kv_bytes, self.script, self.projects) = (settings, kv, kv_bytes, script, projects);
         (self.services, self.tasks, self.last_task, self.users, self.volumes) = (services, tasks, last_task, users, volumes);
@@ -181,7 +182,7 @@ impl State {
         self.kinds_in_use = self.kinds_in_use.max(kinds_in_use);
         self.origin = Some(Origin { cluster, index: backup.index, awaited_nodes: nodes });
         self.count_awaited_nodes(nodes);
-        self.restore_services();
+        self.restore_services(&images.unwrap_or_default());
         self.restore_volumes(cluster);
         self.event("cluster.recovered", "", &format!("restored from the backup of cluster {name} ({cluster}) of {}", utc(backup.at_ms)));
         let member = MemberId(self.next_member);
@@ -190,7 +191,8 @@ impl State {
         member
     }
 
-    fn restore_services(&mut self) {
+    /// `pushed`: the images that the old cluster had.
+    fn restore_services(&mut self, pushed: &BTreeMap<String, PushedImage>) {
         self.services.retain(|name, _| single_of(name).is_none());
         self.services.values_mut().for_each(|service| service.healthy = false);
         // Finished tasks stay, so that jobs do not run again.
@@ -198,9 +200,13 @@ impl State {
         for (number, task) in unfinished {
             self.give_up_run(&task.service, number, task.node);
         }
-        // The Raft terms of the old cluster mean nothing in this one.
         let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
-        others.chain([&mut self.script]).for_each(|script| script.led_term = 0);
+        for script in others.chain([&mut self.script]) {
+            // The Raft terms of the old cluster mean nothing in this one, and no version can bring back its pushed images.
+            script.led_term = 0;
+            let images = script.sets.iter_mut().flat_map(|set| &mut set.images);
+            images.for_each(|images| images.retain(|name, _| !pushed.contains_key(&full_name(name))));
+        }
     }
 
     /// Keeps each volume assigned to its old node, although that node is not in this cluster. This makes the volume's services wait until

@@ -1,8 +1,9 @@
 //! Secrets, in encrypted form. Only managers have the key.
 
 use super::{State, apply::Outcome, events::bounded, services::Cause};
+use crate::logic::kinds;
 use disco_model::{
-    limits::{NAME_BYTES_MAX, SECRET_BYTES_MAX, SECRETS_BYTES_MAX, SECRETS_MAX},
+    limits::NAME_BYTES_MAX,
     project::Project,
     secret,
     secret::{SecretName, is_secret_name},
@@ -10,6 +11,7 @@ use disco_model::{
     task::{NextImage, TaskOrder},
 };
 use minicbor::{Decode, Encode};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SecretRecord {
@@ -17,10 +19,30 @@ pub struct SecretRecord {
     pub sealed: Vec<u8>,
     #[n(1)]
     pub changed_ms: u64,
+    /// `None`: it was set before kind 8.
+    #[n(2)]
+    pub set_by: Option<SetBy>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum SetBy {
+    /// `disco secret set`.
+    #[n(0)]
+    Hand,
+    #[n(1)]
+    Stack(#[n(0)] String),
+}
+
+impl SecretRecord {
+    pub(crate) fn stack(&self) -> Option<&String> {
+        if let Some(SetBy::Stack(stack)) = &self.set_by { Some(stack) } else { None }
+    }
 }
 
 /// An upper bound on the number of bytes that encryption adds to a value.
 const SEAL_BYTES: usize = 64;
+/// For f15b0fb3. Since then only their bytes count.
+const SECRETS_MAX_BEFORE: usize = 256;
 
 impl State {
     /// Sets a secret, and replaces the tasks of the services that use it. Setting the same value again changes nothing, because equal
@@ -36,31 +58,69 @@ impl State {
         }
         let others = self.secrets.iter().flatten().filter(|(other, _)| **other != key);
         let (count, bytes) = others.fold((1, sealed.len()), |(count, bytes), (_, record)| (count + 1, bytes + record.sealed.len()));
-        if sealed.len() > SECRET_BYTES_MAX + SEAL_BYTES || bytes > SECRETS_BYTES_MAX || count > SECRETS_MAX {
-            let most = format!("a cluster keeps at most {SECRETS_MAX} secrets of {SECRETS_BYTES_MAX} bytes together");
-            return Outcome::refused("limit", format!("{most}, and each has at most {SECRET_BYTES_MAX}"));
+        let (each, all, is_new) = (self.capacity().secret_bytes, self.capacity().secrets_bytes, self.allows(kinds::CAPACITY));
+        if !is_new && (sealed.len() > each + SEAL_BYTES || bytes > all || count > SECRETS_MAX_BEFORE) {
+            let most = format!("a cluster keeps at most {SECRETS_MAX_BEFORE} secrets of {all} bytes together");
+            return Outcome::refused("limit", format!("{most}, and each has at most {each}"));
+        }
+        if let Err(why) = self.check_secret_bytes(bytes) {
+            return Outcome::refused("limit", why);
         }
         if let Err(refused) = self.open_project(project) {
             return refused;
         }
-        let record = SecretRecord { sealed, changed_ms: self.stamp_ms };
-        let secrets = self.secrets.get_or_insert_default();
-        if secrets.get(&key).is_some_and(|known| known.sealed == record.sealed) {
-            return Outcome::Done;
-        }
-        secrets.insert(key.clone(), record);
-        // Skip a service whose update has not placed any task yet, because the update will start its tasks with the new value anyway.
-        let has_begun = |s: &ServiceRecord| s.roll != Rollout::InProgress || self.tasks_of(&s.name).any(|task| task.version == s.version);
-        let users = self.services.values().filter(|service| names(&service.name, service.spec(), &key) && has_begun(service));
-        for service in users.map(|service| service.name.clone()).collect::<Vec<_>>() {
-            self.replace_tasks(&service, &format!("the secret `{}` was set", key.name), Cause::Secret);
+        let record = SecretRecord { sealed, changed_ms: self.stamp_ms, set_by: self.allows(kinds::VERSIONS).then_some(SetBy::Hand) };
+        if self.store_secret(key.clone(), record) {
+            self.replace_users_of_secrets(project, &BTreeSet::from([key.name]));
         }
         Outcome::Done
     }
 
+    /// `bytes`: the size that all secrets would have together.
+    pub(super) fn check_secret_bytes(&self, bytes: usize) -> Result<(), String> {
+        let most = self.capacity().secrets_bytes;
+        if bytes <= most {
+            return Ok(());
+        }
+        Err(format!("the cluster's secrets would take {bytes} bytes, the most is {most}; remove those that `disco secret ls` shows unused"))
+    }
+
+    /// Returns whether the value has changed.
+    pub(super) fn store_secret(&mut self, key: SecretName, record: SecretRecord) -> bool {
+        let secrets = self.secrets.get_or_insert_default();
+        if let Some(known) = secrets.get_mut(&key).filter(|known| known.sealed == record.sealed) {
+            known.set_by = record.set_by;
+            return false;
+        }
+        secrets.insert(key, record);
+        true
+    }
+
+    pub(super) fn replace_users_of_secrets(&mut self, project: &Project, names: &BTreeSet<String>) {
+        // Skip a service whose update has not placed any task yet, because the update will start its tasks with the new value anyway.
+        let has_begun = |s: &ServiceRecord| s.roll != Rollout::InProgress || self.tasks_of(&s.name).any(|task| task.version == s.version);
+        let user = |service: &ServiceRecord| {
+            let name = service.spec().secrets().find(|name| names.contains(*name)).filter(|_| has_begun(service))?;
+            Some((service.name.clone(), format!("the secret `{name}` was set")))
+        };
+        let users: Vec<_> = self.services.values().filter(|service| project.owns(&service.name)).filter_map(user).collect();
+        for (service, why) in users {
+            self.replace_tasks(&service, &why, Cause::Secret);
+        }
+    }
+
+    pub(crate) fn secret(&self, project: &Project, name: &str) -> Option<&SecretRecord> {
+        self.secrets.as_ref()?.get(&SecretName::new(project.clone(), name))
+    }
+
+    pub(crate) fn secrets_of(&self, project: &Project) -> impl Iterator<Item = (&str, &SecretRecord)> {
+        let from = self.secrets.iter().flat_map(|secrets| secrets.range(SecretName::new(project.clone(), "")..));
+        from.take_while(|(key, _)| key.project == *project).map(|(key, record)| (key.name.as_str(), record))
+    }
+
     pub(super) fn secret_remove(&mut self, project: &Project, name: &str) -> Outcome {
         let key = SecretName::new(project.clone(), name);
-        let users = self.users_of_secret(&key);
+        let users = self.users_of_secrets(project).remove(name).unwrap_or_default();
         if !users.is_empty() {
             let why = format!("{} still uses the secret `{name}`: remove it from cluster.js first", users.join(", "));
             return Outcome::refused("taken", why);
@@ -77,21 +137,21 @@ impl State {
         self.secrets.take_if(|secrets| secrets.is_empty());
     }
 
-    /// The services that use the secret, either in their newest version or in one of their tasks. Returns their short names, as used in the
-    /// `cluster.js` of the secret's project.
-    pub(crate) fn users_of_secret(&self, key: &SecretName) -> Vec<String> {
-        let runs = |service: &ServiceRecord| {
-            let specs = self.tasks_of(&service.name).filter(|task| task.wanted).filter_map(|task| service.specs.get(&task.version));
-            let asks = |spec: &ServiceSpec| {
-                let of_visitors = spec.public.iter().flat_map(|public| [&public.password, &public.certificate]);
-                of_visitors.flatten().any(|name| *name == key.name)
-            };
-            let asks_visitors = key.project.owns(&service.name) && asks(service.spec());
-            asks_visitors || specs.chain([service.spec()]).any(|spec| names(&service.name, spec, key))
-        };
-        let bucket = self.script_of(&key.project).and_then(|script| script.backups.as_ref()?.bucket.as_ref());
-        let backups = bucket.filter(|bucket| bucket.key == key.name).map(|_| "cluster.backups()".to_owned());
-        self.services.values().filter(|s| runs(s)).map(|s| key.project.short_name(&s.name).into_owned()).chain(backups).collect()
+    /// For each secret of the project, the services that use it, either in their newest version or in one of their tasks. They have their
+    /// short names, as in the project's `cluster.js`.
+    pub(crate) fn users_of_secrets(&self, project: &Project) -> BTreeMap<&str, Vec<String>> {
+        let mut users: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        let newest = self.services.values().flat_map(|service| service.spec().secrets_for_visitors().map(move |name| (service, name)));
+        let of_tasks = self.specs_in_use().flat_map(|(service, spec)| spec.secrets().map(move |name| (service, name)));
+        for (service, name) in newest.chain(of_tasks).filter(|(service, _)| project.owns(&service.name)) {
+            users.entry(name).or_default().insert(&service.name);
+        }
+        let short = |services: BTreeSet<&str>| services.into_iter().map(|name| project.short_name(name).into_owned()).collect();
+        let mut users: BTreeMap<&str, Vec<String>> = users.into_iter().map(|(name, services)| (name, short(services))).collect();
+        if let Some(bucket) = self.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref()) {
+            users.entry(&bucket.key).or_default().push("cluster.backups()".to_owned());
+        }
+        users
     }
 
     /// If the spec refers to a secret that is not set, returns the reason why its tasks cannot start.
@@ -113,8 +173,4 @@ impl State {
             move |next: &NextImage| secret::login(secrets?, &Project::of(&self.tasks.get(&next.task)?.service), next.image.registry());
         tasks.iter().filter(|task| task.wanted).flat_map(of).chain(images.iter().filter_map(next))
     }
-}
-
-fn names(service: &str, spec: &ServiceSpec, key: &SecretName) -> bool {
-    key.project.owns(service) && spec.secrets().any(|name| name == key.name)
 }

@@ -9,10 +9,7 @@ use disco_model::{
     change::LinkTarget,
     codec,
     container::{Filling, Image},
-    limits::{
-        COMMAND_ARGUMENTS_MAX, EVENT_TEXT_BYTES_MAX, LABELS_MAX, LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX, SERVICE_SPEC_BYTES_MAX,
-        SERVICES_MAX, TASKS_MAX,
-    },
+    limits::{COMMAND_ARGUMENTS_MAX, EVENT_TEXT_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX},
     link::{is_link_name, link_variable},
     node::{NodeRecord, NodeState},
     project::Project,
@@ -57,11 +54,21 @@ impl State {
         self.tasks.values().filter(move |t| t.service == service)
     }
 
+    /// The newest spec of each service, and the older specs of wanted tasks. A spec may come several times.
+    pub(super) fn specs_in_use(&self) -> impl Iterator<Item = (&ServiceRecord, &ServiceSpec)> {
+        let older = self.tasks.values().filter(|task| task.wanted).filter_map(|task| {
+            let service = self.services.get(&task.service).filter(|service| service.version != task.version)?;
+            Some((service, service.specs.get(&task.version)?))
+        });
+        self.services.values().map(|service| (service, service.spec())).chain(older)
+    }
+
     pub(super) fn service_set(&mut self, project: &Project, name: String, spec: ServiceSpec) -> Outcome {
+        let services_max = self.capacity().services;
         if self.script_of(project).is_none() {
             return no_project(project);
         }
-        if let Err(why) = check_service(project, &name, &spec) {
+        if let Err(why) = self.check_service(project, &name, &spec) {
             return Outcome::refused("invalid", why);
         }
         if spec.after.is_some() || spec.public.is_some() {
@@ -72,8 +79,8 @@ impl State {
                 return Outcome::refused("invalid", why);
             }
         }
-        if !self.services.contains_key(&name) && self.services.len() >= SERVICES_MAX {
-            return Outcome::because(Reason::TooManyServices { max: SERVICES_MAX });
+        if !self.services.contains_key(&name) && self.services.len() >= services_max {
+            return Outcome::because(Reason::TooManyServices { max: services_max });
         }
         self.set_spec(name, spec);
         Outcome::Done
@@ -179,8 +186,9 @@ impl State {
     }
 
     pub(super) fn service_scale(&mut self, name: &str, replicas: u32) -> Outcome {
-        if replicas as usize > TASKS_MAX {
-            return Outcome::because(Reason::TooManyTasks { tasks: replicas, max: TASKS_MAX });
+        let tasks_max = self.capacity().tasks;
+        if replicas as usize > tasks_max {
+            return Outcome::because(Reason::TooManyTasks { tasks: replicas, max: tasks_max });
         }
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let Replicas::Count(declared) = service.spec().replicas else {
@@ -297,9 +305,10 @@ impl State {
 
     /// `disco run`: adds a service with one task.
     pub(super) fn service_run(&mut self, index: u64, name: &str) -> Outcome {
+        let services_max = self.capacity().services;
         let Some(service) = self.services.get(name).filter(|_| single_of(name).is_none()) else { return no_service(name) };
-        if self.services.len() >= SERVICES_MAX {
-            return Outcome::because(Reason::TooManyServices { max: SERVICES_MAX });
+        if self.services.len() >= services_max {
+            return Outcome::because(Reason::TooManyServices { max: services_max });
         }
         if service.spec().external.is_some() {
             return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no tasks"));
@@ -381,37 +390,45 @@ pub(super) fn no_service(name: &str) -> Outcome {
     Outcome::because(Reason::NoService { service: bounded(name, NAME_BYTES_MAX) })
 }
 
-/// Checks a service before it enters the state. Usually the leader has already refused an invalid spec. This check protects the state in
-/// case the leader missed it.
-pub(super) fn check_service(project: &Project, name: &str, spec: &ServiceSpec) -> Result<(), String> {
-    if !project.owns(name) || !service::is_name(&project.short_name(name)) {
-        let name = bounded(name, NAME_BYTES_MAX);
-        return Err(format!("a service's name has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, not `{name}`"));
-    }
-    let lacks_program = spec.command.first().is_none_or(String::is_empty) && spec.container.is_none() && spec.external.is_none();
-    if lacks_program || spec.command.len() > COMMAND_ARGUMENTS_MAX {
-        return Err(format!("service `{name}`: `command` has 1 to {COMMAND_ARGUMENTS_MAX} parts, the first is the program"));
-    }
-    if matches!(spec.replicas, Replicas::Count(count) if count as usize > TASKS_MAX) {
-        return Err(format!("service `{name}`: `replicas` is at most {TASKS_MAX}"));
-    }
-    if spec.labels.len() > LABELS_MAX {
-        return Err(format!("service `{name}`: at most {LABELS_MAX} labels"));
-    }
-    if spec.links.as_ref().is_some_and(|links| links.len() > LINKS_PER_SERVICE_MAX) {
-        return Err(format!("service `{name}`: at most {LINKS_PER_SERVICE_MAX} links"));
-    }
-    for volume in spec.container.iter().flat_map(|container| container.volumes()) {
-        if !project.owns(volume) || !service::is_name(&project.short_name(volume)) {
-            return Err(format!("service `{name}`: `{}` is no volume of its project", bounded(volume, NAME_BYTES_MAX)));
+impl State {
+    /// Checks a service before it enters the state. Usually the leader has already refused an invalid spec. This check protects the state in
+    /// case the leader missed it.
+    pub(super) fn check_service(&self, project: &Project, name: &str, spec: &ServiceSpec) -> Result<(), String> {
+        let tasks_max = self.capacity().tasks;
+        let links_max = self.capacity().links;
+        let spec_bytes_max = self.capacity().spec_bytes;
+        if !project.owns(name) || !service::is_name(&project.short_name(name)) {
+            let name = bounded(name, NAME_BYTES_MAX);
+            return Err(format!("a service's name has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, not `{name}`"));
         }
-        if !spec.has_one_task() {
-            return Err(format!("service `{name}`: `replicas` is at most 1, because only one task may write to its volume {volume}"));
+        let lacks_program = spec.command.first().is_none_or(String::is_empty) && spec.container.is_none() && spec.external.is_none();
+        if lacks_program || spec.command.len() > COMMAND_ARGUMENTS_MAX {
+            return Err(format!("service `{name}`: `command` has 1 to {COMMAND_ARGUMENTS_MAX} parts, the first is the program"));
         }
+        if matches!(spec.replicas, Replicas::Count(count) if count as usize > tasks_max) {
+            return Err(format!("service `{name}`: `replicas` is at most {tasks_max}"));
+        }
+        if spec.labels.len() > LABELS_MAX {
+            return Err(format!("service `{name}`: at most {LABELS_MAX} labels"));
+        }
+        if spec.links.as_ref().is_some_and(|links| links.len() > links_max) {
+            return Err(format!("service `{name}`: at most {links_max} links"));
+        }
+        for volume in spec.container.iter().flat_map(|container| container.volumes()) {
+            if !project.owns(volume) || !service::is_name(&project.short_name(volume)) {
+                return Err(format!("service `{name}`: `{}` is no volume of its project", bounded(volume, NAME_BYTES_MAX)));
+            }
+            if !spec.has_one_task() {
+                return Err(format!("service `{name}`: `replicas` is at most 1, because only one task may write to its volume {volume}"));
+            }
+        }
+        let bytes = codec::encode(spec).len();
+        if bytes > spec_bytes_max {
+            return Err(format!(
+                "service `{name}` takes {bytes} bytes, the most is {spec_bytes_max}{}",
+                self.way_out("mount large files with `volumes`")
+            ));
+        }
+        Ok(())
     }
-    let bytes = codec::encode(spec).len();
-    if bytes > SERVICE_SPEC_BYTES_MAX {
-        return Err(format!("service `{name}` takes {bytes} bytes, the most is {SERVICE_SPEC_BYTES_MAX}"));
-    }
-    Ok(())
 }

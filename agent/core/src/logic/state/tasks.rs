@@ -4,7 +4,7 @@ use super::{State, apply::Outcome};
 use crate::logic::kinds;
 use disco_model::{
     ids::NodeId,
-    limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_MAX, TASKS_PER_NODE_MAX},
+    limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_PER_NODE_MAX},
     service::{Reserve, Rollout, ServiceSpec, single_of},
     settings::BelowMin,
     task::{Exit, HandOver, HeldFiles, Hold, NextImage, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
@@ -123,6 +123,7 @@ impl State {
     }
 
     pub(super) fn task_place(&mut self, name: String, version: u64, node: NodeId) -> Outcome {
+        let tasks_max = self.capacity().tasks;
         let Some(service) = self.services.get(&name) else {
             return Outcome::refused("not_found", format!("no service `{name}`"));
         };
@@ -137,8 +138,8 @@ impl State {
             Some(record) if !self.takes_tasks(record) => return Outcome::refused("stale", format!("node {} takes no tasks", record.name)),
             Some(_) => {}
         }
-        if self.tasks.len() >= TASKS_MAX || self.tasks.values().filter(|t| t.node == node).count() >= TASKS_PER_NODE_MAX {
-            return Outcome::refused("limit", format!("a cluster has at most {TASKS_MAX} tasks, a node {TASKS_PER_NODE_MAX}"));
+        if self.tasks.len() >= tasks_max || self.tasks.values().filter(|t| t.node == node).count() >= TASKS_PER_NODE_MAX {
+            return Outcome::refused("limit", format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"));
         }
         let merges = service.specs.get(&version).and_then(|spec| self.merges_into(spec).next()).map(|_| true);
         if let Some(spec) = service.specs.get(&version).cloned()

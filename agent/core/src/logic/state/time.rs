@@ -57,7 +57,7 @@ impl State {
             stamp_ms, nodes, instances, launches, tokens, events, tasks, script, projects, admins, volumes, secrets, images, services,
             certificates, cluster: _, name: _, ca: _, epoch: _, settings: _, desired_nodes: _, removed: _, next_member: _, next_ordinal: _, kv: _,
             kv_bytes: _, clients: _, next_event: _, destroying: _, kinds_in_use: _, last_task: _, has_too_few_nodes: _,
-            rotation: _, ca_version: _, launch: _, kinds_allowed: _, users: _, noticed: _, dns_names: _, origin: _,
+            rotation: _, ca_version: _, launch: _, kinds_allowed: _, users: _, noticed: _, dns_names: _, pieces: _, origin: _,
         } = self;
         *stamp_ms = to;
         nodes.values_mut().flat_map(|node| [&mut node.joined_ms, &mut node.since_ms]).for_each(|at| by.correct(at));

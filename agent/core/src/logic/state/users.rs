@@ -5,10 +5,7 @@
 
 use super::State;
 use crate::logic::kinds;
-use disco_model::{
-    limits::SERVICE_USERS_KEPT,
-    service::{USER_NUMBERS, single_of},
-};
+use disco_model::service::{USER_NUMBERS, single_of};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
@@ -32,10 +29,11 @@ impl State {
         if !self.allows(kinds::SERVICE_USERS) {
             return;
         }
+        let kept = self.capacity().service_users;
         let users = self.users.get_or_insert_default();
         for name in self.services.keys().filter(|name| single_of(name).is_none()) {
             if !users.numbers.contains_key(name) {
-                users.forget_one(|name| self.services.contains_key(name));
+                users.forget_one(kept, |name| self.services.contains_key(name));
                 users.last = users.next();
                 users.numbers.insert(name.clone(), users.last);
             }
@@ -55,8 +53,8 @@ impl ServiceUsers {
     }
 
     /// If too many services are remembered, forgets one: the removed service with the lowest number.
-    fn forget_one(&mut self, exists: impl Fn(&str) -> bool) {
-        if self.numbers.len() < SERVICE_USERS_KEPT {
+    fn forget_one(&mut self, kept: usize, exists: impl Fn(&str) -> bool) {
+        if self.numbers.len() < kept {
             return;
         }
         let removed = self.numbers.iter().filter(|(name, _)| !exists(name)).min_by_key(|(_, number)| **number);

@@ -10,7 +10,7 @@ use disco_model::{
     copies::{Move, Repository},
     disk::DiskRecord,
     ids::NodeId,
-    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
+    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     local_volumes::Merge,
     refusal::Reason,
     service::{ServiceRecord, ServiceSpec},
@@ -122,6 +122,7 @@ impl State {
     /// # Errors
     /// One of them is on another node, there are too many, or the node cannot take their disks.
     pub(super) fn place_volumes(&mut self, spec: &ServiceSpec, node: NodeId) -> Result<(), Outcome> {
+        let volumes_max = self.capacity().volumes;
         let merged = self.merges_into(spec).map(|merge| merge.from.as_str());
         if let Some(name) = spec.data().chain(merged).find(|name| self.volume(name).is_some_and(|volume| volume.node != node)) {
             return Err(Outcome::refused("stale", format!("volume {name} is on another node")));
@@ -137,8 +138,8 @@ impl State {
         if disks > 0 {
             self.check_takes_disks(node, disks).map_err(|why| Outcome::refused("stale", why))?;
         }
-        if self.volumes().count() + new.len() > VOLUMES_MAX {
-            return Err(Outcome::refused("limit", too_many_volumes()));
+        if self.volumes().count() + new.len() > volumes_max {
+            return Err(Outcome::refused("limit", self.too_many_volumes()));
         }
         new.into_iter().for_each(|name| self.make_volume(name, node));
         Ok(())
@@ -187,6 +188,12 @@ impl State {
     }
 }
 
-pub(in crate::logic) fn too_many_volumes() -> String {
-    format!("there are {VOLUMES_MAX} volumes already, the most a cluster keeps")
+impl State {
+    pub(crate) fn too_many_volumes(&self) -> String {
+        format!(
+            "there are {} volumes already, the most a cluster keeps{}",
+            self.capacity().volumes,
+            self.way_out("`disco volume rm` removes one")
+        )
+    }
 }

@@ -70,10 +70,10 @@ fn key(world: &mut World, of: &str, key: &str) -> Option<String> {
 }
 
 fn plan(world: &mut World, of: &str, report: ScriptReport) -> Vec<PlannedChange> {
-    let ticket = world.send(Request::Plan { project: project(of), modules: Some(modules("planned")) });
+    let ticket = world.send(Request::Plan { project: project(of), of: modules("planned").into() });
     world.answer(Ok(report));
     match world.answers.remove(&ticket) {
-        Some(Answer::Planned { changes, error, .. }) if error.is_empty() => changes,
+        Some(Answer::Planned(plan)) if plan.error.is_empty() => plan.changes,
         other => panic!("{other:?}"),
     }
 }
@@ -224,10 +224,11 @@ fn only_an_administrator_may_plan_a_new_or_larger_disk() {
     apply(&mut world, "blog", "one", with_disks(&[("db", 10)]));
     let mut plan = |principal: Principal, disks: &[(&str, u32)]| {
         world.asked += 1;
-        let (ticket, request) = (Ticket(world.asked), Request::Plan { project: project("blog"), modules: Some(modules("two")) });
+        let (ticket, request) = (Ticket(world.asked), Request::Plan { project: project("blog"), of: modules("two").into() });
         world.input(Input::Request { ticket, principal, request });
         world.answer(Ok(with_disks(disks)));
-        let Some(Answer::Planned { error, disks, .. }) = world.answers.remove(&ticket.0) else { panic!("expected a plan") };
+        let Some(Answer::Planned(plan)) = world.answers.remove(&ticket.0) else { panic!("expected a plan") };
+        let disco_model::query::Plan { error, disks, .. } = *plan;
         (error.is_empty(), disks.largest_gib, disks.grows)
     };
     let deployer = || Principal::Deploy(project("blog"));
@@ -255,8 +256,8 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
     let write = |sequence, op| Request::Write { id: RequestId { client: 9, sequence }, op };
     let change = |of: &str, change| Op::Command(Command::Project { project: project(of), change });
     let put = || ProjectChange::ModulesPut(modules("one"));
-    let plan = |of: &str| Request::Plan { project: project(of), modules: Some(modules("one")) };
-    assert!(matches!(ask(plan("blog")), Answer::Planned { changes, .. } if changes.len() == 1));
+    let plan = |of: &str| Request::Plan { project: project(of), of: modules("one").into() };
+    assert!(matches!(ask(plan("blog")), Answer::Planned(plan) if plan.changes.len() == 1));
     assert!(matches!(ask(write(1, change("blog", put()))), Answer::Written { .. }));
     let Answer::Read { view: View::Status(status), .. } = ask(Request::Read { stale: true, query: Query::Status }) else {
         panic!("the certificate must allow reading the status")

@@ -51,6 +51,7 @@ const ADMINS_MAY: &[&str] = &[
     "Project KvDelete",
     "Project ModulesPut",
     "Project ModulesRollback",
+    "Project ReturnTo",
     "Project Remove",
     "Project SecretRemove",
     "Project Links",
@@ -70,7 +71,7 @@ const SCRIPTS_MAY: &[&str] = &[
     "Project KvDelete",
     "Project ServiceSet",
 ];
-const DEPLOYS_MAY: &[&str] = &["ModulesPut", "ModulesRollback", "Project ModulesPut", "Project ModulesRollback"];
+const DEPLOYS_MAY: &[&str] = &["ModulesPut", "ModulesRollback", "Project ModulesPut", "Project ModulesRollback", "Project ReturnTo"];
 
 fn name(command: &Command) -> String {
     let change = match command {

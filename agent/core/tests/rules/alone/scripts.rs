@@ -239,9 +239,10 @@ fn options_of_the_script_replace_earlier_ones() {
         report.declared.as_mut().expect("just made").settings = SettingsChange { managers: Some(managers), ..SettingsChange::default() };
         report
     };
-    let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("one")) });
+    let ticket = world.send(Request::Plan { project: Project::FIRST, of: modules("one").into() });
     world.answer(Ok(report(5)));
-    let Some(Answer::Planned { changes, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
+    let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("expected a plan") };
+    let disco_model::query::Plan { changes, .. } = *plan;
     let first = PlannedChange::ClusterChanged { options: vec!["managers".into()], changes: vec!["managers 3 -> 5".into()] };
     assert_eq!(changes.first(), Some(&first));
 
@@ -271,9 +272,10 @@ fn a_plan_names_the_services_whose_user_changes_and_the_files_that_they_name() {
             .any(|note| note.starts_with("an earlier release installed n1, so it runs its tasks") && note.contains("`disco bootstrap`")),
         "{notes:?}"
     );
-    let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("one")) });
+    let ticket = world.send(Request::Plan { project: Project::FIRST, of: modules("one").into() });
     world.answer(Ok(report));
-    let Some(Answer::Planned { changes, users, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
+    let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("expected a plan") };
+    let disco_model::query::Plan { changes, users, .. } = *plan;
     let expected = UserChange {
         service: "web".into(),
         detail: "runs as the node's own user on n1, and as user 70002 after `disco bootstrap`".into(),
@@ -286,7 +288,7 @@ fn a_plan_names_the_services_whose_user_changes_and_the_files_that_they_name() {
 fn a_plan_shows_each_difference_and_changes_nothing() {
     let mut world = loaded(declares(&[("web", spec("a", 2)), ("db", spec("b", 1))]));
     let before = world.replica.state().services.clone();
-    let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("two")) });
+    let ticket = world.send(Request::Plan { project: Project::FIRST, of: modules("two").into() });
     assert_eq!(world.hook(), Some(Hook::Configure));
     let mut changed = spec("a2", 3);
     changed.env.insert("MODE".into(), "x".into());
@@ -295,7 +297,8 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     let mut report = declares(&[("web", changed), ("cron", spec("c", 1))]);
     report.declared.as_mut().expect("just made").keys.insert("greeting".into(), "hi".into());
     world.answer(Ok(report));
-    let Some(Answer::Planned { changes, error, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
+    let Some(Answer::Planned(plan)) = world.answers.remove(&ticket) else { panic!("expected a plan") };
+    let disco_model::query::Plan { changes, error, .. } = *plan;
     assert_eq!(error, "");
     let line = |sign, subject: &str, detail: &str| (sign, subject.to_owned(), detail.to_owned());
     let changes: Vec<_> = changes.iter().map(|change| (change.sign(), change.subject(), change.detail())).collect();
@@ -313,10 +316,10 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     assert_eq!(changes, expected);
     assert_eq!(world.replica.state().services, before);
 
-    let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("three")) });
+    let ticket = world.send(Request::Plan { project: Project::FIRST, of: modules("three").into() });
     world.answer(Err("SyntaxError at cluster.js:1"));
-    assert!(matches!(world.answers.remove(&ticket), Some(Answer::Planned { error, .. }) if error.contains("SyntaxError")));
-    let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(BTreeMap::new()) });
+    assert!(matches!(world.answers.remove(&ticket), Some(Answer::Planned(plan)) if plan.error.contains("SyntaxError")));
+    let ticket = world.send(Request::Plan { project: Project::FIRST, of: BTreeMap::new().into() });
     assert!(matches!(world.answers.remove(&ticket), Some(Answer::Refused { why, .. }) if why.contains("cluster.js")));
 }
 
@@ -327,14 +330,14 @@ fn requests_of_people_do_not_wait_for_a_running_hook() {
     assert_eq!(fired(&world), Some((0, "null".into())));
     world.calls.pop_front().expect("the timer's function was called");
     let first = world.send(Request::Eval { project: Project::FIRST, expression: "1".into() });
-    let second = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("two")) });
+    let second = world.send(Request::Plan { project: Project::FIRST, of: modules("two").into() });
     assert_eq!(world.hook(), Some(Hook::Eval { expression: "1".into() }));
     assert_eq!(world.calls.len(), 1, "a project answers one question at a time");
     world.answer(Ok(ScriptReport { value: "one".into(), ..ScriptReport::default() }));
     assert!(matches!(world.answers.remove(&first), Some(Answer::Evaluated { value, .. }) if value == "one"));
     assert_eq!(world.hook(), Some(Hook::Configure));
     world.answer(Ok(declares(&[])));
-    assert!(matches!(world.answers.remove(&second), Some(Answer::Planned { .. })));
+    assert!(matches!(world.answers.remove(&second), Some(Answer::Planned(_))));
     world.advance(5_000);
     assert_eq!(world.hook(), None, "the timer must not fire while its function is still running");
 }

@@ -85,6 +85,7 @@ pub fn config(originate: bool) -> Config {
         task_users: TaskUsers::Own,
         time_zone: String::new(),
         clients_max: CLIENTS_MAX,
+        piece_bytes: disco_model::limits::PIECE_BYTES,
         timings: Timings::default(),
     }
 }

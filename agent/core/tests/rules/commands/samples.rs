@@ -25,6 +25,7 @@ use disco_model::{
     settings::{BelowMin, SettingsChange},
     task::{Exit, HeldFiles, TaskNumber, TaskSeen, TaskState},
     token::{Credential, TokenKey},
+    version::{StackSecret, Version},
     volume::VolumeChange,
 };
 use specs::{container, full_spec, health, spec, spec_of_kind_7};
@@ -108,6 +109,7 @@ samples! {
     ServiceRun: [Command::ServiceRun("web".into())],
     InstanceEnd: [instance_end(EndReason::TooMany)],
     ClockSetBack: [Command::ClockSetBack(1_760_000_000_000)],
+    Piece: [Command::Piece { at: 0, bytes: disco_model::codec::encode(&Command::Scale(3)), is_last: true }],
     ClientsForget: [Command::ClientsForget(300)],
     Project: [in_project(ProjectChange::ModulesRollback)],
     AdminIssue: [admin_issue(Issuer::Socket(NodeId(1)))],
@@ -175,7 +177,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 12] {
+fn project_changes() -> [(&'static str, ProjectChange); 14] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -196,6 +198,13 @@ fn project_changes() -> [(&'static str, ProjectChange); 12] {
         Remove,
         SecretSet { name: "db".into(), sealed: vec![1, 2] },
         SecretRemove("db".into()),
+        Apply(Box::new(Version {
+            files: texts("cluster.js"),
+            secrets: Some([("blog-KEY".into(), StackSecret { stack: "blog".into(), value: vec![1, 2].into() })].into()),
+            images: Some([("nginx".into(), disco_model::digest::Digest::new([1; 32]))].into()),
+            rights: Some(Default::default()),
+        })),
+        ReturnTo(1),
         Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
     ];
     changes.map(|change| {
@@ -212,6 +221,8 @@ fn project_changes() -> [(&'static str, ProjectChange); 12] {
             SecretSet { .. } => "ProjectChange::SecretSet",
             SecretRemove(_) => "ProjectChange::SecretRemove",
             Links { .. } => "ProjectChange::Links",
+            Apply(_) => "ProjectChange::Apply",
+            ReturnTo(_) => "ProjectChange::ReturnTo",
         };
         (name, change)
     })

@@ -71,7 +71,7 @@ pub fn declared(backups: Backups, subject: &str) -> Cluster {
     let version = cluster.state.script_of(&project).expect("it has modules").version;
     let services = [("db".to_owned(), cluster.service("db").spec().clone())].into();
     let declaration = Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
-    let changes = plan::changes(&cluster.state, &project, &declaration);
+    let changes = plan::changes(&cluster.state, &project, &declaration, &Default::default(), false);
     assert_eq!(changes.last().map(|change| change.subject()).as_deref(), Some(subject), "{changes:?}");
     assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), Outcome::Done);
     cluster.settle();

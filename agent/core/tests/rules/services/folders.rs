@@ -59,7 +59,10 @@ fn apply(cluster: &mut Cluster, services: &str, sent: Sent) {
 }
 
 fn planned(cluster: &Cluster, services: &str, sent: Sent) -> String {
-    plan::changes(&cluster.state, &FIRST, &declaration(cluster, services, sent)).into_iter().map(|change| change.detail()).collect()
+    plan::changes(&cluster.state, &FIRST, &declaration(cluster, services, sent), &Default::default(), false)
+        .into_iter()
+        .map(|change| change.detail())
+        .collect()
 }
 
 #[test]

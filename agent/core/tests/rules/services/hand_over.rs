@@ -45,7 +45,10 @@ fn with_image_volume(program: &str, copies: u32) -> ServiceSpec {
 
 fn planned(cluster: &Cluster, spec: ServiceSpec) -> String {
     let declaration = Declaration { services: [("web".into(), spec)].into(), ..Declaration::default() };
-    plan::changes(&cluster.state, &Project::FIRST, &declaration).into_iter().map(|change| change.detail()).collect()
+    plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false)
+        .into_iter()
+        .map(|change| change.detail())
+        .collect()
 }
 
 #[test]

@@ -8,7 +8,7 @@ use disco_model::{
     digest::Digest,
     ids::{MemberId, NodeId},
     image::full_name,
-    limits::{IMAGES_PUSHED_MAX, MODULE_SETS_KEPT},
+    limits::{IMAGES_PUSHED_MAX, VERSIONS_KEPT},
     local_files::{FileList, Found, LIST},
     node::NodeState,
     script::Declaration,
@@ -97,7 +97,7 @@ fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_th
     cluster.apply(modules(Some(OLD)));
     cluster.apply(modules(Some(NEW)));
     assert_eq!(kept(&cluster), [OLD, NEW], "the user may roll back to the earlier modules");
-    for _ in 0..MODULE_SETS_KEPT {
+    for _ in 0..VERSIONS_KEPT {
         // Alternate between two sets of modules, because a set creates a new version only if it differs from the previous set.
         cluster.apply(modules(None));
         cluster.apply(modules(Some(NEW)));

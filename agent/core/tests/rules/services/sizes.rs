@@ -14,7 +14,7 @@ fn declare(cluster: &mut Cluster, size: Option<u64>) -> Vec<String> {
     let services = cluster.state.services.values().map(|service| (service.name.clone(), service.spec().clone())).collect();
     let backups = size.map(|bytes| Box::new(Backups { sizes: [("data".into(), bytes)].into(), ..Backups::default() }));
     let declaration = Declaration { services, backups, ..Declaration::default() };
-    let changes = plan::changes(&cluster.state, &Project::FIRST, &declaration);
+    let changes = plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false);
     assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), Outcome::Done);
     cluster.settle();
     changes.into_iter().map(|change| format!("{}: {}", change.subject(), change.detail())).collect()

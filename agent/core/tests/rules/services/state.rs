@@ -5,7 +5,7 @@ use disco_core::logic::state::{Outcome, State};
 use disco_model::{
     command::{Command, Proposal},
     ids::NodeId,
-    limits::{MODULE_SETS_KEPT, SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX, SERVICES_MAX},
+    limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX, SERVICES_MAX, VERSIONS_KEPT},
     script::Declaration,
     service::{Replicas, ServiceSpec},
     task::{TaskNumber, TaskSeen, TaskState},
@@ -98,7 +98,7 @@ fn modules_are_limited_and_the_last_four_earlier_versions_can_be_restored() {
     for n in 0..8 {
         cluster.apply(Command::ModulesPut(modules(&n.to_string())));
     }
-    assert_eq!(cluster.state.script.sets.len(), MODULE_SETS_KEPT);
+    assert_eq!(cluster.state.script.sets.len(), VERSIONS_KEPT);
     let text = |cluster: &Cluster| cluster.state.script.current().expect("a version is in force").files["cluster.js"].clone();
     for expected in ["6", "5", "4", "3"] {
         assert_eq!(cluster.apply(Command::ModulesRollback), Outcome::Done);

@@ -331,7 +331,8 @@ fn the_plan_warns_of_an_empty_volume_beside_one_with_data_that_nothing_uses() {
     let cluster = with_db();
     let changes = |volume: &str| {
         let services = [("db".to_owned(), with("a", &[volume]))].into();
-        let changes = plan::changes(&cluster.state, &Project::FIRST, &Declaration { services, ..Declaration::default() });
+        let changes =
+            plan::changes(&cluster.state, &Project::FIRST, &Declaration { services, ..Declaration::default() }, &Default::default(), false);
         changes.into_iter().map(|change| change.detail()).collect::<Vec<_>>()
     };
     assert_eq!(changes("data"), Vec::<String>::new());

@@ -158,6 +158,7 @@ impl Scripting {
         }
         let images = KnownImages {
             by_name,
+            pinned: modules.images.clone().unwrap_or_default(),
             stay,
             volumes: state.volumes_of_images(&project),
             // The modules of a plan have no version.

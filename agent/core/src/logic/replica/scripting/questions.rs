@@ -6,8 +6,8 @@
 use super::{Running, Scripting};
 use crate::logic::{
     kinds, plan,
-    replica::{Replica, outbox::Outbox},
-    state::{NO_EARLIER_MODULES, State, check_modules},
+    replica::{Replica, outbox::Outbox, propose::check_room, sealed::seal_version},
+    state::{Outcome, State},
 };
 use disco_model::{
     disk::WantedDisks,
@@ -18,10 +18,11 @@ use disco_model::{
     local_volumes::Roots,
     open_port::open_ports,
     project::Project,
-    query::Answer,
+    query::{Answer, Plan},
     script::{Declaration, Hook, ModuleSet, ScriptReport},
+    version::{PlanOf, Version},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 const TOO_EARLY: &str = "Compose files and the newest options of services need a finished upgrade: run `disco upgrade --finish`";
 
@@ -31,6 +32,8 @@ pub(super) struct Question {
     hook: Hook,
     /// The modules to plan with. An expression is evaluated with the modules that are currently loaded.
     modules: Option<Arc<ModuleSet>>,
+    /// The modules are those of a stored version.
+    is_return: bool,
     /// `false`: the client has a deploy certificate.
     is_admin: bool,
 }
@@ -71,30 +74,41 @@ impl Scripting {
 }
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_plan(
-        &mut self,
-        ticket: Ticket,
-        project: Project,
-        modules: Option<BTreeMap<String, String>>,
-        is_admin: bool,
-    ) {
+    pub(in crate::logic::replica) fn handle_plan(&mut self, ticket: Ticket, project: Project, of: PlanOf, is_admin: bool) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
         }
-        let before = || Some(self.state.script_of(&project)?.before()?.files.clone());
-        let Some(modules) = modules.or_else(before) else {
-            return self.outbox.refuse(ticket, "not_found", NO_EARLIER_MODULES.into());
-        };
-        if let Err((code, why)) = check_modules(&modules) {
-            return self.outbox.refuse(ticket, code, why);
+        let is_return = matches!(of, PlanOf::Rollback(_));
+        match self.version_to_plan(&project, of) {
+            Ok(set) => {
+                self.ask_script(Question { ticket, project, hook: Hook::Configure, modules: Some(Arc::new(set)), is_return, is_admin })
+            }
+            Err(answer) => self.outbox.reply(ticket, answer),
         }
-        let set = Arc::new(ModuleSet { version: 0, pushed_ms: self.state.stamp_ms, files: modules });
-        self.ask_script(Question { ticket, project, hook: Hook::Configure, modules: Some(set), is_admin });
+    }
+
+    /// The modules of a plan have the version 0.
+    fn version_to_plan(&self, project: &Project, of: PlanOf) -> Result<ModuleSet, Answer> {
+        let refusal = |outcome| match outcome {
+            Outcome::Refused { code, why, reason } => Answer::Refused { code, why, reason },
+            _ => Answer::Busy,
+        };
+        let draft = match of {
+            PlanOf::Draft(draft) => draft,
+            PlanOf::Rollback(number) => {
+                return Ok(ModuleSet { version: 0, ..self.state.rollback_target(project, number).map_err(refusal)?.clone() });
+            }
+        };
+        let keyring = self.config.keyring.as_ref().ok_or(Answer::Busy)?;
+        let version = seal_version(keyring, project, draft).map_err(|why| Answer::Refused { code: "invalid", why, reason: None })?;
+        self.state.check_version(project, &version).map_err(refusal)?;
+        let Version { files, secrets, images, rights } = version;
+        Ok(ModuleSet { pushed_ms: self.state.stamp_ms, files, secrets, images, rights, ..ModuleSet::default() })
     }
 
     pub(in crate::logic::replica) fn handle_eval(&mut self, ticket: Ticket, project: Project, expression: String) {
-        self.ask_script(Question { ticket, project, hook: Hook::Eval { expression }, modules: None, is_admin: true });
+        self.ask_script(Question { ticket, project, hook: Hook::Eval { expression }, modules: None, is_return: false, is_admin: true });
     }
 
     fn ask_script(&mut self, question: Question) {
@@ -109,55 +123,45 @@ impl Replica {
     }
 
     pub(super) fn answer_question(&mut self, question: Question, outcome: Result<ScriptReport, String>) {
-        let answer = match (question.modules, outcome) {
-            (Some(_), Ok(report)) => {
-                let declared = report.declared.unwrap_or_default();
-                let local_images = declared.local_images().into_iter().collect();
-                let local_files = missing_files(&question.project, &declared, &self.state);
-                let mut declared = declared.with_full_names(&question.project);
-                let checked = self.state.check_after(&question.project, &declared.services);
-                let checked = checked.and_then(|()| self.state.check_public(&question.project, &declared.services));
-                let checked = checked.and_then(|()| self.state.check_disks(&question.project, &declared));
-                let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { check_adds_no_disk(&declared, &self.state) });
-                self.state.complete(&question.project, &mut declared, true);
-                // Which paths are volumes is known only when `disco` has named all files.
-                let is_whole = local_files.is_empty() && self.state.allows(kinds::LOCAL_VOLUMES);
-                let checked = checked
-                    .and_then(|()| if is_whole { self.state.check_together(&question.project, &declared).map(drop) } else { Ok(()) });
-                let is_early = declared.kind() == kinds::COMPOSE && !self.state.allows(kinds::COMPOSE);
-                let error = if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() };
-                let changes = plan::changes(&self.state, &question.project, &declared);
-                let users = self.with_plan_input(|input| plan::user_changes(input, &question.project, &declared));
-                let others = self.state.services.iter().filter(|(name, _)| !question.project.owns(name)).map(|(_, service)| service.spec());
-                let open_ports = open_ports(others.chain(declared.services.values()));
-                let before = self.state.largest_disk();
-                let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
-                let disks = WantedDisks { largest_gib, grows: largest_gib > before };
-                Answer::Planned {
-                    changes,
-                    users: users.unwrap_or_default(),
-                    error,
-                    local_images,
-                    builds: report.builds,
-                    local_files,
-                    open_ports,
-                    disks,
-                }
-            }
-            (Some(_), Err(error)) => Answer::Planned {
-                changes: Default::default(),
-                users: Default::default(),
+        let answer = match (&question.modules, outcome) {
+            (Some(set), Ok(report)) => Answer::Planned(Box::new(self.plan_of(&question, set, report))),
+            (Some(_), Err(error)) => Answer::Planned(Box::new(Plan {
                 error,
-                local_images: Default::default(),
-                builds: Default::default(),
-                local_files: Default::default(),
-                open_ports: Default::default(),
-                disks: Default::default(),
-            },
+                images: self.state.allows(kinds::VERSIONS).then(Default::default),
+                ..Plan::default()
+            })),
             (None, Ok(report)) => Answer::Evaluated { value: report.value, error: String::new() },
             (None, Err(error)) => Answer::Evaluated { value: String::new(), error },
         };
         self.outbox.reply(question.ticket, answer);
+    }
+
+    fn plan_of(&self, question: &Question, set: &ModuleSet, report: ScriptReport) -> Plan {
+        let (state, project) = (&self.state, &question.project);
+        let declared = report.declared.unwrap_or_default();
+        let local_images = declared.local_images().into_iter().collect();
+        let local_files = missing_files(project, &declared, state);
+        let mut declared = declared.with_full_names(project);
+        state.complete(project, &mut declared, true);
+        let secrets = state.secret_changes(project, set, question.is_return);
+        let checked = state.check_declaration(project, &declared, set, &secrets).and_then(|()| check_room(state, &self.seat));
+        let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { check_adds_no_disk(&declared, state) });
+        let is_early = declared.kind() == kinds::COMPOSE && !state.allows(kinds::COMPOSE);
+        let others = state.services.iter().filter(|(name, _)| !project.owns(name)).map(|(_, service)| service.spec());
+        let before = state.largest_disk();
+        let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
+        let of_return = question.is_return.then(|| plan::not_restored(state, project, &declared, set, &secrets)).unwrap_or_default();
+        Plan {
+            changes: plan::changes(state, project, &declared, set, question.is_return),
+            users: self.with_plan_input(|input| plan::user_changes(input, project, &declared)).unwrap_or_default(),
+            error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
+            warnings: [report.warnings, plan::dead_links(state, project, &declared), of_return].concat(),
+            local_images,
+            local_files,
+            open_ports: open_ports(others.chain(declared.services.values())),
+            disks: WantedDisks { largest_gib, grows: largest_gib > before },
+            images: state.allows(kinds::VERSIONS).then(|| declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
+        }
     }
 }
 

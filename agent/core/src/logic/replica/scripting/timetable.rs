@@ -9,7 +9,7 @@ use crate::logic::{
     replica::{
         Replica,
         outbox::Outbox,
-        propose::{NOT_YET, Refusal, no_room},
+        propose::{NOT_YET, Refusal},
     },
     state::{State, bounded, digest},
 };
@@ -18,7 +18,7 @@ use disco_model::{
     command::{Command, ProjectChange},
     event::Event,
     io::{Effect, Level},
-    limits::{DECLARATION_BYTES_MAX, EVERY_MS_MIN, REGISTRATIONS_MAX, SCRIPT_CALLS_MAX, SCRIPT_ERROR_BYTES_MAX},
+    limits::{EVERY_MS_MIN, REGISTRATIONS_MAX, SCRIPT_CALLS_MAX, SCRIPT_ERROR_BYTES_MAX},
     project::Project,
     script::{Declaration, Hook, ModuleSet, Registration, RegistrationKind, ScriptReport},
 };
@@ -254,11 +254,11 @@ impl Replica {
     }
 
     fn declare(&mut self, timetable: &mut Timetable, version: u64, declaration: Declaration) {
-        let bytes = codec::encode(&declaration).len();
-        if bytes > DECLARATION_BYTES_MAX {
+        let (bytes, most) = (codec::encoded_len(&declaration), self.state.capacity().declaration_bytes);
+        if bytes > most {
             // The declaration is too large for the log. The proposal would be refused and repeated, but the user would not see why. So
             // report the error here.
-            let why = format!("the declaration has {bytes} bytes, but at most {DECLARATION_BYTES_MAX} are allowed");
+            let why = format!("the declaration has {bytes} bytes, but at most {most} are allowed");
             return self.cannot_declare(timetable, why);
         }
         let known = self.state.script_of(&timetable.project);
@@ -297,8 +297,8 @@ impl Replica {
         let Some(term) = self.script.term else { return };
         let declares = matches!(change, ProjectChange::Declare { .. });
         let refused = self.propose(None, Some(term), Command::within(timetable.project.clone(), change)).err();
-        let why = match refused {
-            Some(Refusal::NoRoom(taken)) => Some(no_room(taken)),
+        let why = match &refused {
+            Some(Refusal::NoRoom(why)) => Some(why.clone()),
             Some(Refusal::NotYet) => Some(format!("the script uses a feature that older programs cannot read: {NOT_YET}")),
             _ => None,
         };

@@ -1,0 +1,88 @@
+//! How much the state takes. All members must refuse the same commands, so a limit rises only when an upgrade is finished.
+
+use super::State;
+use crate::logic::kinds;
+use disco_model::limits;
+
+/// Each field is the limit of `limits` that `NOW` names.
+#[derive(Clone, Copy)]
+pub(crate) struct Capacity {
+    pub state_bytes: usize,
+    pub projects: usize,
+    pub modules: usize,
+    pub source_bytes: usize,
+    pub declaration_bytes: usize,
+    pub services: usize,
+    pub service_users: usize,
+    pub spec_bytes: usize,
+    pub links: usize,
+    pub tasks: usize,
+    pub orders_bytes: usize,
+    pub secret_bytes: usize,
+    pub secrets_bytes: usize,
+    pub volumes: usize,
+    pub repositories: usize,
+    pub images: usize,
+    pub certificates: usize,
+    pub dns_names: usize,
+    pub public_hosts: usize,
+    pub public_names: usize,
+}
+
+const NOW: Capacity = Capacity {
+    state_bytes: limits::STATE_BYTES_MAX,
+    projects: limits::PROJECTS_MAX,
+    modules: limits::SCRIPT_MODULES_MAX,
+    source_bytes: limits::SCRIPT_SOURCE_BYTES_MAX,
+    declaration_bytes: limits::DECLARATION_BYTES_MAX,
+    services: limits::SERVICES_MAX,
+    service_users: limits::SERVICE_USERS_KEPT,
+    spec_bytes: limits::SERVICE_SPEC_BYTES_MAX,
+    links: limits::LINKS_PER_SERVICE_MAX,
+    tasks: limits::TASKS_MAX,
+    orders_bytes: limits::ORDERS_BYTES_MAX,
+    secret_bytes: limits::SECRET_BYTES_MAX,
+    secrets_bytes: limits::SECRETS_BYTES_MAX,
+    volumes: limits::VOLUMES_MAX,
+    repositories: limits::REPOSITORIES_MAX,
+    images: limits::IMAGES_PUSHED_MAX,
+    certificates: limits::CERTIFICATES_MAX,
+    dns_names: limits::DNS_NAMES_MAX,
+    public_hosts: limits::PUBLIC_HOSTS_MAX,
+    public_names: limits::PUBLIC_NAMES_MAX,
+};
+
+/// For 69c97c8 and f15b0fb3.
+const BEFORE: Capacity = Capacity {
+    state_bytes: 5 << 20,
+    projects: 16,
+    modules: 64,
+    source_bytes: 256 << 10,
+    declaration_bytes: 256 << 10,
+    services: 128,
+    service_users: 512,
+    spec_bytes: 16 << 10,
+    links: 64,
+    tasks: 1024,
+    orders_bytes: 256 << 10,
+    secret_bytes: 16 << 10,
+    secrets_bytes: 128 << 10,
+    volumes: 256,
+    repositories: 512,
+    images: 256,
+    certificates: 128,
+    dns_names: 128,
+    public_hosts: 64,
+    public_names: 256,
+};
+
+impl State {
+    pub(crate) fn capacity(&self) -> &'static Capacity {
+        if self.allows(kinds::CAPACITY) { &NOW } else { &BEFORE }
+    }
+
+    /// The end of a refusal at a limit. Earlier releases have none, and compare the texts of refusals.
+    pub(super) fn way_out(&self, words: &str) -> String {
+        if self.allows(kinds::CAPACITY) { format!("; {words}") } else { String::new() }
+    }
+}

@@ -1,0 +1,62 @@
+//! `disco history`: the versions of a project that `disco apply --rollback` can bring back.
+
+use super::session::ClusterSession;
+use crate::{
+    cluster::client::{Client, mismatched},
+    terminal::{
+        message::{Exit, Failure},
+        out::now_ms,
+        table::Table,
+        text::age,
+    },
+};
+use disco_model::project::Project;
+use proto::v1::{self, project_read::Query, read_reply};
+use serde_json::json;
+
+pub const TOO_OLD: &str =
+    "a rollback to a chosen version needs the cluster on this release: run `disco upgrade`, and then `disco upgrade --finish`";
+/// A line names at most this many changes.
+const NAMED_MAX: usize = 6;
+
+pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
+    let project = session.project()?;
+    let versions = read(&mut session.client, &project, stale).await?;
+    if session.out.json {
+        let object = |v1::Version { number, applied_ms, state, previous, files, images, secrets, is_current: _ }| json!({ "version": number, "applied_ms": applied_ms, "state": state, "previous": previous, "files": files, "images": images, "secrets": secrets });
+        session.out.document(&versions.into_iter().map(object).collect())?;
+        return Ok(Exit::Done);
+    }
+    let mut table = Table::new(&["VERSION", "APPLIED", "STATE", "CHANGES"]);
+    for version in &versions {
+        let applied = format!("{} ago", age(now_ms(), version.applied_ms));
+        table.row(&[&version.number.to_string(), &applied, &version.state.replace('_', " "), &changes(version)]);
+    }
+    session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
+    Ok(Exit::Done)
+}
+
+/// # Errors
+/// No node answers, or the cluster runs an earlier release.
+pub async fn read(client: &mut Client, project: &Project, stale: bool) -> Result<Vec<v1::Version>, Failure> {
+    let what = "cannot list the versions";
+    match client.look_up(stale, project, Query::History(v1::HistoryQuery {})).await.map_err(|e| e.failure(what))? {
+        read_reply::Result::History(history) => Ok(history.versions),
+        _ => Err(mismatched().failure(what)),
+    }
+}
+
+/// The version that a rollback returns to.
+pub fn previous(versions: &[v1::Version]) -> Option<u32> {
+    versions.iter().find(|version| version.is_current)?.previous
+}
+
+fn changes(version: &v1::Version) -> String {
+    let images = version.images.iter().map(|name| format!("image {name}"));
+    let secrets = version.secrets.iter().map(|name| format!("secret {name}"));
+    let all: Vec<String> = version.files.iter().cloned().chain(images).chain(secrets).collect();
+    match all.split_at_checked(NAMED_MAX) {
+        Some((named, more)) if !more.is_empty() => format!("{} and {} more", named.join(", "), more.len()),
+        _ => all.join(", "),
+    }
+}
