@@ -7,12 +7,15 @@ use crate::{
     },
     compat::status::is_healthy,
     render::services::tasks_on,
-    terminal::{message::Failure, text::counted},
+    terminal::{
+        message::Failure,
+        text::{counted, plain},
+    },
 };
 use disco_model::project::Project;
-use proto::v1;
+use proto::{v1, with_timeout};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -24,6 +27,11 @@ const UNPLACED_MAX: Duration = Duration::from_secs(5);
 /// How long the leader may take to load new modules. The limit is long because the leader may be busy with other hooks of cluster.js. If
 /// the leader changes, the new leader loads the modules from the beginning.
 const LOADED_MAX: Duration = Duration::from_secs(90);
+/// A service that is quicker than this needs no reason for the wait. After a reason, the next one comes no sooner than this either.
+const REASON_AFTER: Duration = Duration::from_secs(2);
+/// How many lines of a crashed task are shown, and how long its node may take to send them.
+const LAST_LINES: u32 = 10;
+const LAST_LINES_WITHIN: Duration = Duration::from_secs(3);
 /// An error names at most this many services, one per line.
 const TOLD_MAX: usize = 10;
 const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the progress";
@@ -78,15 +86,31 @@ pub async fn until_rolled(client: &mut Client, names: &[String], mut tell: impl 
     let (mut watch, mut reported) = (StatusWatch::default(), Reported::default());
     loop {
         let status = watch.next(client).await.map_err(unanswered)?;
-        let seen = reported.compare(status, names);
+        let seen = reported.compare(status, names, Instant::now());
         seen.lines.iter().for_each(|line| tell(line));
         if let Some(failure) = seen.failure {
+            for (service, task) in seen.crashed.iter().take(TOLD_MAX) {
+                let lines = with_timeout(LAST_LINES_WITHIN, last_lines(client, service, task)).await.flatten().unwrap_or_default();
+                lines.iter().for_each(|line| tell(&format!("{task} | {line}")));
+            }
             return Err(failure);
         }
         if seen.settled {
             return Ok(status.clone());
         }
     }
+}
+
+/// The end of a task's log. `None`: it cannot be read, for example with a deploy certificate.
+async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
+    let request = v1::LogsRequest { service: service.into(), task: task.into(), tail: LAST_LINES, ..Default::default() };
+    let (mut stream, mut lines) = (client.logs(&request).await.ok()?, Vec::new());
+    while let Ok(Some(line)) = stream.message().await {
+        lines.push(plain(&format!("{:.300}", String::from_utf8_lossy(&line.text).trim_end())));
+    }
+    // A task that starts again and again often says the same each time.
+    lines.dedup();
+    Some(lines)
 }
 
 /// Waits until all tasks on this node have ended. The cluster replaces them on other nodes.
@@ -133,51 +157,77 @@ fn unanswered(error: CallError) -> Failure {
 /// The progress that was reported so far.
 #[derive(Default)]
 struct Reported {
-    /// The last line that was reported for each service.
-    lines: BTreeMap<String, String>,
-    /// The version of each service when the wait began. If the version changes later, the wait for this service fails, because another
-    /// client or a rollback has replaced the awaited version.
-    versions: BTreeMap<String, u64>,
+    services: BTreeMap<String, Awaited>,
+    /// When a service last got to a point at which it had not been before.
     moved: Option<Instant>,
 }
 
+/// What the wait has seen of one service.
+struct Awaited {
+    /// The version when the wait began. If it changes later, the wait for this service fails, because another client or a rollback has
+    /// replaced the awaited version.
+    version: u64,
+    /// The last line about its progress.
+    line: String,
+    /// All points that it has reached. Tasks that end and start again only repeat these, which is no progress.
+    reached: BTreeSet<String>,
+    has_settled: bool,
+    /// The last reason for the wait that was reported, and when.
+    reason: (String, Instant),
+    /// A task of `version` that has ended by mistake. After a rollback, the status no longer has it.
+    crashed: Option<String>,
+}
+
+#[derive(Default)]
 struct Seen {
     lines: Vec<String>,
     settled: bool,
     failure: Option<Failure>,
+    /// The services that have failed, each with a task whose log may say why.
+    crashed: Vec<(String, String)>,
 }
 
 impl Reported {
     /// Compares a new status with what was reported so far. If a service cannot run, the wait for the other services continues. At the
     /// end, one error names every service that does not run.
-    fn compare(&mut self, status: &v1::Status, names: &[String]) -> Seen {
-        let mut seen = Seen { lines: Vec::new(), settled: false, failure: None };
-        let mut failed: Vec<Failure> = Vec::new();
+    fn compare(&mut self, status: &v1::Status, names: &[String], now: Instant) -> Seen {
+        let mut seen = Seen::default();
+        let mut failed: Vec<(&String, Failure)> = Vec::new();
         let mut late: Vec<(&v1::Service, Progress)> = Vec::new();
         for name in names {
             let service = status.services.iter().find(|s| s.name == *name);
-            let Some(service) = service else {
-                self.tell(&mut seen, name, format!("{name} was removed"));
-                continue;
-            };
-            let progress = Progress::of(service, &status.nodes);
-            let first = *self.versions.entry(name.clone()).or_insert(service.version);
-            if let Some(failure) = stopped(service, &progress, first) {
-                // Report the failure instead of the progress. The tasks may keep restarting, and each restart would count as progress and
-                // extend the wait.
-                self.tell(&mut seen, name, failure.what().to_owned());
-                failed.push(failure);
-                continue;
+            let awaited = self.services.entry(name.clone()).or_insert_with(|| Awaited::new(service.map_or(0, |s| s.version), now));
+            let points = awaited.reached.len();
+            match service.map(|service| (service, Progress::of(service, &status.nodes))) {
+                None => awaited.tell(&mut seen, format!("{name} was removed")),
+                Some((service, progress)) => {
+                    let crashed = service.tasks.iter().find(|task| task.version == awaited.version && has_crashed(task));
+                    awaited.crashed = crashed.map(|task| task.id.clone()).or(awaited.crashed.take());
+                    if let Some(failure) = stopped(service, &progress, awaited.version) {
+                        awaited.tell(&mut seen, failure.what().to_owned());
+                        failed.push((name, failure));
+                    } else {
+                        awaited.tell(&mut seen, progress.line(service));
+                        if progress.is_settled(service) {
+                            awaited.has_settled = true;
+                        } else {
+                            awaited.explain(&mut seen, service, now);
+                            late.push((service, progress));
+                        }
+                    }
+                }
             }
-            self.tell(&mut seen, name, progress.line(service));
-            if !progress.is_settled(service) {
-                late.push((service, progress));
+            if awaited.reached.len() > points {
+                self.moved = Some(now);
             }
         }
-        let still = self.moved.map_or(Duration::ZERO, |moved| moved.elapsed());
+        let still = self.moved.map_or(Duration::ZERO, |moved| now - moved);
         // A task that is stopping will soon make room for another one, so the short limit does not apply to its service.
         let is_ending = |service: &v1::Service| status.ending_tasks > 0 || service.tasks.iter().any(|task| task.state == "stopping");
-        let limit = if late.iter().all(|(service, _)| !service.unplaced.is_empty() && !is_ending(service)) {
+        // A service that has run as declared and now restarts must not delay the news about the others.
+        let is_new = |service: &&v1::Service| !self.services[&service.name].has_settled;
+        let mut first_time = late.iter().map(|(service, _)| *service).filter(is_new).peekable();
+        let limit = if first_time.peek().is_some() && first_time.all(|service| !service.unplaced.is_empty() && !is_ending(service)) {
             UNPLACED_MAX
         } else if late.iter().any(|(service, _)| service.roll == "going") {
             // No limit is needed here, because the cluster itself stops an update that takes longer than the update's `deadline`.
@@ -186,22 +236,52 @@ impl Reported {
             STILL_MAX
         };
         if still > limit {
-            failed.extend(late.drain(..).map(|(service, progress)| short_of(service, &progress, still)));
+            failed.extend(late.drain(..).map(|(service, progress)| (&service.name, short_of(service, &progress, still))));
         }
         if late.is_empty() {
             seen.settled = failed.is_empty();
-            seen.failure = combined(failed);
+            seen.crashed = failed.iter().filter_map(|(name, _)| Some(((*name).clone(), self.services[*name].crashed.clone()?))).collect();
+            seen.failure = combined(failed.into_iter().map(|(_, failure)| failure).collect());
         }
         seen
     }
+}
 
-    fn tell(&mut self, seen: &mut Seen, name: &str, line: String) {
-        if self.lines.get(name) != Some(&line) {
-            self.lines.insert(name.to_owned(), line.clone());
-            self.moved = Some(Instant::now());
+impl Awaited {
+    fn new(version: u64, now: Instant) -> Awaited {
+        Awaited { version, line: String::new(), reached: BTreeSet::new(), has_settled: false, reason: (String::new(), now), crashed: None }
+    }
+
+    fn tell(&mut self, seen: &mut Seen, line: String) {
+        if self.line != line {
+            self.reached.insert(line.clone());
+            self.line.clone_from(&line);
             seen.lines.push(line);
         }
     }
+
+    /// Says why the service is late.
+    fn explain(&mut self, seen: &mut Seen, service: &v1::Service, now: Instant) {
+        let tasks = || service.tasks.iter().filter(|task| task.wanted);
+        self.reached.extend(tasks().filter_map(|task| Some(format!("{} {}", task.node, task.fetched?))));
+        // Each restart begins with a look at the image, which is no download.
+        let download = tasks().find_map(|task| {
+            let percent = task.fetched.filter(|percent| *percent > 0 || task.last_error.is_empty())?;
+            Some(format!("{} fetches the image: {percent} %", task.id))
+        });
+        let troubled = tasks().filter(|task| !task.last_error.is_empty()).max_by_key(|task| task.version);
+        let note = troubled.map(|task| format!("{}: {}", task.id, task.last_error));
+        let unplaced = service.unplaced.first().map(|why| format!("{}: {why}", service.name));
+        let Some(reason) = download.or(note).or(unplaced).map(|reason| plain(&reason)) else { return };
+        if reason != self.reason.0 && now - self.reason.1 >= REASON_AFTER {
+            seen.lines.push(reason.clone());
+            self.reason = (reason, now);
+        }
+    }
+}
+
+fn has_crashed(task: &v1::Task) -> bool {
+    task.wanted && (task.restarts > 0 || task.state == "failed")
 }
 
 /// Combines several failures into one error. A single failure is returned unchanged.
@@ -225,10 +305,14 @@ fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Fai
     let name = &service.name;
     if service.version != first {
         let failure = Failure::negative(format!("version {first} of service `{name}` does not run"));
-        return Some(failure.because(match service.roll_problem.as_str() {
-            "" => format!("version {} has replaced it: another client changed the service", service.version),
-            why => format!("the service went back to the version before: {why}"),
-        }));
+        return Some(
+            failure
+                .because(match service.roll_problem.as_str() {
+                    "" => format!("version {} has replaced it: another client changed the service", service.version),
+                    why => format!("the service went back to the version before: {why}"),
+                })
+                .hint(format!("`disco logs {name}` shows the output of its tasks")),
+        );
     }
     (service.roll == "stopped").then(|| {
         let goes_on = if progress.old > 0 { "tasks of older versions keep running; " } else { "" };
@@ -340,17 +424,17 @@ mod tests {
         ];
         for (roll, tasks, line) in steps {
             status.services = vec![samples::service("web", 2, roll, &tasks)];
-            let seen = reported.compare(&status, &names());
+            let seen = reported.compare(&status, &names(), Instant::now());
             assert_eq!((seen.lines, seen.settled, seen.failure), (vec![line.to_owned()], false, None));
         }
         status.services = vec![samples::service("web", 2, "done", &[("running", 2, true), ("exited", 2, true)])];
-        let seen = reported.compare(&status, &names());
+        let seen = reported.compare(&status, &names(), Instant::now());
         assert_eq!((seen.lines, seen.settled), (vec!["web 1/2 running, 1 ended well".to_owned()], true));
         let mut service = samples::service("web", 2, "done", &[("running", 2, true), ("exited", 2, true), ("stopping", 2, false)]);
         service.tasks[2].node = status.nodes[1].id.clone();
         status.services = vec![service];
         assert_eq!(status.nodes[1].state, "lost");
-        assert!(reported.compare(&status, &names()).settled, "tasks on a lost node must not count");
+        assert!(reported.compare(&status, &names(), Instant::now()).settled, "tasks on a lost node must not count");
     }
 
     #[test]
@@ -360,11 +444,11 @@ mod tests {
         let mut service = samples::service("web", 2, "stopped", &[("running", 1, true), ("running", 1, true)]);
         service.roll_problem = "task web.7 on n1 did not stay up: exit 3".into();
         status.services = vec![service.clone()];
-        let failure = reported.compare(&status, &names()).failure.expect("the rollout has stopped");
+        let failure = reported.compare(&status, &names(), Instant::now()).failure.expect("the rollout has stopped");
         assert_eq!(failure.in_one_line(), "the update of service `web` to version 2 stopped: task web.7 on n1 did not stay up: exit 3");
         (service.version, service.roll) = (3, "going".into());
         status.services = vec![service];
-        let failure = reported.compare(&status, &names()).failure.expect("another version has replaced it");
+        let failure = reported.compare(&status, &names(), Instant::now()).failure.expect("another version has replaced it");
         let expected = "version 2 of service `web` does not run: the service went back to the version before: task web.7 on n1 did not stay up: exit 3";
         assert_eq!(failure.in_one_line(), expected);
     }
@@ -379,17 +463,17 @@ mod tests {
         big.unplaced = vec!["no node has 1 TiB free".into()];
         status.services = vec![web, samples::service("api", 1, "going", &[("starting", 2, true)]), big];
         let mut reported = Reported::default();
-        let seen = reported.compare(&status, &names);
+        let seen = reported.compare(&status, &names, Instant::now());
         assert_eq!((seen.settled, seen.failure), (false, None), "the wait must continue while api makes progress");
         assert_eq!(seen.lines[0], "the update of service `web` to version 1 stopped");
         status.services[0].tasks[0].state = "running".into();
-        assert_eq!(reported.compare(&status, &names).lines, Vec::<String>::new(), "a failure must be reported only once");
+        assert_eq!(reported.compare(&status, &names, Instant::now()).lines, Vec::<String>::new(), "a failure must be reported only once");
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        assert_eq!(reported.compare(&status, &names).failure, None, "the wait for api must continue");
+        assert_eq!(reported.compare(&status, &names, Instant::now()).failure, None, "the wait for api must continue");
         status.services[1] = samples::service("api", 1, "done", &[("running", 2, true)]);
-        assert_eq!(reported.compare(&status, &names).failure, None, "the wait must not fail right after api made progress");
+        assert_eq!(reported.compare(&status, &names, Instant::now()).failure, None, "the wait must not fail right after api made progress");
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        let failure = reported.compare(&status, &names).failure.expect("two services do not run").in_one_line();
+        let failure = reported.compare(&status, &names, Instant::now()).failure.expect("two services do not run").in_one_line();
         assert!(failure.starts_with("2 services do not run as they should: the update of service `web`"), "{failure}");
         assert!(failure.contains("exit 3") && failure.ends_with("no node has 1 TiB free"), "{failure}");
     }
@@ -401,9 +485,45 @@ mod tests {
         service.unplaced = vec!["no node has 512 MiB free".into()];
         status.services = vec![service];
         let mut reported = Reported::default();
-        assert_eq!(reported.compare(&status, &names()).failure, None);
+        assert_eq!(reported.compare(&status, &names(), Instant::now()).failure, None);
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        let line = reported.compare(&status, &names()).failure.expect("a rollout without progress fails").in_one_line();
+        let line = reported.compare(&status, &names(), Instant::now()).failure.expect("a rollout without progress fails").in_one_line();
         assert_eq!(line, "service `web` does not run as declared: web 1/2 running; no progress for 5 s: no node has 512 MiB free");
+    }
+
+    #[test]
+    fn a_service_that_flaps_is_no_progress() {
+        let (mut status, start) = (samples::status(), Instant::now());
+        let mut big = samples::service("big", 1, "going", &[]);
+        big.unplaced = vec!["no node has 1 TiB free".into()];
+        let flap = |state| samples::service("flap", 1, "done", &[(state, 2, true)]);
+        let stuck = samples::service("big", 1, "done", &[("starting", 2, true)]);
+        for (big, limit) in [(big, UNPLACED_MAX), (stuck, STILL_MAX)] {
+            let (names, mut reported) = (["big", "flap"].map(str::to_owned), Reported::default());
+            let ended = (0..1000).find(|second| {
+                status.services = vec![big.clone(), flap(if second % 2 == 0 { "running" } else { "starting" })];
+                reported.compare(&status, &names, start + Duration::from_secs(*second)).failure.is_some()
+            });
+            assert_eq!(ended, Some(limit.as_secs() + 2));
+        }
+    }
+
+    #[test]
+    fn a_late_service_says_why_and_a_download_is_progress() {
+        let (mut status, start, mut reported) = (samples::status(), Instant::now(), Reported::default());
+        status.services = vec![samples::service("web", 1, "done", &[("starting", 2, true)])];
+        let task = status.services[0].tasks[0].id.clone();
+        for (second, fetched, error, expected) in [
+            (0, Some(0), "", Some("web 0/1 running".to_owned())),
+            (1, Some(10), "", None),
+            (100, Some(20), "", Some(format!("{task} fetches the image: 20 %"))),
+            (200, Some(90), "", Some(format!("{task} fetches the image: 90 %"))),
+            (210, None, "not healthy yet: no table", Some(format!("{task}: not healthy yet: no table"))),
+            (220, Some(0), "not healthy yet: no table", None),
+        ] {
+            (status.services[0].tasks[0].fetched, status.services[0].tasks[0].last_error) = (fetched, error.into());
+            let seen = reported.compare(&status, &names(), start + Duration::from_secs(second));
+            assert_eq!((seen.lines, seen.failure), (Vec::from_iter(expected), None), "after {second} s");
+        }
     }
 }

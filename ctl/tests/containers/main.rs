@@ -9,5 +9,6 @@ mod linked;
 mod pushed;
 mod renewed;
 mod stacks;
+mod waits;
 
 const DISCO: &str = env!("CARGO_BIN_EXE_disco");

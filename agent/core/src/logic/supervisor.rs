@@ -188,6 +188,8 @@ impl TaskSupervisor {
                 if let Phase::Fetching { .. } = entry.phase {
                     entry.phase = Phase::Waiting { until: now, has_image: true };
                     entry.failed_fetches = 0;
+                    // Otherwise it would hide why the task is not healthy.
+                    entry.error.take_if(|error| error.note == TaskNote::ImageNotFetched);
                 }
             }
             TaskEvent::NotFetched { why } => {

@@ -6,7 +6,7 @@
 //! declaration (`ScriptCall::images`). A stored version has the digests that its plan showed.
 
 use crate::drivers::{
-    images::{Images, Login},
+    images::{Images, Login, Unresolved},
     inbox::ReplicaHandle,
 };
 use disco_model::{
@@ -36,8 +36,8 @@ pub(super) struct Registries<'a> {
 }
 
 impl Registries<'_> {
-    async fn resolve(&self, image: &Image) -> Result<Digest, String> {
-        self.images.resolve(&image.name, self.login(image).await).await
+    async fn resolve(&self, image: &Image) -> Result<Digest, Unresolved> {
+        self.images.look_up(&image.name, self.login(image).await).await
     }
 
     /// If the replica does not return a login, the caller tries without one: most images need none.
@@ -86,17 +86,25 @@ pub(super) async fn resolve<'a>(
                 ));
             }
             None => match (registries.resolve(image).await, before) {
-                (Ok(digest), _) => digest,
-                (Err(why), Some(before)) => {
+                (Ok(digest), Some(before)) if digest == before => digest,
+                (Ok(digest), _) => {
+                    let checked = registries.images.check_processor(&name, digest, registries.login(image).await).await;
+                    checked.map(|()| digest).map_err(|why| format!("service `{service}`: {why}"))?
+                }
+                // The tag may have moved, so keeping the image would claim an update that has not happened.
+                (Err(Unresolved::LoginRefused(why)), _) => {
+                    return Err(format!("service `{service}`: {why}; `disco secret set registry/{}` stores a new login", image.registry()));
+                }
+                (Err(Unresolved::Other(why)), Some(before)) => {
                     log::warn!("service {service} keeps its image {name}: {why}");
                     before
                 }
                 // A name without a registry may refer to an image that exists only on the user's machine. Tell the user how to push it.
-                (Err(why), None) if image.registry() == HUB => {
+                (Err(Unresolved::Other(why)), None) if image.registry() == HUB => {
                     let push = format!("docker save {name} | disco image push {name}");
                     return Err(format!("service `{service}`: {why}; if the image is only on your machine: {push}"));
                 }
-                (Err(why), None) => return Err(format!("service `{service}`: {why}")),
+                (Err(Unresolved::Other(why)), None) => return Err(format!("service `{service}`: {why}")),
             },
         };
         found.insert(name.clone(), now);

@@ -172,7 +172,12 @@ impl Store {
     pub(super) fn learn(&self, digest: &Digest) -> Result<ImageRecord, String> {
         let read = |document| {
             let (Document::Manifest(digest) | Document::Config(digest)) = document;
-            self.read(&digest, IMAGE_MANIFEST_BYTES_MAX).ok_or_else(|| format!("the document {digest} is missing"))
+            self.read(&digest, IMAGE_MANIFEST_BYTES_MAX).ok_or_else(|| match self.path(&digest).metadata().map(|about| about.len()) {
+                Ok(bytes) if bytes > IMAGE_MANIFEST_BYTES_MAX as u64 => {
+                    format!("the document {digest} has {bytes} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are allowed")
+                }
+                _ => format!("the document {digest} is missing"),
+            })
         };
         let record = ImageRecord::read(*digest, read)?;
         self.write_record(digest, &record).map_err(|error| format!("cannot store the image: {error}"))?;

@@ -12,7 +12,7 @@ use super::{
     name::ImageName,
     order::{Login, Order, Report, Work},
     patience::Patience,
-    record::{Document, ImageRecord, volumes_of},
+    record::{Document, ImageRecord, platforms_of, volumes_of},
     registry::Registry,
 };
 use disco_model::{
@@ -112,7 +112,7 @@ impl Job {
 
     fn run(self, work: Work) -> Result<Report, String> {
         match work {
-            Work::Resolve { name, login } => self.resolve(name.parse()?, login).map(Report::Resolved),
+            Work::Resolve { name, login } => self.resolve(name.parse()?, login),
             Work::Fetch { name, digest, login } => {
                 let name = ImageName { digest: Some(digest), ..name.parse()? };
                 Arc::new(self).fetch(name, digest, login).map(|()| Report::Done)
@@ -120,6 +120,10 @@ impl Job {
             Work::Volumes { name, digest, login } => {
                 let registry = self.registry(ImageName { digest: Some(digest), ..name.parse()? }, login)?;
                 volumes_of(digest, |document| self.document(&registry, document)).map(Report::Volumes)
+            }
+            Work::Platforms { name, digest, login } => {
+                let registry = self.registry(ImageName { digest: Some(digest), ..name.parse()? }, login)?;
+                platforms_of(digest, |document| self.document(&registry, document)).map(Report::Platforms)
             }
             Work::Import { name } => archive::read(io::stdin().lock(), &self.store, name.as_deref()).map(Report::Resolved),
             Work::Read { digest } => self.store.learn(&digest).map(|_| Report::Done),
@@ -144,16 +148,19 @@ impl Job {
         self.retry(|| Registry::open(name.clone(), login.clone(), self.authorities.as_deref().map(Path::new)))
     }
 
-    fn resolve(&self, name: ImageName, login: Option<Login>) -> Result<Digest, String> {
+    fn resolve(&self, name: ImageName, login: Option<Login>) -> Result<Report, String> {
         if let Some(digest) = name.digest {
-            return Ok(digest);
+            return Ok(Report::Resolved(digest));
         }
         let reference = name.reference();
         let registry = self.registry(name, login)?;
-        match self.retry(|| registry.resolve())? {
-            Some(digest) => Ok(digest),
-            None => self.retry(|| registry.manifest(&reference)).map(|json| digest_of(&json)),
-        }
+        self.retry(|| {
+            let by_content = || registry.manifest(&reference).map(|json| digest_of(&json));
+            match registry.resolve().and_then(|digest| digest.map_or_else(by_content, Ok)) {
+                Err(Failure::LoginRefused(why)) => Ok(Report::LoginRefused(why)),
+                found => found.map(Report::Resolved),
+            }
+        })
     }
 
     fn fetch(self: Arc<Job>, name: ImageName, digest: Digest, login: Option<Login>) -> Result<(), String> {

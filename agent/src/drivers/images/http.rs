@@ -34,6 +34,7 @@ pub(super) enum Failure {
         wait: Option<Duration>,
     },
     Permanent(String),
+    LoginRefused(String),
 }
 
 impl Failure {

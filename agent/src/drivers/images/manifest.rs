@@ -9,7 +9,7 @@ use disco_model::{
     codec,
     container::ImageConfig,
     digest::Digest,
-    limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, LAYER_BYTES_MAX},
+    limits::{IMAGE_CONFIG_BYTES_MAX, IMAGE_LAYERS_MAX, IMAGE_MANIFEST_BYTES_MAX, LAYER_BYTES_MAX},
 };
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, de::IgnoredAny};
@@ -53,12 +53,22 @@ pub(super) struct Choice {
 impl Platform {
     /// The platform of this program.
     pub(super) fn here() -> Platform {
-        let architecture = match ARCH {
+        Platform::of(ARCH)
+    }
+
+    /// `arch`: as Rust names it.
+    pub(super) fn of(arch: &str) -> Platform {
+        let architecture = match arch {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
             other => other,
         };
         Platform { os: "linux".into(), architecture: architecture.into(), variant: None }
+    }
+
+    /// Its name without the variant. `None`: it names no processor, like that of a signature.
+    pub(super) fn family(&self) -> Option<String> {
+        (self.os != "unknown" && !self.architecture.is_empty()).then(|| format!("{}/{}", self.os, self.architecture))
     }
 
     fn is_like(&self, other: &Platform) -> bool {
@@ -148,6 +158,9 @@ pub(super) fn parse(json: &[u8]) -> Result<Manifest, String> {
         Document { manifests: None, config: Some(config), layers: Some(layers), .. } => {
             if layers.len() > IMAGE_LAYERS_MAX {
                 return Err(format!("it has {} layers, but a container can have at most {IMAGE_LAYERS_MAX}", layers.len()));
+            }
+            if config.size > IMAGE_MANIFEST_BYTES_MAX as u64 {
+                return Err(format!("its configuration has {} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are allowed", config.size));
             }
             let layers = layers.iter().map(Descriptor::blob).collect::<Result<_, String>>()?;
             Ok(Manifest::Image { config: config.blob()?, layers })

@@ -15,6 +15,7 @@ mod name;
 mod neighbours;
 pub mod order;
 mod patience;
+mod processors;
 mod pushed;
 mod record;
 mod registry;
@@ -80,6 +81,13 @@ pub struct Setting {
     pub patience: Option<Duration>,
 }
 
+/// Why a name has no digest. Each has a message for the user.
+pub(crate) enum Unresolved {
+    /// The registry has answered, and does not accept the stored login.
+    LoginRefused(String),
+    Other(String),
+}
+
 /// The images of this node.
 pub struct Images {
     setting: Setting,
@@ -133,12 +141,18 @@ impl Images {
     /// # Errors
     /// A message for the user that says why the name could not be resolved.
     pub async fn resolve(&self, name: &str, login: Option<Login>) -> Result<Digest, String> {
-        if let Some(digest) = name.parse::<ImageName>()?.digest {
+        self.look_up(name, login).await.map_err(|(Unresolved::LoginRefused(why) | Unresolved::Other(why))| why)
+    }
+
+    /// Like [`Images::resolve`], for a caller that tells the errors apart.
+    pub(crate) async fn look_up(&self, name: &str, login: Option<Login>) -> Result<Digest, Unresolved> {
+        if let Some(digest) = name.parse::<ImageName>().map_err(Unresolved::Other)?.digest {
             return Ok(digest);
         }
-        match self.child(RESOLVE_PATIENCE, Work::Resolve { name: name.to_owned(), login }, |_| {}).await? {
+        match self.child(RESOLVE_PATIENCE, Work::Resolve { name: name.to_owned(), login }, |_| {}).await.map_err(Unresolved::Other)? {
             Report::Resolved(digest) => Ok(digest),
-            _ => Err(format!("cannot find out which image `{name}` is")),
+            Report::LoginRefused(why) => Err(Unresolved::LoginRefused(why)),
+            _ => Err(Unresolved::Other(format!("cannot find out which image `{name}` is"))),
         }
     }
 

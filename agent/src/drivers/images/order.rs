@@ -48,7 +48,7 @@ pub struct Order {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Work {
-    /// Ask a registry which digest a name stands for. The answer is `Resolved`.
+    /// Ask a registry which digest a name stands for. The answer is `Resolved` or `LoginRefused`.
     #[n(0)]
     Resolve {
         #[n(0)]
@@ -106,6 +106,16 @@ pub enum Work {
         #[n(2)]
         login: Option<Login>,
     },
+    /// Ask a registry which processors can run an image. The answer is `Platforms`.
+    #[n(6)]
+    Platforms {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        digest: Digest,
+        #[n(2)]
+        login: Option<Login>,
+    },
 }
 
 /// A message from the child to the daemon.
@@ -123,4 +133,10 @@ pub enum Report {
     Failed(#[n(0)] String),
     #[n(4)]
     Volumes(#[n(0)] Vec<String>),
+    /// Like `linux/amd64`. Empty: the image does not say.
+    #[n(5)]
+    Platforms(#[n(0)] Vec<String>),
+    /// With a message for the user.
+    #[n(6)]
+    LoginRefused(#[n(0)] String),
 }

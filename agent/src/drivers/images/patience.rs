@@ -29,7 +29,7 @@ impl Patience {
     /// There is no point in trying again. The error is the reason for the last failure.
     pub(crate) fn next_wait(&mut self, failure: Failure, progress: u64) -> Result<Duration, String> {
         let (why, wanted) = match failure {
-            Failure::Permanent(why) => return Err(why),
+            Failure::Permanent(why) | Failure::LoginRefused(why) => return Err(why),
             Failure::Temporary { why, wait } => (why, wait),
         };
         if progress > self.progress {

@@ -80,3 +80,16 @@ pub(crate) fn volumes_of(mut digest: Digest, mut read: impl FnMut(Document) -> R
     }
     Err("its indexes are nested too deeply".into())
 }
+
+/// The platforms for which there is an image, like `linux/amd64`. Empty: it may run on any.
+///
+/// # Errors
+/// A document cannot be read, or is malformed.
+pub(crate) fn platforms_of(digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<Vec<String>, String> {
+    let platforms: Option<Vec<Platform>> = match parse(&read(Document::Manifest(digest))?)? {
+        Manifest::Index(choices) => choices.into_iter().map(|choice| choice.platform).collect(),
+        Manifest::Image { config, .. } => serde_json::from_slice(&read(Document::Config(config.digest))?).ok().map(|one| vec![one]),
+    };
+    let families: std::collections::BTreeSet<String> = platforms.iter().flatten().filter_map(Platform::family).collect();
+    Ok(families.into_iter().collect())
+}

@@ -153,15 +153,15 @@ impl Registry {
 
     fn needs_login(&self) -> Failure {
         let ImageName { registry, .. } = &self.name;
-        Failure::Permanent(match &self.login {
-            Some(login) => format!("login refused: {registry} does not let `{}` read {}", login.user, self.name),
+        match &self.login {
+            Some(login) => Failure::LoginRefused(format!("login refused: {registry} does not let `{}` read {}", login.user, self.name)),
             // Registries do not tell anonymous clients which private images exist.
-            None => format!(
+            None => Failure::Permanent(format!(
                 "login needed: {registry} does not show {} to everyone, or there is no such image; `disco secret set registry/{registry}` \
                  stores a login",
                 self.name
-            ),
-        })
+            )),
+        }
     }
 
     fn refusal(&self, status: u16, path: &str, response: &mut Response<Body>) -> Failure {

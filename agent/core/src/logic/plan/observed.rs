@@ -14,6 +14,7 @@ use disco_model::{
     limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
     node::TaskUsers,
     service::Rollout,
+    task::TaskState,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -106,6 +107,16 @@ struct Claim {
     since: u64,
 }
 
+/// The rollout of a service's new version.
+#[derive(Clone, Copy, Debug)]
+struct Rolling {
+    version: u64,
+    /// From when this leader measures the rollout.
+    since: u64,
+    /// The highest percentage that a download of the image has reached.
+    fetched: u8,
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
     /// Monotonic time at which this leader began to lead.
@@ -120,9 +131,7 @@ pub struct Observed {
     removed_members: BTreeSet<MemberId>,
     described_at: Option<u64>,
     pub attachment: Attachment,
-    /// For each service with a rollout: the new version, and the time from which this leader measures the rollout. That time is reset while
-    /// an image is being fetched.
-    rolling: BTreeMap<String, (u64, u64)>,
+    rolling: BTreeMap<String, Rolling>,
     /// Instances that are being billed, but had no live record in the state when the provider was last asked.
     strays: Vec<(OperationId, String)>,
     /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
@@ -435,16 +444,21 @@ impl Observed {
     fn watch_rollouts(&mut self, state: &State, now: u64) {
         let rolls =
             |name: &String| state.services.get(name).filter(|service| service.roll == Rollout::InProgress).map(|service| service.version);
-        self.rolling.retain(|name, (version, _)| rolls(name) == Some(*version));
+        self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
-                let since = self.rolling.entry(name.clone()).or_insert((version, now));
+                let rolling = self.rolling.entry(name.clone()).or_insert(Rolling { version, since: now, fetched: 0 });
                 // The deadline of an update does not include the time to fetch images, because a large image could use up all of the time
-                // by itself. Nor does it include the updates of the other members of a quorum.
-                if state.tasks_of(name).any(|task| task.wanted && task.seen.fetched.is_some())
-                    || state.awaits_its_turn(&state.services[name])
-                {
-                    *since = (version, now);
+                // by itself. But a task fetches again after each failure, so a further try counts unless it gets further than all before.
+                for seen in state.tasks_of(name).filter(|task| task.wanted).map(|task| &task.seen) {
+                    let is_first_try = seen.error.is_empty() && (seen.restarts == 0 || seen.state == TaskState::Running);
+                    if let Some(percent) = seen.fetched.filter(|percent| is_first_try || *percent > rolling.fetched) {
+                        (rolling.since, rolling.fetched) = (now, rolling.fetched.max(percent));
+                    }
+                }
+                // Nor does it include the updates of the other members of a quorum.
+                if state.awaits_its_turn(&state.services[name]) {
+                    rolling.since = now;
                 }
             }
         }
@@ -452,7 +466,7 @@ impl Observed {
 
     /// When this leader first saw that this version is being rolled out and no image is being fetched for it.
     pub(crate) fn rolling_since(&self, service: &str, version: u64) -> Option<u64> {
-        self.rolling.get(service).filter(|(rolls, _)| *rolls == version).map(|(_, since)| *since)
+        self.rolling.get(service).filter(|rolling| rolling.version == version).map(|rolling| rolling.since)
     }
 
     /// The earliest time for the next step of this name's certificate order.

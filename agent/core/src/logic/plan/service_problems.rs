@@ -10,6 +10,7 @@ use disco_model::{
     problem::Problem,
     service::{Rollout, single_of},
     task::{TaskRecord, TaskState},
+    task_note::TaskNote,
 };
 
 /// The services that do not run as declared.
@@ -45,7 +46,9 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
         }
         // The supervisor clears a task's error when the task starts to run. So if a running task has an error, the error arose after the
         // start: part of its output was lost, or the image of the next version cannot be fetched.
-        if let Some(task) = wanted().find(|t| t.seen.state == TaskState::Running && !t.seen.error.is_empty()) {
+        // A new task without its image causes no other problem as long as the old tasks run.
+        let lacks_image = |t: &TaskRecord| up >= desired as usize && t.seen.note == Some(TaskNote::ImageNotFetched);
+        if let Some(task) = wanted().find(|t| (t.seen.state == TaskState::Running && !t.seen.error.is_empty()) || lacks_image(t)) {
             problems.push(Problem::TaskTroubled {
                 service: name.clone(),
                 task: format!("{name}.{}", task.number.0),

@@ -23,6 +23,7 @@ use disco_model::{
     node::{NodeRecord, NodeState},
     service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
     task::TaskRecord,
+    task_note::TaskNote,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -440,7 +441,13 @@ impl<'a> ServicePlan<'a> {
         let took_ms = self.input.now.mono.saturating_sub(began);
         (took_ms > self.service.spec().update.deadline_ms).then(|| {
             let unhealthy = || new().filter(|t| !t.is_up()).find_map(|t| trouble(t));
-            let why = self.unplaced.first().map(String::as_str).or_else(unhealthy).map(|why| format!(": {why}")).unwrap_or_default();
+            let is_next_image = |t: &&&TaskRecord| matches!(t.seen.note, Some(TaskNote::NextImageNotFetched { .. }));
+            let unfetched = self.leaves.iter().find(is_next_image).and_then(|t| trouble(t));
+            let why = unfetched
+                .or(self.unplaced.first().map(String::as_str))
+                .or_else(unhealthy)
+                .map(|why| format!(": {why}"))
+                .unwrap_or_default();
             format!("it was not complete after {} s{why}", self.service.spec().update.deadline_ms / 1000)
         })
     }

@@ -268,6 +268,29 @@ fn the_time_to_fetch_an_image_does_not_count_for_the_deadline_of_an_update() {
 }
 
 #[test]
+fn a_fetch_after_a_failure_counts_for_the_deadline_unless_it_gets_further() {
+    // A task also fetches before each restart.
+    for (error, restarts) in [("a layer is damaged", 0), ("exit code 1", 1), ("", 1)] {
+        let mut cluster = with_db();
+        let mut new = with("b", &["data"]);
+        new.update.deadline_ms = 10_000;
+        cluster.set("db", new);
+        cluster.plan();
+        cluster.run_orders();
+        cluster.plan();
+        let number = *cluster.state.tasks.last_key_value().expect("the new task was placed").0;
+        for (percent, is_stopped) in [(10, false), (20, false), (30, false), (0, false), (30, true)] {
+            let seen =
+                TaskSeen { state: TaskState::Starting, fetched: Some(percent), error: error.into(), restarts, ..TaskSeen::pending(number) };
+            cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
+            cluster.advance(6_000);
+            cluster.plan();
+            assert_eq!(matches!(cluster.service("db").roll, Rollout::Stopped(_)), is_stopped, "{error} at {percent} %");
+        }
+    }
+}
+
+#[test]
 fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     const DAY: u64 = 24 * 3_600_000;
     let mut cluster = with_db();

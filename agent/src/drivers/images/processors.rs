@@ -1,0 +1,70 @@
+//! Finds out before an apply that no node can run an image, because it is for another processor.
+
+use super::{
+    Images, Login, Neighbours, RESOLVE_PATIENCE,
+    manifest::Platform,
+    order::{Report, Work},
+};
+use disco_model::{
+    digest::Digest,
+    node::NodeState,
+    query::{Answer, Principal, Query, Request, View},
+};
+use disco_os::helpers;
+use proto::{v1, with_timeout};
+use std::time::Duration;
+
+/// How long a node may take to name its processor.
+const ASKED_WITHIN: Duration = Duration::from_secs(3);
+
+impl Images {
+    /// Checks an image of a registry. In doubt the image passes: its task will say what is wrong.
+    ///
+    /// # Errors
+    /// No node has a processor for which there is an image. The error is a message for the user.
+    pub(crate) async fn check_processor(&self, name: &str, digest: Digest, login: Option<Login>) -> Result<(), String> {
+        let store = self.store.clone();
+        // Only an image for this node has a record here.
+        if helpers::unblock(move || store.record(&digest)).await.is_some() {
+            return Ok(());
+        }
+        let work = Work::Platforms { name: name.to_owned(), digest, login };
+        let Ok(Report::Platforms(offered)) = self.child(RESOLVE_PATIENCE, work, |_| {}).await else { return Ok(()) };
+        let mut needed = vec![Platform::here().to_string()];
+        if offered.is_empty() || offered.contains(&needed[0]) {
+            return Ok(());
+        }
+        if let Some(neighbours) = &self.neighbours {
+            let Some(others) = neighbours.platforms().await else { return Ok(()) };
+            needed.extend(others);
+        }
+        if needed.iter().any(|platform| offered.contains(platform)) {
+            return Ok(());
+        }
+        needed.sort_unstable();
+        needed.dedup();
+        let (needed, offered) = (needed.join(" or "), offered.join(", "));
+        Err(format!("{name} has no image for {needed}, which the nodes need; there are {offered}. Use another tag, or `build`"))
+    }
+}
+
+impl Neighbours {
+    /// The platforms of the other nodes that can get tasks. `None`: one of them does not answer.
+    async fn platforms(&self) -> Option<Vec<String>> {
+        let read = Request::Read { stale: true, query: Query::Facts };
+        let Answer::Read { view: View::Status(status), .. } = self.replica.ask(Principal::Admin, read).await else { return None };
+        let mut asked = Vec::new();
+        for node in status.nodes.iter().filter(|node| node.id != status.answered_by && node.state != NodeState::Lost) {
+            let (peers, id, address) = (self.peers.clone(), node.id, node.address.clone());
+            let look = v1::ProgramRequest { node: id.to_string(), step: "look".into(), ..Default::default() };
+            asked.push(
+                self.peers.spawner().0.spawn(async move { with_timeout(ASKED_WITHIN, peers.program(id, &address, look)).await?.ok() }),
+            );
+        }
+        let mut platforms = Vec::new();
+        for reply in asked {
+            platforms.push(Platform::of(&reply.await?.arch).to_string());
+        }
+        Some(platforms)
+    }
+}

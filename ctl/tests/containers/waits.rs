@@ -1,0 +1,76 @@
+//! `disco apply` says why a service does not run, and does not claim what it could not do.
+
+use disco_pki::sha256;
+use serde_json::json;
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpListener,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+use testkit::project::{Project, text};
+
+/// Starts a registry that wants a login, and has an image without layers under the name of each processor. Returns its address.
+fn registry(is_expired: Arc<AtomicBool>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    let digest = |text: &str| format!("sha256:{}", hex::encode(sha256(text.as_bytes())));
+    let serve = move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut reader = BufReader::new(&stream);
+            // A node tries TLS first.
+            let is_http = reader.fill_buf().is_ok_and(|begin| begin.first().is_some_and(u8::is_ascii_uppercase));
+            let head: Vec<String> =
+                if is_http { reader.lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect() } else { Vec::new() };
+            let path: Vec<&str> = head.first().map_or(Vec::new(), |line| line.split('/').collect());
+            let config = json!({ "os": "linux", "architecture": path.get(2), "rootfs": { "diff_ids": [digest("")] } }).to_string();
+            let blob = |text: &str| json!({ "digest": digest(text), "size": text.len() });
+            let manifest = json!({ "config": blob(&config), "layers": [blob("")] }).to_string();
+            let body = if path.contains(&"blobs") { config } else { manifest };
+            let status = match head.iter().any(|line| line.to_lowercase().starts_with("authorization:")) {
+                true if is_expired.load(Ordering::Relaxed) => 403,
+                true => 200,
+                false => 401,
+            };
+            let headers = format!("WWW-Authenticate: Basic realm=r\r\nConnection: close\r\nContent-Length: {}", body.len());
+            let _ = stream.write_all(format!("HTTP/1.1 {status} X\r\n{headers}\r\n\r\n{body}").as_bytes());
+        }
+    };
+    std::thread::spawn(serve);
+    address
+}
+
+#[test]
+fn apply_names_a_refused_login_another_processor_and_the_output_of_a_crashed_task() {
+    let project = Project::new();
+    let declare = |service: &str| {
+        let init =
+            "export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }";
+        project.write("cluster.js", &format!("{init}\nexport function configure(cluster) {{ cluster.service('app', {service}) }}\n"));
+    };
+    let fails = |arguments: &[&str], words: &str| {
+        let output = project.disco(arguments);
+        assert!(output.status.code() == Some(1) && text(&output.stderr).contains(words), "{}", text(&output.stderr));
+    };
+    declare("{ command: ['true'], replicas: 0 }");
+    project.ok(&["bootstrap", "--yes"]);
+    let is_expired = Arc::new(AtomicBool::new(false));
+    let registry = registry(is_expired.clone());
+    project.write("login", "me:password");
+    let login = std::fs::File::open(project.path().join("login")).expect("this test wrote it");
+    assert!(project.command(&["secret", "set", &format!("registry/{registry}")]).stdin(login).status().expect("disco starts").success());
+
+    declare(&format!("{{ image: '{registry}/s390x', replicas: 0 }}"));
+    fails(&["plan"], "which the nodes need; there are linux/s390x");
+    let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    declare(&format!("{{ image: '{registry}/{own}', replicas: 0 }}"));
+    project.ok(&["apply", "--yes"]);
+    is_expired.store(true, Ordering::Relaxed);
+    fails(&["apply", "--yes"], "login refused");
+
+    declare("{ command: ['sh', '-c', 'echo no table $((6 * 7)); exit 3'], restart: { backoff: '10ms' } }");
+    fails(&["apply", "--yes"], "| no table 42");
+    project.ok(&["destroy", "--yes"]);
+}
