@@ -6,13 +6,14 @@ use std::{
     collections::VecDeque,
     fs,
     io::{ErrorKind, Read, Write},
-    net::{IpAddr, TcpStream},
+    net::{IpAddr, Shutdown, TcpStream},
     sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 use testkit::{
     daemon::Daemon,
     intruder::{Intruder, assert_refused, now_ms, stolen_authority},
+    property,
     relay::{Relay, connect_from},
     wait::until,
 };
@@ -56,6 +57,30 @@ fn admin_gets_through(node: &Daemon, admin: &Intruder) {
     let begun = Instant::now();
     admin.asks(&node.address).expect("an administrator is still served");
     println!("an administrator got an answer after {:?}", begun.elapsed());
+}
+
+#[test]
+fn property_a_damaged_client_hello_gets_tls_or_nothing_and_harms_nobody() {
+    let node = leader();
+    let admin = Intruder::let_in(&node);
+    let config = rustls::ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty()).with_no_client_auth();
+    let name = proto::SERVER_NAME.try_into().expect("a valid name");
+    let (mut client, mut hello) = (rustls::ClientConnection::new(config.into(), name).expect("the defaults work"), Vec::new());
+    client.write_tls(&mut hello).expect("a vector takes all");
+    // Random values and keys fill most of it. So a failure repeats only roughly.
+    let (head, body) = hello.split_at(5);
+    let in_two_records = body.chunks(body.len() / 2 + 1).flat_map(|part| [&head[..3], &(part.len() as u16).to_be_bytes(), part].concat());
+    let samples = vec![hello.clone(), in_two_records.collect(), [&[proto::LINK_GREETING], &hello[..]].concat()];
+    property::check(200, property::mutated(samples), |bytes| {
+        let mut stream = connect(&node);
+        // The node may have closed the connection already.
+        let _ = stream.write_all(&bytes).and_then(|()| stream.shutdown(Shutdown::Write));
+        let answer = closed_with(&mut stream);
+        // RFC 8446, 5.1: an alert or a handshake.
+        let may_be_answered = bytes.first().is_some_and(|first| [22, proto::LINK_GREETING].contains(first));
+        assert!(answer.is_empty() || (may_be_answered && matches!(answer[..], [21 | 22, 3, ..])), "{answer:?}");
+    });
+    admin_gets_through(&node, &admin);
 }
 
 #[test]

@@ -225,12 +225,14 @@ fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
         // Timestamps may have a fractional part, which we discard.
         let whole = || std::str::from_utf8(value).ok().and_then(|text| text.split('.').next()?.parse::<i64>().ok()).ok_or_else(malformed);
         let positive = || whole().and_then(|number| u64::try_from(number).map_err(|_| malformed()));
+        // Cut to 32 bits, a number could become that of root.
+        let owner = || positive().and_then(|number| u32::try_from(number).map_err(|_| malformed()));
         match key {
             b"path" => entry.path = value.to_vec(),
             b"linkpath" => entry.link = value.to_vec(),
             b"size" => entry.size = positive()?,
-            b"uid" => entry.uid = positive()? as u32,
-            b"gid" => entry.gid = positive()? as u32,
+            b"uid" => entry.uid = owner()?,
+            b"gid" => entry.gid = owner()?,
             b"mtime" => entry.modified = whole()?,
             key if key.starts_with(b"GNU.sparse.") => return Err(sparse()),
             key => {

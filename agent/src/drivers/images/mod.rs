@@ -16,6 +16,8 @@ mod neighbours;
 pub mod order;
 mod patience;
 mod processors;
+#[cfg(test)]
+mod properties;
 mod pushed;
 mod record;
 mod registry;

@@ -52,7 +52,8 @@ impl FromStr for ImageName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ImageName, String> {
-        let invalid = |why: &str| format!("`{:.300}` is not a valid image name: {why}", text.escape_debug());
+        let shown = |text: &str| text.escape_debug().take(300).collect::<String>();
+        let invalid = |why: &str| format!("`{}` is not a valid image name: {}", shown(text), shown(why));
         if let Some((scheme, rest)) = text.split_once("://") {
             return Err(invalid(&format!("leave out `{scheme}://`: `{rest}`")));
         }
@@ -90,8 +91,10 @@ impl FromStr for ImageName {
 /// Formats the name in the short form that users write.
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.registry == HUB {
-            f.write_str(self.repository.strip_prefix(HUB_FOLDER).unwrap_or(&self.repository))?;
+        // Without `docker.io`, a first part like `a.b` would be a host.
+        let seems_host = self.repository.split('/').next().is_some_and(|first| first.contains('.') || first == "localhost");
+        if self.registry == HUB && !seems_host {
+            f.write_str(self.repository.strip_prefix(HUB_FOLDER).filter(|rest| !rest.contains('/')).unwrap_or(&self.repository))?;
         } else {
             write!(f, "{}/{}", self.registry, self.repository)?;
         }
@@ -113,7 +116,7 @@ fn is_host(text: &str) -> bool {
     };
     let is_address =
         name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).is_some_and(|address| address.parse::<std::net::Ipv6Addr>().is_ok());
-    (is_name(name) || is_address) && port.is_none_or(|port| port.parse::<u16>().is_ok())
+    (is_name(name) || is_address) && port.is_none_or(|port| port.parse::<u16>().is_ok() && !port.starts_with('+'))
 }
 
 /// Whether `text` is a valid path component: lower-case letters and digits, with `.`, `_`, `__` or any number of `-` between them.
