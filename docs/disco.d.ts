@@ -14,11 +14,16 @@ declare function clearTimeout(id: number): void;
  * resolves with false and prints a note. (client.js)
  */
 declare function ask(question: string): Promise<boolean>;
-/** Sends an HTTP(S) request. Limits: a body of 1 MiB, 30 s (`timeout` changes this), and 8 requests at once; further requests wait. */
-declare function fetch(url: string, options?: { method?: string; headers?: Record<string, string>; body?: string; timeout?: Duration }): Promise<{ status: number; ok: boolean; text(): Promise<string>; json(): Promise<any> }>;
+/**
+ * Sends an HTTP(S) request. Limits: a body of 1 MiB, 30 s (`timeout` changes this), and 8 requests at once; further requests wait. In
+ * cluster.js, a header can be a secret, or a list like ["Bearer ", secret("token")]; such a request follows no redirect.
+ */
+declare function fetch(url: string, options?: { method?: string; headers?: Record<string, string | Secret | (string | Secret)[]>; body?: string; timeout?: Duration }): Promise<{ status: number; ok: boolean; headers: AnswerHeaders; text(): Promise<string>; json(): Promise<any> }>;
+/** The names are in lower case; get() and has() take them in any case. */
+interface AnswerHeaders extends Iterable<[string, string]> { get(name: string): string | null; has(name: string): boolean }
 /**
  * Runs a program without a shell. Limits: 1 MiB of output, 60 s (`timeout` changes this), and 16 programs at once (on a node:
- * `external_commands_max`); further programs wait.
+ * `external_commands_max`); further programs wait. Modules of a deploy certificate need the permission `run` (docs/security.md).
  */
 declare function run(program: string, args?: string[], options?: { stdin?: string; timeout?: Duration; cwd?: string }): Promise<{ status: number | null; signal: number | null; stdout: string; stderr: string }>;
 /**
@@ -33,7 +38,7 @@ interface Secret { readonly secret: string }
 /**
  * Environment variables, read-only. In client.js, these are the variables of your shell. In cluster.js, they are the variables of `discod`
  * on the leader. To use a variable of your shell in cluster.js, import it: `import { TAG } from "disco/env"`. `disco apply` then sends its
- * value.
+ * value. For modules of a deploy certificate without the permission `run`, ENV is empty.
  */
 declare const ENV: Readonly<Record<string, string>>;
 /**
@@ -199,9 +204,10 @@ declare class Cluster {
   service(name: string): Service;
   /**
    * Declares all services of a Compose file: import stack from "./compose.yaml"; cluster.stack(stack). The service `db` of the stack `blog`
-   * is called `blog-db`.
+   * is called `blog-db`. `options` changes services by their names in the file: { web: { public: "example.org" } }. Objects like `env` are
+   * merged, null removes an option or an entry, and all other values replace those of the file.
    */
-  stack(stack: Stack): void;
+  stack(stack: Stack, options?: Record<string, Changes<ServiceSpec>>): void;
   /**
    * In configure(): sets the options of a volume.
    * `backup`: how the volume is copied (docs/backups.md). By default, it is copied every night. With `false`, only `disco volume backup`
@@ -235,6 +241,7 @@ declare class Cluster {
 
 /** The result of importing a Compose file. `disco` reads the file; the cluster gets only its services. */
 interface Stack { readonly stack: string }
+type Changes<T> = T extends Secret | unknown[] ? T : T extends object ? { [Name in keyof T]?: Changes<T[Name]> | null } : T;
 /**
  * The environment variables of the user who runs `disco apply`. The script gets only those that it imports by name. Each is a string.
  * (cluster.js)
@@ -253,7 +260,7 @@ type EventName =
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // a removed volume keeps its data until "volume.deleted"
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
   | "image.pushed" | "image.removed"
-  | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock"
+  | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"
   | "script.reloaded" | "script.failed"
   | "ca.introduced" | "ca.certifying" | "ca.showing" | "ca.replaced"
   | "certificate.ready" | "certificate.failing" // of a public name; `text` says until when, or what is wrong
@@ -503,4 +510,5 @@ interface TaskStatus {
 //                                         not change it.
 //   leader(cluster, node)                 runs once when this node becomes the leader, and again when the cluster gets a changed script
 //   follower(cluster, node)               this node is no longer the leader
+// `disco plan` warns of other exports, and refuses a misspelt `configure`.
 // The process that runs cluster.js may end between two calls, and its variables are lost then. So keep state in cluster.key().

@@ -3,7 +3,11 @@
 //! A certificate alone is not enough. Its key must also be in the replicated list of administrators, just as a node's key must be in the
 //! list of nodes. As a result, an administrator can be revoked, and a thief who steals the CA's key cannot create an administrator.
 
-use super::ids::{AdminId, NodeId};
+use super::{
+    ids::{AdminId, NodeId},
+    project::Project,
+    rights::Rights,
+};
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -45,6 +49,29 @@ pub struct AdminRecord {
     /// The CA that signed the newest certificate (`token::ca_mark`).
     #[n(6)]
     pub ca: u64,
+    /// What the newest certificate allows (kind 8). `None`: an earlier release has issued it. That release did not record this, and all its
+    /// certificates can do everything in the end.
+    #[n(7)]
+    pub scope: Option<Scope>,
+}
+
+impl AdminRecord {
+    /// Whether this may be somebody who can issue certificates.
+    pub fn may_administer(&self) -> bool {
+        matches!(self.scope, None | Some(Scope::Admin))
+    }
+}
+
+/// What a certificate allows.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Scope {
+    #[n(0)]
+    Admin,
+    #[n(1)]
+    Deploy(#[n(0)] Project, #[n(1)] Rights),
+    /// Monitoring.
+    #[n(2)]
+    Read,
 }
 
 /// A public key: raw ed25519, 32 bytes.

@@ -1,6 +1,6 @@
 //! The payload of `Command::Project`: changes within one project.
 
-use super::{project::Project, script::Declaration, service::ServiceSpec, topic::Topic, version::Version};
+use super::{project::Project, rights::Rights, script::Declaration, service::ServiceSpec, topic::Topic, version::Version};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -65,6 +65,14 @@ pub enum ProjectChange {
     /// Makes the stored version with this number the one whose script the leader runs.
     #[n(13)]
     ReturnTo(#[n(0)] u32),
+    /// A rollback by a deploy certificate with these rights. The leader makes this change from `ReturnTo` or `ModulesRollback`.
+    #[n(14)]
+    LimitedReturn {
+        #[n(0)]
+        number: Option<u32>,
+        #[n(1)]
+        rights: Rights,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -85,7 +93,7 @@ impl ProjectChange {
             ServiceSet { .. } => Topic::Service(project),
             Declare { .. } => Topic::Declaration(project),
             Remove | SecretRemove(_) | Links { .. } => Topic::Cluster,
-            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | Apply(_) => Topic::Leader,
+            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | Apply(_) | LimitedReturn { .. } => Topic::Leader,
         }
     }
 
@@ -96,7 +104,7 @@ impl ProjectChange {
             ServiceSet { spec, .. } => spec.kind().max(6),
             KvSet { .. } | KvDelete(_) | ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove => 6,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
-            Apply(_) | ReturnTo(_) => 8,
+            Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
         }
     }
 
@@ -104,7 +112,14 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
-            KvDelete(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove | SecretRemove(_) | ReturnTo(_) => false,
+            KvDelete(_)
+            | ModulesRollback
+            | ScriptError(_)
+            | ScriptLed(_)
+            | Remove
+            | SecretRemove(_)
+            | ReturnTo(_)
+            | LimitedReturn { .. } => false,
         }
     }
 }

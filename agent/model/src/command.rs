@@ -413,6 +413,9 @@ pub enum Command {
         key: PublicKey,
         #[n(2)]
         by: Issuer,
+        /// Kind 8.
+        #[n(3)]
+        scope: Option<super::admin::Scope>,
     },
     /// Revokes either a listed administrator (by name) or a certificate that was never listed (by id).
     #[n(71)]
@@ -480,6 +483,7 @@ impl Command {
         match self {
             Configure(change) => change.kind(),
             Launch { parameters, .. } if !parameters.is_empty() => 4,
+            AdminIssue { scope: Some(_), .. } => 8,
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,
             Scale(_) | KvSet { .. } | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) => 1,
             InstanceSet { .. } | Destroy | Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) => 1,

@@ -4,6 +4,20 @@ use super::project::Project;
 use alloc::string::String;
 use minicbor::{Decode, Encode};
 
+/// The names of all events, with a space between them.
+pub const NAMES: &str = "leader follower \
+    node.joined node.lost node.back node.left node.leaving node.draining node.preferred \
+    instance.started instance.stopped instance.ending instance.terminated instance.failed \
+    service.updated service.degraded service.healthy \
+    volume.created volume.removed volume.restored volume.deleted volume.moved volume.not_moved volume.not_copied volume.not_restored \
+    task.started task.exited \
+    image.pushed image.removed \
+    cluster.scaled cluster.below_min cluster.recovered cluster.at_min cluster.destroyed cluster.clock cluster.upgraded \
+    script.reloaded script.failed \
+    ca.introduced ca.certifying ca.showing ca.replaced \
+    certificate.ready certificate.failing \
+    admin.issued admin.renewed admin.revoked";
+
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Event {
     /// The event's number. Numbers ascend, and are the same on every node.

@@ -20,6 +20,7 @@ use super::{
     problem::Problem,
     project::Project,
     refusal::Reason,
+    rights::Rights,
     runner::OldProcess,
     secret::{SecretValue, TaskSecrets},
     service::ServiceRecord,
@@ -44,8 +45,10 @@ pub enum Principal {
     Node(NodeId),
     /// No certificate: may only join.
     Joiner,
-    /// A client whose certificate allows it only to apply this project.
-    Deploy(Project),
+    /// A client whose certificate allows it only to apply this project, with these rights.
+    Deploy(Project, Option<Rights>),
+    /// A client whose certificate allows it only to watch the cluster.
+    Reader,
     /// A project's script on the leader of this term: the script's writes take effect only in that term.
     Script {
         term: u64,
@@ -113,6 +116,8 @@ pub enum Request {
         project: Project,
         host: String,
     },
+    /// A secret of a script's own project, for a header of `fetch`. Only scripts may ask.
+    ScriptSecret(String),
     /// The secret of the repository with this number. Only the daemon itself may ask.
     CopiesSecret(u64),
     /// The nodes from which this node can fetch the image with this digest. Only the daemon itself may ask.
@@ -250,6 +255,8 @@ pub enum Answer {
     Backup(Box<PlainBackup>),
     TaskSecrets(TaskSecrets),
     RegistryLogin(Option<SecretValue>),
+    /// `None`: it is not set.
+    ScriptSecret(Option<SecretValue>),
     /// `None`: there is no such repository.
     CopiesSecret(Option<SecretValue>),
     ImageSources(ImageSources),

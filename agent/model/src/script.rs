@@ -85,11 +85,19 @@ pub struct ScriptRecord {
     /// The `ModuleSet::number` of the version whose declaration the services follow (kind 8).
     #[n(12)]
     pub number_in_force: Option<u32>,
+    /// The rights of the deploy certificate whose rollback has chosen `version` (kind 8).
+    #[n(13)]
+    pub return_rights: Option<Rights>,
 }
 
 impl ScriptRecord {
     pub fn current(&self) -> Option<&ModuleSet> {
         self.sets.iter().find(|s| s.version == self.version)
+    }
+
+    /// The rights with which the script of `version` runs.
+    pub fn rights(&self) -> Option<Rights> {
+        Rights::common(self.current()?.rights, self.return_rights)
     }
 
     /// The version whose declaration the services follow.

@@ -101,22 +101,20 @@ impl CallerVerifier {
         if identity.cluster != self.cluster {
             return Err(super::PkiError::OtherCluster { found: identity.cluster, expected: self.cluster }.into());
         }
-        match identity.subject {
-            Subject::Node(node) => self.check_node(node, &identity.public_key),
-            _ if !identity.is_valid_at(wall_ms()) => Err(Refusal::Expired),
-            Subject::Admin(id) => {
-                self.trust.check_admin_again(certificate, wall_ms())?;
-                self.check_admin(&id, &identity.public_key, Principal::Admin)
-            }
-            Subject::Deploy(id, project) => {
-                self.trust.check_admin_again(certificate, wall_ms())?;
-                self.check_admin(&id, &identity.public_key, Principal::Deploy(project))
-            }
-        }
+        let is_valid = identity.is_valid_at(wall_ms());
+        let (id, principal) = match identity.subject {
+            Subject::Node(node) => return self.check_node(node, &identity.public_key),
+            _ if !is_valid => return Err(Refusal::Expired),
+            Subject::Admin(id) => (id, Principal::Admin),
+            Subject::Deploy(id, project, rights) => (id, Principal::Deploy(project, rights)),
+            Subject::Read(id) => (id, Principal::Reader),
+        };
+        self.trust.check_admin_again(certificate, wall_ms())?;
+        self.check_admin(&id, &identity.public_key, principal)
     }
 
     /// Checks a key against the list of administrators. The list covers both full administrators and those whose certificate only allows
-    /// deploying a project.
+    /// deploying a project, or reading.
     fn check_admin(&self, id: &str, key: &[u8], principal: Principal) -> Result<Admitted, Refusal> {
         let ids = [id.parse().unwrap_or_default(), admin_id(key)];
         let admitted = self.access().authorities.admins.as_ref().map_or(Ok(()), |admins| admins.admit(key, ids));
@@ -145,6 +143,8 @@ mod tests {
     use disco_model::{
         admin::{AdminAccess, PublicKey},
         authority::{Authorities, Certificate},
+        project::Project,
+        rights::Rights,
     };
 
     const CLUSTER: ClusterId = ClusterId(1);
@@ -173,7 +173,15 @@ mod tests {
             ..Access::default()
         }));
         let admitted = |principal, manager| Ok(Admitted { principal, manager });
+        let deploys = |rights| {
+            let certificate = authority.sign_deploy(&key, &Project::FIRST, rights, wall_ms()).expect("32 bytes");
+            (caller(Some(certificate), None), admitted(Principal::Deploy(Project::FIRST, rights), false))
+        };
         let table = [
+            deploys(None),
+            deploys(Rights::parse("")),
+            deploys(Rights::parse("run,node")),
+            (caller(authority.sign_reader(&key, wall_ms()).ok(), None), admitted(Principal::Reader, false)),
             (caller(None, None), admitted(Principal::Joiner, false)),
             (caller(None, Some(0)), admitted(Principal::Admin, false)),
             (caller(None, Some(1000)), admitted(Principal::Admin, false)),

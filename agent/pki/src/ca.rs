@@ -11,6 +11,7 @@ use disco_model::{
     ids::{ClusterId, NodeId},
     limits::{ADMIN_CERTIFICATE_TTL_MS, CERTIFICATE_BACKDATE_MS, CERTIFICATE_TTL_MS},
     project::Project,
+    rights::Rights,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -107,11 +108,21 @@ impl Authority {
     ///
     /// # Errors
     /// The key is not 32 bytes long.
-    pub fn sign_deploy(&self, public_key: &[u8], project: &Project, stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+    pub fn sign_deploy(&self, public_key: &[u8], project: &Project, rights: Option<Rights>, stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
         let id = super::admin_id(public_key);
         let serial = [&id.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..], project.name().as_bytes()].concat();
-        let subject = Subject::Deploy(id.to_string(), project.clone());
+        let subject = Subject::Deploy(id.to_string(), project.clone(), rights);
         self.sign(subject, &[proto::SERVER_NAME], public_key, &serial, stamp_ms, ADMIN_CERTIFICATE_TTL_MS)
+    }
+
+    /// A certificate (DER) for monitoring; valid for a year.
+    ///
+    /// # Errors
+    /// The key is not 32 bytes long.
+    pub(crate) fn sign_reader(&self, public_key: &[u8], stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+        let id = super::admin_id(public_key);
+        let serial = [b"read", &id.0.to_be_bytes()[..], &stamp_ms.to_be_bytes()[..]].concat();
+        self.sign(Subject::Read(id.to_string()), &[proto::SERVER_NAME], public_key, &serial, stamp_ms, ADMIN_CERTIFICATE_TTL_MS)
     }
 
     fn sign(
@@ -126,6 +137,9 @@ impl Authority {
         let key = RawKey(public_key.try_into().map_err(|_| PkiError::OtherKeyKind("public key"))?);
         let mut params = CertificateParams::default();
         params.distinguished_name = common_name(subject.to_string());
+        if let Some(unit) = subject.unit() {
+            params.distinguished_name.push(DnType::OrganizationalUnitName, unit);
+        }
         let uri = subject.uri(self.cluster).try_into().expect("a URI of ours is ASCII");
         let dns = dns_names.iter().map(|name| SanType::DnsName((*name).try_into().expect("our DNS names are ASCII")));
         params.subject_alt_names = std::iter::once(SanType::URI(uri)).chain(dns).collect();

@@ -1,15 +1,22 @@
 //! The content of a certificate: its owner, the cluster, the key and the validity period.
 //!
 //! The owner's name is a URI in the subject's alternative names. It begins with `disco://<cluster id>/` and ends with `node/<node id>`,
-//! `admin/<hex>` or `deploy/<hex>/<project>`. Reading a certificate does not prove that it is genuine; `check.rs` does that.
+//! `admin/<hex>`, `read/<hex>` or `deploy/<hex>/<project>`. Reading a certificate does not prove that it is genuine; `check.rs` does that.
+//!
+//! The rights of a deploy certificate are the subject's organizational unit, like `allow:run,node`. They are not in the URI, so that a
+//! `disco` of release f15b0fb3 can still use the certificate. Nodes of that release would overlook them, so a cluster issues such
+//! certificates only after its upgrade is finished.
 
 use super::PkiError;
 use disco_model::{
     ids::{ClusterId, NodeId},
     project::Project,
+    rights::Rights,
 };
 use std::fmt;
 use x509_parser::{extensions::GeneralName, prelude::X509Certificate};
+
+const ALLOW: &str = "allow:";
 
 /// The owner of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +27,9 @@ pub enum Subject {
     Admin(String),
     /// The owner of a deploy certificate, who may apply this project and do nothing else. The text is the id in the certificate. Older
     /// releases do not know this form of name and refuse the certificate.
-    Deploy(String, Project),
+    Deploy(String, Project, Option<Rights>),
+    /// The owner of a certificate for monitoring. The text is the id in the certificate.
+    Read(String),
 }
 
 impl Subject {
@@ -28,8 +37,13 @@ impl Subject {
         match self {
             Subject::Node(node) => format!("disco://{cluster}/node/{node}"),
             Subject::Admin(name) => format!("disco://{cluster}/admin/{name}"),
-            Subject::Deploy(name, project) => format!("disco://{cluster}/deploy/{name}/{}", project.name()),
+            Subject::Deploy(name, project, _) => format!("disco://{cluster}/deploy/{name}/{}", project.name()),
+            Subject::Read(name) => format!("disco://{cluster}/read/{name}"),
         }
+    }
+
+    pub(super) fn unit(&self) -> Option<String> {
+        if let Subject::Deploy(_, _, Some(rights)) = self { Some(format!("{ALLOW}{rights}")) } else { None }
     }
 }
 
@@ -38,7 +52,8 @@ impl fmt::Display for Subject {
         match self {
             Subject::Node(node) => write!(f, "node {node}"),
             Subject::Admin(name) => write!(f, "admin {name}"),
-            Subject::Deploy(name, _) => write!(f, "deploy {name}"),
+            Subject::Deploy(name, ..) => write!(f, "deploy {name}"),
+            Subject::Read(name) => write!(f, "read {name}"),
         }
     }
 }
@@ -127,10 +142,19 @@ fn cluster_and_subject(parsed: &X509Certificate<'_>) -> Option<(ClusterId, Subje
     let subject = match (parts.next()?, parts.next()?) {
         ("node", node) => Subject::Node(node.parse().ok()?),
         ("admin", name) if is_id(name) => Subject::Admin(name.to_owned()),
-        ("deploy", name) if is_id(name) => Subject::Deploy(name.to_owned(), Project::parse(parts.next()?)?),
+        ("deploy", name) if is_id(name) => Subject::Deploy(name.to_owned(), Project::parse(parts.next()?)?, rights(parsed)),
+        ("read", name) if is_id(name) => Subject::Read(name.to_owned()),
         _ => return None,
     };
     parts.next().is_none().then_some((cluster, subject))
+}
+
+/// A permission that only a later release knows allows nothing here.
+fn rights(parsed: &X509Certificate<'_>) -> Option<Rights> {
+    let unit = parsed.subject().iter_organizational_unit().next()?;
+    let words = unit.as_str().ok().and_then(|unit| unit.strip_prefix(ALLOW)).unwrap_or_default().split(',');
+    let known: Vec<&str> = words.filter(|word| Rights::parse(word).is_some()).collect();
+    Some(Rights::parse(&known.join(",")).unwrap_or_default())
 }
 
 fn is_id(name: &str) -> bool {

@@ -17,6 +17,7 @@ use disco_model::{
     io::{Access, Keyring},
     project::Project,
     query::Admission,
+    rights::Rights,
 };
 use rustls::{
     SignatureScheme,
@@ -328,8 +329,16 @@ impl Trust {
     ///
     /// # Errors
     /// This node holds no keyring.
-    pub fn sign_deploy(&self, public_key: &[u8], project: &Project, stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
-        self.signer(true)?.sign_deploy(public_key, project, stamp_ms)
+    pub fn sign_deploy(&self, public_key: &[u8], project: &Project, rights: Option<Rights>, stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+        self.signer(true)?.sign_deploy(public_key, project, rights, stamp_ms)
+    }
+
+    /// A certificate (DER) for monitoring.
+    ///
+    /// # Errors
+    /// This node holds no keyring.
+    pub fn sign_reader(&self, public_key: &[u8], stamp_ms: u64) -> Result<Vec<u8>, PkiError> {
+        self.signer(true)?.sign_reader(public_key, stamp_ms)
     }
 
     /// Checks an administrator's certificate again: a connection may outlive the CA that signed its certificate. The last

@@ -82,8 +82,8 @@ pub(crate) enum Target {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ToChild {
     /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal` is set, the child refuses the script's
-    /// calls of `run` and `fetch`.
-    Start { modules: Modules, home: Option<Home>, memory_bytes: u64, idle_ms: u64, commands_max: usize, rehearsal: bool },
+    /// calls of `run` and `fetch`. For `confined`, see `ScriptOptions`.
+    Start { modules: Modules, home: Option<Home>, memory_bytes: u64, idle_ms: u64, commands_max: usize, rehearsal: bool, confined: bool },
     /// Evaluate this module. The answer is `Loaded` or `Failed`.
     Load { file: String, mode: Mode },
     /// Call this target. The answer is `Done` or `Failed`.
@@ -112,6 +112,8 @@ pub(crate) enum ToHost {
     },
     Loaded {
         hooks: Vec<String>,
+        /// The exports that are no functions.
+        values: Vec<String>,
     },
     Done {
         value: Value,

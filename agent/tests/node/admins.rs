@@ -123,7 +123,7 @@ fn a_renewal_over_the_port_keeps_the_entry_and_the_last_administrator_stays() {
     let csr = disco_pki::new_csr(&key).expect("a valid key");
     let ask = |shown: &(Vec<u8>, Vec<u8>), csr: Vec<u8>, name: &str| {
         testkit::daemon::block_on(async |spawner| {
-            let request = v1::IssueAdminRequest { csr, name: name.into(), client: 7, sequence: 1, deploy: None };
+            let request = v1::IssueAdminRequest { csr, name: name.into(), client: 7, sequence: 1, ..Default::default() };
             let mut disco = node.channel(spawner, Some(shown)).admin_client();
             let first = disco.issue_admin(request.clone()).await?.into_inner();
             // Repeat the request, as a client would if the answer got lost. The client must get the same certificate again.

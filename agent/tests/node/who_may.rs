@@ -14,46 +14,46 @@ use tonic::{Code, Status, body::Body, client::GrpcService};
 /// The leader's answer for each method and caller. `yes`: the caller may call the method. `tls`: the connection fails. `token`: the caller
 /// needs a join token. Any other word is the code of the refusal.
 const TABLE: &str = "
-                 | none            | foreign | removed | worker | expired | manager | leader | admin  | revoked | forged   | socket
-Disco/Write      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Read       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Watch      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Plan       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Eval       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Recover    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Backup     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Restore    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Logs       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/IssueAdmin | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/KeepProgram | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Usage      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Exec       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/NewestImage | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/PushImage  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Volume     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Tunnel     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Disco/Program    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
-Join/Join        | yes             | tls     | yes     | yes    | yes     | yes     | yes    | yes    | yes     | yes      | yes
-Peer/Raft        | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Snapshot    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Report      | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Echo        | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Callbacks   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Enlist      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Discharge   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Renew       | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
-Peer/TaskLogs    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/KeepProgram | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/NodeUsage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/NodeVolume  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/TaskExec    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/TaskTunnel  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/ImageDocuments | unauthenticated | tls  | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
-Peer/ImageFile   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied
-Peer/CopyImage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Program     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-Peer/Forward     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied
-GET /artifact/   | token           | tls     | token   | token  | token   | yes     | yes    | yes    | token   | token    | yes
+                 | none            | foreign | removed | worker | expired | manager | leader | admin  | revoked | forged   | deploy | read   | socket
+Disco/Write      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/Read       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | yes    | yes
+Disco/Watch      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | yes    | yes
+Disco/Plan       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/Eval       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Recover    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Backup     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Restore    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Logs       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/IssueAdmin | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/KeepProgram | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Usage      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
+Disco/Exec       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/NewestImage | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/PushImage  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
+Disco/Volume     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Tunnel     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Disco/Program    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
+Join/Join        | yes             | tls     | yes     | yes    | yes     | yes     | yes    | yes    | yes     | yes      | yes    | yes    | yes
+Peer/Raft        | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Snapshot    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Report      | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Echo        | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Callbacks   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Enlist      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Discharge   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Renew       | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/TaskLogs    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/KeepProgram | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeUsage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeVolume  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/TaskExec    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/TaskTunnel  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/ImageDocuments | unauthenticated | tls  | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/ImageFile   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/CopyImage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Program     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Forward     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+GET /artifact/   | token           | tls     | token   | token  | token   | yes     | yes    | yes    | token   | token    | token  | token  | yes
 ";
 
 /// The first column of a line, and all other columns.
@@ -162,6 +162,16 @@ async fn told(method: &str, channel: &Channel) -> String {
     }
 }
 
+/// A caller with a certificate that the leader has issued for this request.
+fn limited(leader: &Daemon, asked: v1::IssueAdminRequest) -> Intruder {
+    let key = disco_pki::new_key();
+    let asked = v1::IssueAdminRequest { csr: disco_pki::new_csr(&key).expect("the key is valid"), ..asked };
+    let issued = testkit::daemon::block_on(async |spawner: Spawner| {
+        Channel::unix(spawner, leader.data().join("control.sock"), ChannelLimits::default()).admin_client().issue_admin(asked).await
+    });
+    Intruder::showing(issued.expect("the leader issues it").into_inner().certificate, key)
+}
+
 /// Starts the cluster, and makes a caller for each column of `TABLE` except the last column, which is the control socket.
 fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
     let leader = Daemon::originate();
@@ -191,6 +201,8 @@ fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
             Intruder::showing(certificate, key)
         }),
         ("forged", Intruder::admin(&authority, now_ms())),
+        ("deploy", limited(&leader, v1::IssueAdminRequest { deploy: Some(String::new()), ..Default::default() })),
+        ("read", limited(&leader, v1::IssueAdminRequest { read: true, ..Default::default() })),
     ];
     leader.revoke("revoked").expect("another administrator remains");
     leader.write(v1::write_request::Op::NodeRemove(v1::NodeRemove { node: "removed".into() })).expect("the leader removes the node");

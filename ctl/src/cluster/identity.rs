@@ -53,7 +53,7 @@ pub async fn issue(context: &Context, client: &mut Client, name: &str) -> Result
         }
     };
     let csr = disco_pki::new_csr(&key).map_err(|e| damaged(&e))?;
-    let reply = client.issue_admin(csr, name, None).await.map_err(|e| e.failure(what))?;
+    let reply = client.issue_admin(csr, name, &disco_model::admin::Scope::Admin).await.map_err(|e| e.failure(what))?;
     let identity = issued(&reply, &key);
     // An unusable certificate must not replace a working one.
     trust(&identity)?;
@@ -90,8 +90,8 @@ fn bundle(certificates: &[Vec<u8>]) -> String {
 pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option<&v1::CaStatus>) -> Result<(), Failure> {
     let Some(identity) = context.identity()? else { return Ok(()) };
     let (trust, trusted) = (trust(&identity)?, authorities(&identity)?.len());
-    // A certificate that is limited to one project cannot be renewed. The user must get a new certificate with `disco ca issue --deploy`.
-    if trust.identity().is_some_and(|own| matches!(own.subject, disco_pki::Subject::Deploy(..))) {
+    // A certificate for deploying or monitoring cannot be renewed. The user must get a new one with `disco ca issue`.
+    if trust.identity().is_some_and(|own| matches!(own.subject, disco_pki::Subject::Deploy(..) | disco_pki::Subject::Read(_))) {
         return Ok(());
     }
     // Nodes renew after two thirds of the lifetime. A folder renews after half of it, because the folder may stay unused for months. This

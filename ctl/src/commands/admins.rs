@@ -31,13 +31,16 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
         return Ok(Exit::Done);
     }
     let now = now_ms();
-    let mut table = Table::new(&["ADMINISTRATOR", "SINCE", "RENEWED", "EXPIRES", "ISSUED BY", ""]);
+    let mut table = Table::new(&["ADMINISTRATOR", "SINCE", "RENEWED", "EXPIRES", "ISSUED BY", "MAY", ""]);
     for admin in &admins.listed {
         let expires = if admin.expires_ms <= now { "expired".to_owned() } else { format!("in {}", age(admin.expires_ms, now)) };
         let note = if is_own(admin) { "this folder" } else { "" };
-        table.row(&[&admin.name, &age(now, admin.issued_ms), &age(now, admin.renewed_ms), &expires, &admin.issued_by, note]);
+        table.row(&[&admin.name, &age(now, admin.issued_ms), &age(now, admin.renewed_ms), &expires, &admin.issued_by, &may(admin), note]);
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
+    if admins.listed.iter().any(|admin| admin.scope.is_empty()) {
+        session.out.say("an older certificate can do everything, also if it was issued with --deploy: replace such a one, and revoke it");
+    }
     if !keeps_list {
         session.out.say("the cluster has no list of administrators until its upgrade is finished (`disco upgrade --finish`); until then it accepts every certificate that it has issued");
     } else if admins.unlisted_until_ms > now {
@@ -47,6 +50,16 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
         ));
     }
     Ok(Exit::Done)
+}
+
+fn may(admin: &v1::Admin) -> String {
+    match admin.scope.as_str() {
+        "" => "everything (older)".into(),
+        "admin" => "everything".into(),
+        "deploy" if admin.allow.is_empty() => format!("deploy {}", admin.project),
+        "deploy" => format!("deploy {} with {}", admin.project, admin.allow.join(",")),
+        other => other.into(),
+    }
 }
 
 /// Gives another folder an administrator's certificate. If the folder already has a key, that key is reused, so that a repeated call does
@@ -92,7 +105,8 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     let admins = listed(&mut session.client, false, &what).await?.listed;
     let now = now_ms();
     let target = admins.iter().find(|admin| admin.name == name);
-    let last = target.is_some() && admins.iter().filter(|admin| admin.expires_ms > now).count() <= 1;
+    let is_full = |admin: &&v1::Admin| matches!(admin.scope.as_str(), "" | "admin");
+    let last = target.filter(is_full).is_some() && admins.iter().filter(is_full).filter(|admin| admin.expires_ms > now).count() <= 1;
     let is_own = target.is_some_and(|admin| own.as_ref() == Some(&admin.key));
     let question = match (last, is_own) {
         (true, _) => Some(format!(

@@ -43,7 +43,7 @@ impl Wait {
 
 pub async fn run(session: ClusterSession, spawner: &Spawner, command: CaCommand) -> Result<Exit, Failure> {
     match command {
-        CaCommand::IssueLine { name, deploy } => connect::issue(session, name, deploy).await,
+        CaCommand::IssueLine { name, scope } => connect::issue(session, name, scope).await,
         CaCommand::IssueFolder { folder, name } => admins::issue(session, folder, name).await,
         CaCommand::Ls { stale } => admins::list(session, stale).await,
         CaCommand::Revoke { name, yes } => admins::revoke(session, name, yes).await,

@@ -15,8 +15,8 @@ use crate::{
         text::plain,
     },
 };
-use disco_model::project::Project;
-use disco_pki::PkiError;
+use disco_model::admin::Scope;
+use disco_pki::{PkiError, Subject};
 use proto::Spawner;
 use std::{io::Read as _, path::Path};
 
@@ -42,27 +42,34 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str) -> Re
     Ok(Exit::Done)
 }
 
-/// Prints a line with a new key and its certificate. `name`: the name that `disco ca ls` shows. If `deploy` is set, the certificate only
-/// allows applying that project. Otherwise it is an administrator's certificate.
-pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Option<String>) -> Result<Exit, Failure> {
-    let unnamed = |text: &str| Failure::error(format!("`{}` is not a valid project name", plain(text)));
-    let deploy = deploy.map(|text| Project::parse(&text).ok_or_else(|| unnamed(&text))).transpose()?;
-    let name = name.or_else(|| deploy.as_ref().map(|project| format!("deploy {project}"))).unwrap_or_default();
+/// Prints a line with a new key and its certificate. `name`: the name that `disco ca ls` shows.
+pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: Scope) -> Result<Exit, Failure> {
+    let name = name.unwrap_or_else(|| match &scope {
+        Scope::Admin => String::new(),
+        Scope::Deploy(project, _) => format!("deploy {project}"),
+        Scope::Read => "read".to_owned(),
+    });
     let broken = |e: &PkiError| Failure::error(CANNOT_ISSUE).caused_by(e);
     let key = disco_pki::new_key();
     let csr = disco_pki::new_csr(&key).map_err(|e| broken(&e))?;
-    let reply = session.client.issue_admin(csr, &name, deploy.as_ref()).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
-    // A node with an older release does not support single-project certificates, and signs an administrator's certificate instead. So check
-    // what the node signed.
+    let reply = session.client.issue_admin(csr, &name, &scope).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
+    // A node with an older release ignores the limits that it does not know. So check what the node signed.
     let signed = disco_pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
-    let is_asked_for = match (&deploy, &signed.subject) {
-        (Some(project), disco_pki::Subject::Deploy(_, of)) => project == of,
-        (None, disco_pki::Subject::Admin(_)) => true,
-        _ => false,
+    let rights = match (&scope, &signed.subject) {
+        (Scope::Admin, Subject::Admin(_)) => "administers the cluster".to_owned(),
+        (Scope::Read, Subject::Read(_)) => "may read the cluster's status, events and metrics".to_owned(),
+        (Scope::Deploy(project, asked), Subject::Deploy(_, of, Some(rights))) if (project, asked) == (of, rights) => {
+            match rights.words()[..] {
+                [] => format!("may apply project {project}, with ordinary containers only"),
+                _ => format!("may apply project {project}, with the permissions {}", rights.words().join(", ")),
+            }
+        }
+        (Scope::Deploy(project, _), Subject::Deploy(_, of, None)) if project == of => {
+            session.out.say("warning: the cluster cannot limit this certificate before its upgrade is finished: `disco upgrade`");
+            format!("may apply project {project}, which lets them run any program on your nodes")
+        }
+        _ => return Err(Failure::negative(CANNOT_ISSUE).because("the node that answered runs an older release; upgrade it first")),
     };
-    if !is_asked_for {
-        return Err(Failure::negative(CANNOT_ISSUE).because("the node that answered runs an older release; upgrade it first"));
-    }
     let identity = issued(&reply, &key);
     // With `--socket`, the folder's addresses are not in use, so take the nodes' addresses from the reply. Otherwise use this folder's
     // addresses, which are known to be reachable.
@@ -71,10 +78,6 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Op
         None => (session.context.cluster()?.map(|here| here.provider).unwrap_or_default(), session.client.addresses()),
     };
     let cluster = ClusterFile { id: reply.cluster_id, name: reply.cluster, provider };
-    let rights = match &deploy {
-        Some(project) => format!("may only apply project {project} (which lets them run programs on your nodes)"),
-        None => "administers the cluster".to_owned(),
-    };
     session.out.say(format!("everybody who has this line {rights}: keep it as secret as a password; use it with `disco connect FILE`"));
     if !reply.name.is_empty() {
         session.out.say(format!("`disco ca revoke {}` revokes it", plain(&reply.name)));

@@ -23,6 +23,9 @@ pub fn admin(admin: &v1::Admin, own: bool) -> Value {
         "renewed_ms": admin.renewed_ms,
         "expires_ms": admin.expires_ms,
         "own": own,
+        "scope": Some(&admin.scope).filter(|scope| !scope.is_empty()),
+        "project": Some(&admin.project).filter(|project| !project.is_empty()),
+        "allow": admin.allow,
     })
 }
 

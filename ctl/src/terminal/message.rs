@@ -3,6 +3,7 @@
 //! A message has three kinds of lines: `error:` says what failed, `caused by:` says why (each cause explains the line above
 //! it), and `hint:` says what to do next. All of them are sentences written for people, never the debug output of a value.
 
+use super::text::{Paint, harmless};
 use disco_model::{coded::Coded, refusal::Reason};
 use std::{error::Error, fmt::Write as _};
 
@@ -163,10 +164,11 @@ impl Failure {
 
     /// The whole message; each line ends with a newline. If a cause has several lines (a stack trace), all but its first line are
     /// indented.
-    pub fn render(&self, paint: crate::terminal::text::Paint) -> String {
+    pub fn render(&self, paint: Paint) -> String {
         let mut text = String::new();
         let mut line = |label: String, words: &str, margin: &str| {
-            let mut parts = words.trim_end().lines();
+            // The words quote files, scripts and answers of other programs.
+            let mut parts = words.trim_end().lines().map(|part| harmless(part, Paint::off()));
             let _ = writeln!(text, "{label} {}", parts.next().unwrap_or_default());
             for part in parts {
                 let _ = writeln!(text, "{margin}{part}");
@@ -186,7 +188,6 @@ impl Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::terminal::text::Paint;
 
     #[test]
     fn a_failure_reads_as_error_causes_hint() {
@@ -210,6 +211,12 @@ mod tests {
         let failure = Failure::error("cannot read ca.crt").caused_by(&Outer(std::io::Error::other("the disk is broken")));
         assert_eq!(failure.render(Paint::off()), "error: cannot read ca.crt\n  caused by: the disk is broken\n");
         assert_eq!(failure.in_one_line(), "cannot read ca.crt: the disk is broken");
+    }
+
+    #[test]
+    fn no_line_of_a_failure_passes_an_escape_sequence_on() {
+        let failure = Failure::error("a\x1b]0;T\x07").because("b\r\n\x1b[2J").hint("\x1b[31mc");
+        assert_eq!(failure.render(Paint::off()), "error: a?]0;T?\n  caused by: b\n    ?[2J\nhint: ?[31mc\n");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Writes data to stdout and human-readable messages to stderr, so that a pipe gets only the data.
 
 use crate::terminal::message::{Exit, Failure};
-use crate::terminal::text::Paint;
+use crate::terminal::text::{Paint, harmless};
 use std::io::{self, Write as _};
 
 #[derive(Clone, Copy)]
@@ -45,12 +45,12 @@ impl Out {
         self.data(format!("{value}\n"))
     }
 
-    /// Writes a human-readable message to stderr. Write errors are ignored.
+    /// Writes a human-readable message to stderr, without escape sequences other than our colours. Write errors are ignored.
     pub fn say(&self, words: impl AsRef<str>) {
-        let _ = writeln!(io::stderr().lock(), "{}", words.as_ref());
+        let _ = writeln!(io::stderr().lock(), "{}", harmless(words.as_ref(), Paint::stderr()));
     }
 
-    /// Like `say`, but does not end the line.
+    /// Like `say`, but does not end the line, and passes escape sequences on.
     pub fn ask(&self, words: impl AsRef<str>) {
         let _ = write!(io::stderr().lock(), "{}", words.as_ref());
     }

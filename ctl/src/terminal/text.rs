@@ -71,6 +71,16 @@ pub fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
+/// Like [`plain`] for a message of several lines: keeps newlines and tabs, and the colours that `paint` makes.
+pub fn harmless(text: &str, paint: Paint) -> String {
+    let is_colour = |rest: &str| {
+        let code = rest.strip_prefix("\x1b[").and_then(|rest| rest.split_once('m'));
+        code.is_some_and(|(code, _)| ["0", "1", "2", "31", "32", "33", "34", "35", "36"].contains(&code))
+    };
+    let stays = |at: usize, c: char| !c.is_control() || c == '\n' || c == '\t' || paint.on && is_colour(&text[at..]);
+    text.char_indices().map(|(at, c)| if stays(at, c) { c } else { '?' }).collect()
+}
+
 /// The age in one unit: `3s`, `5m`, `2h` or `4d`. The age is `0s` if `at_ms` is in the future, which can happen when a node's clock is
 /// ahead of ours.
 pub fn age(now_ms: u64, at_ms: u64) -> String {
@@ -113,6 +123,15 @@ pub fn short(id: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_message_keeps_its_lines_and_own_colours_and_no_other_sequence() {
+        let paint = Paint { on: true };
+        let own = format!("{}\n\t{}", paint.red("a"), paint.one_of(3, "b"));
+        assert_eq!(harmless(&own, paint), own);
+        assert_eq!(harmless("\x1b]0;T\x07 \x1b[2J \x1b[8m \u{9b}2J \r", paint), "?]0;T? ?[2J ?[8m ?2J ?");
+        assert_eq!(harmless(&paint.red("a"), Paint::off()), "?[31ma?[0m");
+    }
 
     #[test]
     fn ages_and_sizes_are_short() {

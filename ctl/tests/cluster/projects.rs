@@ -1,8 +1,11 @@
 //! Tests two folders that share a cluster, each with its own certificate and project. A change in one must not affect the other.
 
 use serde_json::Value;
-use std::fs;
-use testkit::project::{Project, text};
+use std::{fs, time::Duration};
+use testkit::{
+    project::{Project, text},
+    wait::wait_until,
+};
 
 /// A cluster with one node, created by the first folder.
 fn first() -> Project {
@@ -55,11 +58,46 @@ fn belongings(project: &Project) -> (Value, String) {
 fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     let ci = Project::new();
     ci.write("cluster.js", &format!("export const project = 'ci';\n{}", declares("ci", 0)));
-    ci.write("line", &first.ok(&["ca", "issue", "--deploy", "ci"]));
-    ci.ok(&["connect", ci.path().join("line").to_str().expect("the path is UTF-8")]);
+    let connect = |flags: &[&str]| {
+        ci.write("line", &first.ok(&[&["ca", "issue"], flags].concat()));
+        ci.ok(&["connect", ci.path().join("line").to_str().expect("the path is UTF-8")]);
+    };
+    let refused = |args: &[&str], why: &str| {
+        let output = ci.disco(args);
+        assert!(output.status.code() == Some(1) && text(&output.stderr).contains(why), "disco {args:?}: {}", text(&output.stderr));
+    };
+    connect(&["--read"]);
+    for args in [&["events"][..], &["metrics"], &["top", "--json"], &["service", "ls"]] {
+        ci.ok(args);
+    }
+    for args in [&["apply", "--yes"][..], &["logs", "/web"], &["kv", "get", "a/b"], &["secret", "ls"]] {
+        refused(args, "may read the cluster's status, events and metrics, and nothing else");
+    }
+    connect(&["--deploy", "ci", "--name", "plain"]);
+    refused(&["apply", "--yes"], "service `web` runs outside a container");
+    for (call, why) in [
+        ("await run('true')", "run() starts a program on the leader"),
+        ("await fetch('http://example.invalid/', { headers: { key: secret('key') } })", "sends a secret while the plan is made"),
+        ("throw new Error(`${Object.keys(ENV).length} variables\\x1b[2J`)", "0 variables?[2J"),
+    ] {
+        ci.write("cluster.js", &format!("export const project = 'ci';\nexport async function configure() {{ {call} }}"));
+        refused(&["plan"], why);
+    }
+    ci.write("cluster.js", "export const project = 'ci';\nexport function confgure() {}");
+    refused(&["apply", "--yes"], "exports `confgure` but no `configure`");
+    let hook = "export async function leader(cluster) { await cluster.key('hook').set(await run('true').then(() => 'ran', String)) }";
+    ci.write("cluster.js", &format!("export const project = 'ci';\nexport function teardown() {{}}\n{hook}\n{}", declares("ci", 0)));
+    connect(&["--deploy", "ci", "--allow", "processes"]);
+    assert!(text(&ci.disco(&["plan"]).stderr).contains("warning: cluster.js exports `teardown`"));
     ci.ok(&["apply", "--yes"]);
+    let said = || text(&first.disco(&["kv", "get", "hook", "--project", "ci"]).stdout);
+    wait_until(Duration::from_secs(30), "the hook to be refused its run()", || said().contains("--allow run"), said);
+    ci.ok(&["logs", "web"]);
+    let listed = first.ok(&["ca", "ls"]);
+    assert!(listed.contains("deploy ci with processes") && !listed.contains("older"), "{listed}");
     assert_eq!(first.ok(&["kv", "get", "a/b", "--project", "ci"]), "ci 0\n");
-    let denied: [&[&str]; 5] = [
+    let denied: [&[&str]; 6] = [
+        &["logs", "/web"],
         &["kv", "get", "a/b"],
         &["eval", "1"],
         &["service", "scale", "web", "2"],

@@ -3,7 +3,7 @@
 use super::refusal::refuse;
 use crate::v1;
 use disco_model::{
-    admin::{Admins, PublicKey},
+    admin::{Admins, PublicKey, Scope},
     codec,
     command::Command,
     ids::RequestId,
@@ -15,24 +15,36 @@ use tonic::Status;
 /// that first received the call has already done so.
 ///
 /// # Errors
-/// `invalid`: `by` cannot be decoded.
+/// `invalid`: `by` or `scope` cannot be decoded.
 pub fn question(issue: v1::AdminIssue) -> Result<Ask, Status> {
     let by = codec::decode(&issue.by).map_err(|why| refuse("invalid", format!("`by`: {why}")))?;
+    let scope = issue.scope.as_deref().map(codec::decode).transpose().map_err(|why| refuse("invalid", format!("`scope`: {why}")))?;
     let id = RequestId { client: issue.client, sequence: issue.sequence };
-    Ok(Ask::Write { id, op: Op::Command(Command::AdminIssue { name: issue.name, key: PublicKey(issue.key), by }) })
+    Ok(Ask::Write { id, op: Op::Command(Command::AdminIssue { name: issue.name, key: PublicKey(issue.key), by, scope }) })
 }
 
 /// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list yet. In that case it accepts
 /// administrators even though they are not listed, so `unlisted_until_ms` has its maximum value.
 pub fn listing(admins: Option<Admins>) -> v1::Admins {
     let Some(admins) = admins else { return v1::Admins { listed: Vec::new(), unlisted_until_ms: u64::MAX } };
-    let listed = admins.listed.into_iter().map(|admin| v1::Admin {
-        name: admin.name,
-        key: admin.key.0,
-        issued_by: admin.issued_by,
-        issued_ms: admin.issued_ms,
-        renewed_ms: admin.renewed_ms,
-        expires_ms: admin.expires_ms,
+    let listed = admins.listed.into_iter().map(|admin| {
+        let (scope, project, allow) = match admin.scope {
+            None => Default::default(),
+            Some(Scope::Admin) => ("admin", String::new(), Vec::new()),
+            Some(Scope::Deploy(project, rights)) => ("deploy", project.to_string(), rights.words()),
+            Some(Scope::Read) => ("read", String::new(), Vec::new()),
+        };
+        v1::Admin {
+            name: admin.name,
+            key: admin.key.0,
+            issued_by: admin.issued_by,
+            issued_ms: admin.issued_ms,
+            renewed_ms: admin.renewed_ms,
+            expires_ms: admin.expires_ms,
+            scope: scope.into(),
+            project,
+            allow: allow.into_iter().map(String::from).collect(),
+        }
     });
     v1::Admins { listed: listed.collect(), unlisted_until_ms: admins.unlisted_until_ms }
 }

@@ -19,6 +19,7 @@ use disco_model::{
     limits,
     node::{Role, TaskUsers},
     query::{Op, Peer, Principal, Query, Report},
+    rights::Rights,
     runner::OldProcess,
     settings::{BelowMin, SettingsChange},
     volume::VolumeChange,
@@ -167,7 +168,7 @@ pub fn records<T: for<'b> minicbor::Decode<'b, ()> + Default>(field: &str, bytes
     codec::decode(bytes).map_err(|why| refuse("invalid", format!("`{field}`: {why}")))
 }
 
-/// Parses the original caller of a forwarded request: `admin`, `node:<id>`, `deploy:<project>` or `joiner`.
+/// Parses the original caller of a forwarded request: `admin`, `node:<id>`, `deploy:<project>[:<rights>]`, `reader` or `joiner`.
 ///
 /// # Errors
 /// `invalid`; the message contains the text.
@@ -175,9 +176,14 @@ pub fn principal(text: &str) -> Result<Principal, Status> {
     match text {
         "admin" => Ok(Principal::Admin),
         "joiner" => Ok(Principal::Joiner),
+        "reader" => Ok(Principal::Reader),
         other => match other.split_once(':') {
             Some(("node", id)) => Ok(Principal::Node(node_id(id)?)),
-            Some(("deploy", project)) => Ok(Principal::Deploy(projects::named(project)?)),
+            Some(("deploy", rest)) => {
+                let (project, rights) = rest.split_once(':').map_or((rest, None), |(project, rights)| (project, Some(rights)));
+                let rights = rights.map(|rights| Rights::parse(rights).ok_or_else(|| invalid("principal", other))).transpose()?;
+                Ok(Principal::Deploy(projects::named(project)?, rights))
+            }
             _ => Err(invalid("principal", other)),
         },
     }
@@ -287,8 +293,9 @@ mod tests {
 
     #[test]
     fn a_follower_forwards_the_caller_unchanged() {
-        let deploys = ["", "blog"].map(|name| Principal::Deploy(projects::named(name).expect("a valid name")));
-        for known in [Principal::Admin, Principal::Joiner, Principal::Node(NodeId(0xabc))].into_iter().chain(deploys) {
+        let deploys = [("", None), ("blog", None), ("", Some("")), ("blog", Some("run,node"))]
+            .map(|(name, rights)| Principal::Deploy(projects::named(name).expect("a valid name"), rights.and_then(Rights::parse)));
+        for known in [Principal::Admin, Principal::Joiner, Principal::Reader, Principal::Node(NodeId(0xabc))].into_iter().chain(deploys) {
             assert_eq!(principal(&to_proto::principal(&known)).expect("a message of this release is valid"), known);
         }
     }

@@ -101,6 +101,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::Backup(_)
         | Answer::TaskSecrets(_)
         | Answer::RegistryLogin(_)
+        | Answer::ScriptSecret(_)
         | Answer::CopiesSecret(_)
         | Answer::ImageSources(_) => refuse("internal", "internal error: the answer belongs to another request"),
     }

@@ -32,7 +32,9 @@ pub fn principal(principal: &Principal) -> String {
     match principal {
         Principal::Admin => "admin".into(),
         Principal::Joiner => "joiner".into(),
-        Principal::Deploy(project) => format!("deploy:{}", project.name()),
+        Principal::Deploy(project, None) => format!("deploy:{}", project.name()),
+        Principal::Deploy(project, Some(rights)) => format!("deploy:{}:{rights}", project.name()),
+        Principal::Reader => "reader".into(),
         Principal::Node(node) => format!("node:{node}"),
         Principal::Script { term, .. } => format!("script:{term}"),
     }

@@ -5,7 +5,7 @@ use disco_core::logic::{
     token,
 };
 use disco_model::{
-    admin::{Admins, Issuer, NotAdmitted, PublicKey},
+    admin::{Admins, Issuer, NotAdmitted, PublicKey, Scope},
     authority::Stage,
     command::{Command, Joiner, KINDS_KNOWN, Proposal},
     ids::{AdminId, ClusterId, NodeId},
@@ -48,7 +48,7 @@ impl Log {
 
     /// Returns the administrator's name, or the code of the refusal.
     fn issue(&mut self, name: &str, key: PublicKey, by: Issuer) -> Result<String, &'static str> {
-        match self.apply(Command::AdminIssue { name: name.into(), key, by }) {
+        match self.apply(Command::AdminIssue { name: name.into(), key, by, scope: None }) {
             Outcome::AdminIssued { name, stamp_ms } => {
                 assert_eq!(stamp_ms, self.stamp);
                 Ok(name)
@@ -192,4 +192,14 @@ fn administrators_without_a_certificate_of_the_new_ca_are_removed_when_the_old_c
     log.apply(Command::CaAdvance { from: Stage::Showing, force: true });
     assert_eq!(log.names(), ["b", "carl"]);
     assert!(log.last_event().2.ends_with("anna"), "{:?}", log.last_event());
+}
+
+#[test]
+fn a_certificate_that_cannot_issue_others_does_not_count_as_an_administrator() {
+    let mut log = Log::new();
+    for (number, name, scope) in [(1, "anna", Scope::Admin), (2, "monitor", Scope::Read)] {
+        log.apply(Command::AdminIssue { name: name.into(), key: key(number), by: SOCKET, scope: Some(scope) });
+    }
+    assert_eq!(log.admins().listed[1].scope, Some(Scope::Read));
+    assert_eq!([log.revoke("anna", false), log.revoke("monitor", false), log.revoke("anna", true)], ["invalid", "ok", "ok"]);
 }

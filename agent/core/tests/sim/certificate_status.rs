@@ -185,7 +185,7 @@ impl World {
         let number = self.workload.ca_keys.len() as u8;
         let issue = |name: &str, key: u8| {
             let by = Issuer::Socket(NodeId(1));
-            Op::Command(Command::AdminIssue { name: format!("{name} {number}"), key: PublicKey(vec![key; 32]), by })
+            Op::Command(Command::AdminIssue { name: format!("{name} {number}"), key: PublicKey(vec![key; 32]), by, scope: None })
         };
         let ops = [
             issue("admin", number),

@@ -40,7 +40,9 @@ use crate::{
 };
 use disco_model::{
     duration::duration_ms,
+    event,
     limits::{EVERY_MS_MIN, FETCHES_MAX, NODES_MAX, REGISTRATIONS_MAX, SCRIPT_REQUESTS_MAX, SCRIPT_VALUE_DEPTH_MAX, TASKS_MAX},
+    rights::Permission,
 };
 
 /// The state that all native functions share. There is one per process, and it is stored in Boa's context, where each function looks it up.
@@ -55,6 +57,7 @@ pub(super) struct Bridge {
     pub fetches: Lane,
     pub commands: Lane,
     rehearsal: bool,
+    confined: bool,
     pub home: Option<Home>,
     started: Instant,
 }
@@ -63,6 +66,8 @@ struct Request {
     /// The name of the call in error messages, for example `cluster.scale()` or `fetch()`.
     what: String,
     resolvers: ResolvingFunctions,
+    /// A `fetch` that starts when the host has sent the secrets for its headers.
+    fetch: Option<fetch::Request>,
 }
 
 impl Bridge {
@@ -73,6 +78,7 @@ impl Bridge {
         home: Option<Home>,
         commands_max: usize,
         rehearsal: bool,
+        confined: bool,
     ) -> Bridge {
         Bridge {
             jobs,
@@ -85,6 +91,7 @@ impl Bridge {
             fetches: Lane::new(FETCHES_MAX),
             commands: Lane::new(commands_max),
             rehearsal,
+            confined,
             home,
             started: Instant::now(),
         }
@@ -97,12 +104,23 @@ impl Bridge {
 
     /// Resolves or rejects the promise of request `id`. Does nothing if the request was forgotten meanwhile.
     pub(super) fn settle(&self, id: u64, result: Result<Value, String>, context: &mut Context) -> JsResult<()> {
+        let waiting = self.requests.borrow_mut().get_mut(&id).and_then(|request| request.fetch.take());
+        if let (Some(request), Ok(secrets)) = (waiting, &result) {
+            self.fetch(id, request, secrets.clone());
+            return Ok(());
+        }
         let Some(Request { resolvers, .. }) = self.requests.borrow_mut().remove(&id) else { return Ok(()) };
         let (function, value) = match result {
             Ok(value) => (resolvers.resolve, JsValue::from_json(&value, context)?),
             Err(reason) => (resolvers.reject, JsString::from(reason.as_str()).into()),
         };
         function.call(&JsValue::undefined(), &[value], context).map(|_| ())
+    }
+
+    fn fetch(&self, id: u64, request: fetch::Request, secrets: Value) {
+        let (events, confined) = (self.events.clone(), self.confined);
+        let done = move |result| drop(events.send(Event::Fetched { id, result }));
+        self.fetches.start(Box::new(move || fetch::start(request, secrets, confined, done)));
     }
 
     /// Forgets all open requests, so that `settle` ignores later answers to them.
@@ -128,7 +146,7 @@ impl Bridge {
         }
         let (promise, resolvers) = JsPromise::new_pending(context);
         self.last_request.set(self.last_request.get() + 1);
-        requests.insert(self.last_request.get(), Request { what, resolvers });
+        requests.insert(self.last_request.get(), Request { what, resolvers, fetch: None });
         Ok((self.last_request.get(), promise))
     }
 }
@@ -167,6 +185,8 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         native.set(js_string!(name), i32::try_from(limit).expect("limits.rs keeps it small"), true, context)?;
     }
     native.set(js_string!("every_ms_min"), EVERY_MS_MIN, true, context)?;
+    native.set(js_string!("events"), JsString::from(event::NAMES), true, context)?;
+    native.set(js_string!("service_options"), JsString::from(spec::options().join(" ").as_str()), true, context)?;
     let bridge = bridge(context);
     let project = bridge.home.as_ref().map_or("", |home| home.project.as_str());
     native.set(js_string!("project"), JsString::from(project), true, context)?;
@@ -185,30 +205,44 @@ fn host(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValu
 }
 
 /// Starts an operation that this process carries out without the host (`fetch`, `run`). Returns a promise of its result.
-fn outside(what: &str, context: &mut Context, begin: impl FnOnce(&Bridge, u64)) -> JsResult<JsValue> {
+fn outside(what: &str, context: &mut Context, begin: impl FnOnce(&Bridge, u64) -> Result<(), String>) -> JsResult<JsValue> {
     let bridge = bridge(context);
     let (id, promise) = bridge.request(what.to_owned(), context)?;
     if bridge.rehearsal {
         bridge.settle(id, Err(format!("{what} does not run in `disco plan`, because it could change something")), context)?;
-    } else {
-        begin(&bridge, id);
+    } else if let Err(why) = begin(&bridge, id) {
+        bridge.settle(id, Err(why), context)?;
     }
     Ok(promise.into())
 }
 
 fn fetch_url(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
-    let request = json(args, 0, context)?;
+    let request: fetch::Request =
+        serde_json::from_value(json(args, 0, context)?).map_err(|e| JsNativeError::typ().with_message(format!("fetch(): {e}")))?;
     outside("fetch()", context, |bridge, id| {
-        let events = bridge.events.clone();
-        bridge.fetches.start(Box::new(move || fetch::start(request, move |result| drop(events.send(Event::Fetched { id, result })))));
+        let names = request.secrets();
+        if names.is_empty() {
+            bridge.fetch(id, request, Value::Null);
+            return Ok(());
+        }
+        let asked = ToHost::Operation { id, op: "fetch.secrets".into(), args: serde_json::json!({ "names": names }) };
+        bridge.line.try_send(&asked).map_err(|e| format!("fetch(): {e}"))?;
+        if let Some(open) = bridge.requests.borrow_mut().get_mut(&id) {
+            open.fetch = Some(request);
+        }
+        Ok(())
     })
 }
 
 fn run_program(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let request = json(args, 0, context)?;
     outside("run()", context, |bridge, id| {
+        if bridge.confined {
+            return Err(Permission::Run.missing("run() starts a program on the leader"));
+        }
         let events = bridge.events.clone();
         bridge.commands.start(Box::new(move || run::start(request, move |result| drop(events.send(Event::Ran { id, result })))));
+        Ok(())
     })
 }
 

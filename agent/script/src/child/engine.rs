@@ -92,8 +92,8 @@ impl Engine {
         Ok(Engine { context, bridge, loader, prelude, exports: None, cluster: None })
     }
 
-    /// Starts to evaluate a module. Pass the returned promise to `progress` until it settles; afterwards `hooks` names the exported
-    /// functions.
+    /// Starts to evaluate a module. Pass the returned promise to `progress` until it settles; afterwards `exported_names` names the
+    /// exports.
     ///
     /// # Errors
     /// The file cannot be read or parsed, or a timer's function has thrown an exception.
@@ -130,12 +130,15 @@ impl Engine {
         Err(Trouble::new(format!("cluster.js {says}, but it was applied to {to}")))
     }
 
-    /// Names of the exported functions of the loaded module.
-    pub(super) fn hooks(&mut self) -> Vec<String> {
-        let Some(exports) = self.exports.clone() else { return Vec::new() };
+    /// Names of the exported functions of the loaded module, and of its other exports.
+    pub(super) fn exported_names(&mut self) -> (Vec<String>, Vec<String>) {
+        let Some(exports) = self.exports.clone() else { return Default::default() };
         let keys = exports.own_property_keys(&mut self.context).unwrap_or_default();
         let mut is_function = |key: &PropertyKey| exports.get(key.clone(), &mut self.context).is_ok_and(|v| v.is_callable());
-        keys.iter().filter(|key| matches!(key, PropertyKey::String(_))).filter(|key| is_function(key)).map(ToString::to_string).collect()
+        let (hooks, values): (Vec<_>, Vec<_>) =
+            keys.iter().filter(|key| matches!(key, PropertyKey::String(_))).partition(|key| is_function(key));
+        let names = |keys: Vec<&PropertyKey>| keys.iter().map(ToString::to_string).collect();
+        (names(hooks), names(values))
     }
 
     /// Calls `target`. Call `progress` with the returned promise until the promise settles. Then pass its value to `result`.

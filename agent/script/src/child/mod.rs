@@ -115,14 +115,14 @@ enum Task {
 impl Executor {
     fn start(socket: UnixStream) -> io::Result<Executor> {
         let first = frame::read(&socket)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let ToChild::Start { modules, home, memory_bytes, idle_ms, commands_max, rehearsal } = first else {
+        let ToChild::Start { modules, home, memory_bytes, idle_ms, commands_max, rehearsal, confined } = first else {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the first frame is not `start`"));
         };
         let (sender, events) = mpsc::channel();
         let (reading, to_main) = (socket.try_clone()?, sender.clone());
         thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || read_frames(&reading, &to_main))?;
         let line = Line::new(socket);
-        let bridge = Rc::new(Bridge::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal));
+        let bridge = Rc::new(Bridge::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal, confined));
         let engine = Engine::new(Rc::clone(&bridge), modules).map_err(|e| io::Error::other(e.to_string()))?;
         // Limit the address space to its current size plus `memory_bytes`. Set only the soft limit, so that the script's `run()` can lift
         // the limit for the programs that it starts.
@@ -210,7 +210,8 @@ impl Executor {
         match task {
             Task::Load => {
                 self.engine.check_project()?;
-                Ok(ToHost::Loaded { hooks: self.engine.hooks() })
+                let (hooks, values) = self.engine.exported_names();
+                Ok(ToHost::Loaded { hooks, values })
             }
             Task::Call { target, mode } => Ok(ToHost::Done { value: self.engine.result(target, value, *mode)? }),
         }

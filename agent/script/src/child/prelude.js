@@ -79,7 +79,7 @@
   }
 
   /** What configure() declared. A function's number is its index in `bodies`; the parent process uses the same numbers. */
-  const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), backups: undefined, registrations: [], bodies: [] };
+  const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), backups: undefined, registrations: [], bodies: [], warnings: [] };
 
   /** Links services of different stacks (Compose files) that share a network. `disco` has already linked those within one stack. */
   function join_stacks() {
@@ -93,6 +93,63 @@
               // Existing links win, so a name from the service's own stack hides the same name from another stack.
               spec.links = { ...Object.fromEntries(names.map((name) => [name, service])), ...spec.links };
             }
+  }
+
+  const is_object = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
+  const is_secret = (value) => is_object(value) && Object.keys(value).length === 1 && typeof value.secret === "string";
+
+  /** Objects are merged, null removes an entry, and everything else replaces what was there. `is_map`: the user chooses the keys. */
+  function merged(base, change, is_map) {
+    if (!is_object(change) || (!is_map && is_secret(change))) return change;
+    const entries = new Map(is_object(base) && (is_map || !is_secret(base)) ? Object.entries(base) : []);
+    for (const [name, value] of Object.entries(change)) {
+      if (value === null) entries.delete(name);
+      // An undefined entry of a map stays, so that spec_text() refuses it.
+      else if (value !== undefined || is_map) entries.set(name, merged(entries.get(name), value, !is_map && Object.hasOwn(maps, name)));
+    }
+    return Object.fromEntries(entries);
+  }
+
+  /** The spec of a stack's service with the options that cluster.stack() got for it. `full` gives the name in the cluster for a short one. */
+  function with_options(spec, given, full) {
+    const [base, change] = [{ ...spec }, { ...given }];
+    const each = (list, name_of) => (Array.isArray(list) ? list.map((name) => (typeof name === "string" ? name_of(name) : name)) : list);
+    const entries = (object, entry_of) => Object.fromEntries(Object.entries(object).map(entry_of));
+    if (Array.isArray(change.links)) change.links = Object.fromEntries(change.links.map((name) => [String(name).split("/").pop(), name]));
+    if (is_object(change.links)) change.links = entries(change.links, ([name, service]) => [name, full(service)]);
+    if (is_object(change.after)) change.after = entries(change.after, ([service, state]) => [full(service), state]);
+    if (is_object(change.place)) change.place = { ...change.place, avoid: each(change.place.avoid, full) };
+    if (typeof base.restart === "string") base.restart = { policy: base.restart };
+    if (typeof change.restart === "string") change.restart = { policy: change.restart };
+    if (is_object(change.restart)) change.restart = { ...change.restart, with: each(change.restart.with, full) };
+    change.volumes_from = each(change.volumes_from, (source) => source.replace(/^[^:]*/, full));
+    // These options exclude each other, so a new one replaces the old one.
+    if (change.image || change.build) [base.image, base.build] = [undefined, undefined];
+    if (is_object(base.health) && (change.health?.command || change.health?.http || change.health?.tcp)) base.health = merged(base.health, { command: null, http: null, tcp: null });
+    return merged(base, change);
+  }
+
+  /** The services of a stack by their names in the cluster, with the second argument of cluster.stack(). */
+  function services_of(stack, options) {
+    const services = new Map(Object.entries(stack.services));
+    if (options === undefined) return services;
+    // Release f15b0fb3 ignored this argument, and its stacks lack the option `compose`. An upgrade must not change their services.
+    if (![...services.values()].some((spec) => spec.compose)) {
+      recorded.warnings.push(`the options of cluster.stack() have no effect, because an older \`disco\` has read ${stack.file}`);
+      return services;
+    }
+    if (!is_object(options)) throw new TypeError(`the second argument of cluster.stack() must be an object like { web: { public: "example.org" } }, not ${show(options)}`);
+    const prefix = `${stack.stack}-`;
+    const in_stack = (name) => (typeof name === "string" ? [prefix + name.replaceAll(".", "-")].find((full) => services.has(full)) : undefined);
+    for (const [name, given] of Object.entries(options)) {
+      const service = in_stack(name);
+      if (service === undefined) throw new TypeError(`${stack.file} has no service \`${name}\` (it has ${[...services.keys()].map((full) => full.slice(prefix.length)).join(", ")})`);
+      if (!is_object(given)) throw new TypeError(`cluster.stack(): \`${name}\` must be an object with options of a service, not ${show(given)}`);
+      // A null would remove a misspelt option before the spec is checked.
+      known(`service \`${service}\``, given, native.service_options.split(" "));
+      services.set(service, with_options(services.get(service), given, (other) => in_stack(other) ?? other));
+    }
+    return services;
   }
 
   function register(verb, registration, body) {
@@ -260,19 +317,7 @@
 
   // ---- cluster
 
-  const events = [
-    "leader", "follower",
-    "node.joined", "node.lost", "node.back", "node.left", "node.leaving", "node.draining", "node.preferred",
-    "instance.started", "instance.stopped", "instance.ending", "instance.terminated", "instance.failed",
-    "service.updated", "service.degraded", "service.healthy",
-    "volume.created", "volume.removed", "volume.restored", "volume.deleted", "volume.moved", "volume.not_moved", "volume.not_copied", "volume.not_restored",
-    "task.started", "task.exited",
-    "cluster.scaled", "cluster.below_min", "cluster.recovered", "cluster.at_min", "cluster.destroyed",
-    "script.reloaded", "script.failed",
-    "ca.introduced", "ca.certifying", "ca.showing", "ca.replaced",
-    "certificate.ready", "certificate.failing",
-    "admin.issued", "admin.renewed", "admin.revoked",
-  ];
+  const events = native.events.split(" ");
   const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns"];
   const named = (object) => Object.defineProperty(object, "toString", { value: () => object.name ?? object.id, configurable: true });
   let optionsOf;
@@ -425,14 +470,14 @@
       recorded.services.set(name, { meaning, spec: JSON.parse(json) });
       return new Service(this.#options, name, undefined, inner);
     }
-    stack(stack) {
+    stack(stack, options) {
       not_in_client("cluster.stack()");
       if (native.mode() === "live") throw new Error("cluster.stack() works in configure(), not later");
       if (typeof stack?.stack !== "string") throw new TypeError(`cluster.stack() needs an imported Compose file (import stack from "./compose.yaml"), not ${show(stack)}`);
       const other = recorded.stacks.get(stack.stack);
       if (other !== undefined && other !== stack) throw new Error(`${other.file} and ${stack.file} are both the stack \`${stack.stack}\`: give one of them another \`name\``);
       recorded.stacks.set(stack.stack, stack);
-      for (const [name, spec] of Object.entries(stack.services)) this.service(name, spec);
+      for (const [name, spec] of services_of(stack, options)) this.service(name, spec);
     }
     volume(name, options) {
       not_in_client("cluster.volume()");
@@ -533,7 +578,7 @@
     return host("ask", { question: String(question) }).then((answer) => answer === true);
   }
 
-  /** Names a secret of the project, as a value in `env` or `files`. Scripts never see the value of a secret. */
+  /** Names a secret of the project, as a value in `env`, `files` or a header of fetch(). Scripts never see the value of a secret. */
   function secret(name) {
     return Object.freeze({ secret: text("secret()'s name", name) });
   }
@@ -552,16 +597,39 @@
     return new Promise((resolve) => native.set_timer(() => resolve((native.now() - start) / 1000), Number(ms)));
   }
 
+  /** The headers of an answer. */
+  class Headers extends Map {
+    get(name) {
+      return super.get(String(name).toLowerCase()) ?? null;
+    }
+    has(name) {
+      return super.has(String(name).toLowerCase());
+    }
+  }
+
+  /** The value of a header as a list of texts and secrets. The secrets' values are filled in outside of the script (fetch.rs). */
+  function header_parts(name, value) {
+    const parts = Array.isArray(value) && value.some(is_secret) ? value : [value];
+    return parts.map((part) => {
+      if (is_secret(part)) {
+        not_in_client("secret()");
+        return { secret: part.secret };
+      }
+      if (String(part).includes("[object Object]")) throw new TypeError(`the header \`${name}\` has an object in its text: join a text and a secret with a list, like ["Bearer ", secret("token")]`);
+      return String(part);
+    });
+  }
+
   async function fetch(url, options = {}) {
     const o = known("fetch()", options, ["method", "headers", "body", "timeout"]);
     const request = { url: String(url), method: String(o.method ?? "GET").toUpperCase(), headers: [] };
-    for (const name of Object.keys(o.headers ?? {})) request.headers.push([name, String(o.headers[name])]);
+    for (const name of Object.keys(o.headers ?? {})) request.headers.push([name, header_parts(name, o.headers[name])]);
     if (o.body !== undefined) request.body = String(o.body);
     if (o.timeout !== undefined) request.timeout_ms = duration("`timeout`", o.timeout);
     const failure = new Error();
     try {
-      const { status, body } = await native.fetch(JSON.stringify(request));
-      return { status, ok: status >= 200 && status < 300, text: async () => body, json: async () => JSON.parse(body) };
+      const { status, headers, body } = await native.fetch(JSON.stringify(request));
+      return { status, ok: status >= 200 && status < 300, headers: new Headers(Object.entries(headers)), text: async () => body, json: async () => JSON.parse(body) };
     } catch (reason) {
       failure.message = String(reason);
       throw failure;
@@ -630,6 +698,7 @@
         volumes: Object.fromEntries(recorded.volumes),
         backups: recorded.backups,
         registrations: recorded.registrations,
+        warnings: recorded.warnings,
       });
     },
     registered: (number) => recorded.bodies[number],

@@ -49,6 +49,15 @@ impl ScriptHost {
         }
     }
 
+    /// Like `configure`, but for modules that are not stored yet: also checks their exports. Stored modules must keep running as they are.
+    pub async fn plan(&mut self, ops: &dyn HostOps) -> Result<(String, Declared), ScriptError> {
+        let (name, mut declared) = self.configure(ops).await?;
+        let warnings = self.exports.as_ref().expect("configure() has loaded the module").check();
+        let failed = |message| ScriptError::Failed { place: self.place(None), message, stack: String::new() };
+        declared.warnings.extend(warnings.map_err(failed)?);
+        Ok((name, declared))
+    }
+
     /// Calls `leader(cluster, node)` or another hook. Does nothing if the script does not export it.
     pub async fn hook(&mut self, name: &str, argument: Value, ops: &dyn HostOps) -> Result<(), ScriptError> {
         if self.exports.as_ref().is_some_and(|exports| !exports.has(name)) {

@@ -21,6 +21,8 @@ pub struct Declared {
     pub builds: BTreeMap<String, String>,
     /// In the order in which they were registered; `None` stands for a timer that the script has stopped.
     pub registrations: Vec<Option<RegistrationKind>>,
+    /// What has no effect, for the plan.
+    pub warnings: Vec<String>,
 }
 
 impl Declared {
@@ -47,7 +49,8 @@ impl Declared {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));
         }
         let kinds = registrations.iter().map(|one| registration(one).ok_or_else(|| "a registration is malformed".to_owned()));
-        Ok(Declared { declaration, builds, registrations: kinds.collect::<Result<_, _>>()? })
+        let warnings = value["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str).map(String::from).collect();
+        Ok(Declared { declaration, builds, registrations: kinds.collect::<Result<_, _>>()?, warnings })
     }
 
     /// The registrations that were not stopped, with their numbers.

@@ -289,8 +289,15 @@ mod tests {
         let options = ScriptOptions { exe: "yes".into(), ..ScriptOptions::new(Modules::Memory(BTreeMap::new())) };
         let mut executor = Executor::spawn(&options).expect("yes(1) is everywhere");
         let process = format!("/proc/{}", executor.pid());
-        let start =
-            ToChild::Start { modules: options.modules.clone(), home: None, memory_bytes: 0, idle_ms: 0, commands_max: 0, rehearsal: false };
+        let start = ToChild::Start {
+            modules: options.modules.clone(),
+            home: None,
+            memory_bytes: 0,
+            idle_ms: 0,
+            commands_max: 0,
+            rehearsal: false,
+            confined: false,
+        };
         let greeting = future::block_on(future::poll_once(executor.handshake(&start)));
         assert!(greeting.is_none() && Path::new(&process).exists());
         drop(executor);

@@ -8,9 +8,11 @@ mod clock;
 mod cluster;
 mod declared;
 mod executor;
+mod exports;
 mod options;
 
 pub use declared::Declared;
+pub use exports::Exports;
 pub use options::{HostOps, Limits, ScriptOptions};
 
 use std::{io, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
@@ -26,18 +28,6 @@ use super::{
     frame::{Arg, Mode, Target, ToChild, ToHost},
 };
 use disco_os::syscall;
-
-/// Names of the functions that the module exports.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exports {
-    pub hooks: Vec<String>,
-}
-
-impl Exports {
-    pub fn has(&self, hook: &str) -> bool {
-        self.hooks.iter().any(|known| known == hook)
-    }
-}
 
 /// One script, and its executor process if one is running.
 pub struct ScriptHost {
@@ -166,9 +156,9 @@ impl ScriptHost {
                 self.spawn().await?;
             }
             match self.exchange(ToChild::Load { file: file.clone(), mode }, bounds, None, ops).await {
-                Ok(ToHost::Loaded { hooks }) => {
+                Ok(ToHost::Loaded { hooks, values }) => {
                     self.set_state(State::Loaded);
-                    let exports = Exports { hooks };
+                    let exports = Exports { hooks, values };
                     self.exports = Some(exports.clone());
                     return Ok(exports);
                 }
@@ -244,6 +234,7 @@ impl ScriptHost {
             idle_ms: u64::try_from(limits.idle.as_millis()).unwrap_or(u64::MAX),
             commands_max: limits.commands_max,
             rehearsal: self.options.rehearsal,
+            confined: self.options.confined,
         };
         let mut executor = Executor::spawn(&self.options).map_err(failed)?;
         if let Err(e) = executor.handshake(&start).await {

@@ -32,11 +32,21 @@ pub struct ScriptOptions {
     pub limits: Limits,
     /// Run the script only to collect its declarations. Refuse `run` and `fetch`, because they would have real effects.
     pub rehearsal: bool,
+    /// Keep the script from the machine that runs it: refuse `run`, and `fetch` of the addresses that only this machine reaches.
+    pub confined: bool,
 }
 
 impl ScriptOptions {
     pub fn new(modules: Modules) -> ScriptOptions {
-        ScriptOptions { exe: Self::this_binary(), modules, home: None, environment: None, limits: Limits::default(), rehearsal: false }
+        ScriptOptions {
+            exe: Self::this_binary(),
+            modules,
+            home: None,
+            environment: None,
+            limits: Limits::default(),
+            rehearsal: false,
+            confined: false,
+        }
     }
 
     /// This process's own binary, even after an upgrade has replaced the file.

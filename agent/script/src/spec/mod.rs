@@ -68,12 +68,19 @@ pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
         let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
         return Err(format!("a service's name must have {rule}, not `{}`", cut(name)));
     }
-    let known = [KNOWN, container::KNOWN].concat();
-    let spec = Fields::of(value, "", &known, LATER).and_then(|fields| read(&fields)).and_then(|spec| match codec::encode(&spec).len() {
-        bytes if bytes > SERVICE_SPEC_BYTES_MAX => Err(format!("it has {bytes} bytes, but at most {SERVICE_SPEC_BYTES_MAX} are allowed")),
-        _ => Ok(spec),
-    });
+    let spec =
+        Fields::of(value, "", &options(), LATER).and_then(|fields| read(&fields)).and_then(|spec| match codec::encode(&spec).len() {
+            bytes if bytes > SERVICE_SPEC_BYTES_MAX => {
+                Err(format!("it has {bytes} bytes, but at most {SERVICE_SPEC_BYTES_MAX} are allowed"))
+            }
+            _ => Ok(spec),
+        });
     spec.map_err(|why| format!("service `{name}`: {why}"))
+}
+
+/// The fields of a spec.
+pub(crate) fn options() -> Vec<&'static str> {
+    [KNOWN, container::KNOWN].concat()
 }
 
 /// # Errors

@@ -19,6 +19,7 @@ use disco_model::{
     io::Input,
     local_files::FileList,
     project::Project,
+    rights::{Permission, Rights},
     script::{Declaration, Hook, ScriptCall, ScriptReport},
 };
 use disco_os::helpers;
@@ -86,6 +87,10 @@ fn is_plan(call: &ScriptCall) -> bool {
     call.hook == Hook::Configure && call.modules.version == 0
 }
 
+fn is_confined(call: &ScriptCall) -> bool {
+    call.modules.rights.is_some_and(|rights| !rights.has(Permission::Run))
+}
+
 /// The facts about this node and its cluster that scripts need.
 #[derive(Clone)]
 pub(super) struct NodeFacts {
@@ -118,7 +123,8 @@ struct Runner {
 /// The script host for the current modules. The host outlives its executor process, because it holds the list of functions
 /// that the script has registered.
 struct LoadedScript {
-    version: u64,
+    /// The version of the modules, and their rights.
+    version: (u64, Option<Rights>),
     host: ScriptHost,
 }
 
@@ -242,9 +248,10 @@ impl Runner {
             let mut host = self.host_of(call);
             return self.once(&mut host, call, ops).await.map_err(|error| error.in_words()).and_then(|outcome| outcome);
         }
+        let version = (call.modules.version, call.modules.rights);
         let mut loaded = match self.loaded.take() {
-            Some(loaded) if loaded.version == call.modules.version => loaded,
-            _ => LoadedScript { version: call.modules.version, host: self.host_of(call) },
+            Some(loaded) if loaded.version == version => loaded,
+            _ => LoadedScript { version, host: self.host_of(call) },
         };
         let mut outcome = self.once(&mut loaded.host, call, ops).await;
         if let Err(ScriptError::Killed { .. }) = outcome {
@@ -266,11 +273,12 @@ impl Runner {
         let mut report = ScriptReport::default();
         match &call.hook {
             Hook::Configure => {
-                let (name, declared) = host.configure(ops).await?;
+                let (name, declared) = if is_plan(call) { host.plan(ops).await? } else { host.configure(ops).await? };
                 if name != self.node_facts.cluster {
                     let why = format!("cluster.js: init() returned the cluster `{name}`, but this one is `{}`", self.node_facts.cluster);
                     return Ok(Err(why));
                 }
+                report.warnings = declared.warnings.clone();
                 report.registrations = declared.to_be_called();
                 report.builds = declared.builds;
                 let mut declaration = declared.declaration;
@@ -315,9 +323,13 @@ impl Runner {
     }
 
     fn host_of(&self, call: &ScriptCall) -> ScriptHost {
+        // The daemon's variables may hold the credentials of a cloud.
+        let confined = is_confined(call);
         let variables = env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let environment: BTreeMap<String, String> = variables.filter(|(name, _)| !HIDDEN_VARIABLES.contains(&name.as_str())).collect();
+        let environment: BTreeMap<String, String> =
+            variables.filter(|(name, _)| !confined && !HIDDEN_VARIABLES.contains(&name.as_str())).collect();
         ScriptHost::for_cluster(ScriptOptions {
+            confined,
             environment: Some(environment),
             home: Some(Home { cluster: self.node_facts.cluster.clone(), project: call.project.name().to_owned() }),
             limits: Limits { commands_max: self.node_facts.commands_max, ..Limits::default() },

@@ -4,6 +4,7 @@
 use super::{
     NodeFacts,
     images::{self, Registries},
+    is_confined, is_plan,
 };
 use crate::{
     daemon::telemetry,
@@ -16,7 +17,9 @@ use disco_model::{
     node::NodeState,
     project::Project,
     query::{Answer, Op, Principal, Query, Request, StatusView, View},
+    rights::{Permission, Rights, SCALES},
     script::{Hook, KnownImages, ScriptCall},
+    secret::SecretName,
 };
 use disco_script::{HostOps, read_service};
 use proto::wire::{json, to_proto};
@@ -43,6 +46,10 @@ pub(super) struct ScriptFunctions {
     has_provider: bool,
     /// Whether the script's `configure()` is running. `configure()` may read the cluster's state, but must not change it.
     in_configure: bool,
+    /// The state checks them too, but by then an administrator may have applied other modules.
+    rights: Option<Rights>,
+    /// A plan leaves no trace, and pipelines make plans for changes that nobody has read yet.
+    hides_secrets: bool,
     images: Arc<Images>,
     known_images: KnownImages,
     files: FileList,
@@ -67,6 +74,8 @@ impl ScriptFunctions {
             project: call.project.clone(),
             has_provider: node_facts.has_provider,
             in_configure: call.hook == Hook::Configure,
+            rights: call.modules.rights,
+            hides_secrets: is_plan(call) && is_confined(call),
             images: node_facts.images.clone(),
             known_images: KnownImages { stay: true, ..call.images.clone() },
             files: FileList::of(&call.modules.files),
@@ -115,8 +124,11 @@ impl ScriptFunctions {
                 self.stopped_timers.borrow_mut().push(number_argument("number"));
                 Ok(Value::Null)
             }
+            "fetch.secrets" if self.hides_secrets => Err(Permission::Run.missing("fetch() sends a secret while the plan is made")),
+            "fetch.secrets" => self.secrets(&args["names"]).await,
             "ask" => Err("ask() works only in client.js: cluster.js runs on a node, where no user can answer".into()),
             _ if self.in_configure => Err(format!("{function} changes the cluster, so it does not work in configure()")),
+            "cluster.scale" if self.rights.is_some_and(|rights| !rights.has(Permission::Cluster)) => Err(Permission::Cluster.missing(SCALES)),
             // Only a node with a provider can create machines. Without a provider, the call would wait until the hook times out.
             "cluster.scale" if !self.has_provider => {
                 Err("cluster.scale() does not work in this cluster, because its nodes cannot create machines; run `disco scale` on your own machine instead".into())
@@ -129,6 +141,7 @@ impl ScriptFunctions {
                 let registries = Registries { images: &self.images, replica: &self.replica, project: &self.project, is_plan: false };
                 images::resolve(&registries, &self.known_images, &self.files, None, [(&name, &mut *spec)].into_iter()).await?;
                 self.project.use_full_names(&mut spec);
+                self.rights.into_iter().try_for_each(|rights| rights.check_service(&service(), &spec, spec.external.as_deref()))?;
                 self.change(ProjectChange::ServiceSet { name: service(), spec }).await
             }
             "service.scale" => self.write(Command::ServiceScale { name: service(), replicas: number_argument("replicas") }).await,
@@ -137,6 +150,20 @@ impl ScriptFunctions {
             "service.remove" => self.write(Command::ServiceRemove(service())).await,
             other => Err(format!("{other} does not work in cluster.js")),
         }
+    }
+
+    /// The values of secrets by their names, for the headers of a `fetch`.
+    async fn secrets(&self, names: &Value) -> Result<Value, String> {
+        let mut values = serde_json::Map::new();
+        for name in names.as_array().into_iter().flatten().filter_map(Value::as_str) {
+            let value = match self.ask(Request::ScriptSecret(name.to_owned())).await {
+                Answer::ScriptSecret(value) => value.ok_or_else(|| SecretName::new(self.project.clone(), name).missing())?,
+                other => return Err(refusal(other)),
+            };
+            let text = value.as_text().ok_or_else(|| format!("the secret `{name}` is not text, so it cannot be in a header"))?;
+            values.insert(name.to_owned(), text.into());
+        }
+        Ok(values.into())
     }
 
     /// Resolves when the cluster has exactly `nodes` ready nodes. There is no timeout here: the hook's own time limit applies.

@@ -9,6 +9,7 @@ use disco_model::{
     ids::NodeId,
     io::Access,
     query::Principal,
+    rights::{ONLY_READS, only_deploys},
 };
 use disco_pki::{Admitted, CallerVerifier, Identity, Refusal, Subject};
 use proto::{Caller, CallerStatusHandle, wire::refusal::refuse};
@@ -44,7 +45,7 @@ impl Authorizer {
         match self.callers.check(caller).ok()?.principal {
             Principal::Node(node) => Some(node.0),
             // Administrators have no id number: derive one from the hash of the certificate.
-            Principal::Admin | Principal::Deploy(_) => {
+            Principal::Admin | Principal::Deploy(..) | Principal::Reader => {
                 disco_pki::sha256(caller.certificate.as_deref()?).first_chunk().map(|first| u64::from_be_bytes(*first))
             }
             Principal::Joiner | Principal::Script { .. } => None,
@@ -70,7 +71,8 @@ impl Authorizer {
             Principal::Admin => Ok(Principal::Admin),
             Principal::Node(_) if admitted.manager => Ok(Principal::Admin),
             Principal::Node(node) => Err(denied(format!("node {node} is a worker; only administrators and managers may {what}"))),
-            Principal::Deploy(project) => Err(denied(format!("this certificate may apply project `{project}` and nothing else"))),
+            Principal::Deploy(project, _) => Err(denied(only_deploys(&project))),
+            Principal::Reader => Err(denied(ONLY_READS)),
             Principal::Joiner | Principal::Script { .. } => Err(unknown_caller(format!("only administrators and managers may {what}"))),
         }
     }
@@ -79,8 +81,32 @@ impl Authorizer {
     /// the holder of such a certificate may do.
     pub(crate) fn admin_manager_or_deployer<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
         match self.check(request)?.principal {
-            deploys @ Principal::Deploy(_) => Ok(deploys),
+            deploys @ Principal::Deploy(..) => Ok(deploys),
             _ => self.admin_or_manager(request, what),
+        }
+    }
+
+    /// Like `admin_or_manager`, but also accepts a certificate for monitoring.
+    pub(crate) fn admin_manager_or_reader<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
+        match self.check(request)?.principal {
+            Principal::Reader => Ok(Principal::Reader),
+            _ => self.admin_or_manager(request, what),
+        }
+    }
+
+    /// Accepts managers, and every certificate of the list of administrators. The replica decides what its holder may read.
+    pub(crate) fn listed_or_manager<T>(&self, request: &Request<T>, what: &str) -> Result<Principal, Status> {
+        match self.check(request)?.principal {
+            limited @ (Principal::Deploy(..) | Principal::Reader) => Ok(limited),
+            _ => self.admin_or_manager(request, what),
+        }
+    }
+
+    /// Accepts those who may read the logs of this service: `disco apply` shows the last lines of a task that has crashed.
+    pub(crate) fn reader_of_logs<T>(&self, request: &Request<T>, service: &str) -> Result<Principal, Status> {
+        match self.admin_manager_or_deployer(request, "read logs")? {
+            Principal::Deploy(project, _) if service.is_empty() || !project.owns(service) => Err(denied(only_deploys(&project))),
+            principal => Ok(principal),
         }
     }
 
@@ -92,7 +118,7 @@ impl Authorizer {
         let identity = Identity::read(certificate).map_err(|error| unknown_caller(error.to_string()))?;
         Ok(match identity.subject {
             Subject::Node(node) => Issuer::Node(node),
-            Subject::Admin(_) | Subject::Deploy(..) => Issuer::Admin(PublicKey(identity.public_key)),
+            Subject::Admin(_) | Subject::Deploy(..) | Subject::Read(_) => Issuer::Admin(PublicKey(identity.public_key)),
         })
     }
 
@@ -114,7 +140,7 @@ impl Authorizer {
     pub fn node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
         match self.check(request)?.principal {
             Principal::Node(node) => Ok(node),
-            Principal::Admin | Principal::Deploy(_) => Err(denied("only nodes may do this, not administrators")),
+            Principal::Admin | Principal::Deploy(..) | Principal::Reader => Err(denied("only nodes may do this, not administrators")),
             Principal::Joiner | Principal::Script { .. } => Err(unknown_caller("only nodes of the cluster may do this")),
         }
     }
@@ -135,7 +161,7 @@ impl Authorizer {
         match self.check(request)? {
             Admitted { principal: Principal::Node(node), manager: true } => Ok(node),
             Admitted { principal: Principal::Node(node), .. } => Err(denied(format!("node {node} is a worker; only managers may {what}"))),
-            Admitted { principal: Principal::Admin | Principal::Deploy(_), .. } => {
+            Admitted { principal: Principal::Admin | Principal::Deploy(..) | Principal::Reader, .. } => {
                 Err(denied(format!("only managers may {what}, not administrators")))
             }
             Admitted { principal: Principal::Joiner | Principal::Script { .. }, .. } => {

@@ -59,7 +59,7 @@ pub(super) async fn push(
 ) -> Result<Replies<v1::PushProgress>, Status> {
     let first = next(&mut pieces).await?.ok_or_else(|| refuse("invalid", "the first message must have the image's name"))?;
     let owner = owner(&first.name);
-    if let Principal::Deploy(project) = &principal
+    if let Principal::Deploy(project, _) = &principal
         && owner.as_ref() != Some(project)
     {
         return Err(denied(format!("this certificate may apply project `{project}`, and push only the images that its cluster.js makes")));

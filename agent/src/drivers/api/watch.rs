@@ -54,7 +54,7 @@ impl Watcher {
             if self.last.is_some() {
                 self.wait().await;
             }
-            let principal = self.api.authorizer.admin_manager_or_deployer(&self.caller, WHAT)?;
+            let principal = self.api.authorizer.listed_or_manager(&self.caller, WHAT)?;
             let reply = match self.api.settle(principal, Wire::Read(self.request.clone())).await? {
                 Reply::Read(reply) => reply,
                 _ => return Err(wrong_reply()),

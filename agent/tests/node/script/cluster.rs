@@ -8,7 +8,7 @@ use disco_model::{
     service::{Replicas, ServiceSpec},
     settings::SettingsChange,
 };
-use disco_script::{Limits, ScriptError, ScriptHost, ScriptOptions};
+use disco_script::{Declared, Limits, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
 
 use crate::script::session::{Session, is_dead, memory, options, wait_until};
@@ -68,6 +68,50 @@ fn configure_only_collects_declarations() {
     ];
     assert_eq!(declared.registrations, expected);
     assert_eq!(session.operations(), [] as [&str; 0], "configure() must not call the host");
+}
+
+/// What a stack declares with these options. Its services have `more`.
+fn stack_with(options: &str, more: &str) -> Result<Declared, String> {
+    let source = format!(
+        r#"export function configure(cluster) {{
+          const web = {{ image: "web", ports: [80], env: {{ A: "1", B: "2", S: secret("s") }}, links: {{ db: "app-db-1" }}, health: {{ command: ["true"], every: "5s" }}, restart: {{ with: ["app-db-1"] }}, {more} }};
+          cluster.stack({{ stack: "app", file: "app.yaml", services: {{ "app-web": web, "app-db-1": {{ image: "db", {more} }} }}, networks: {{}} }}, {options});
+          cluster.on("image.pushed", () => {{}});
+        }}"#
+    );
+    smol::block_on(host(&source).plan(&Session::default())).map(|(_, declared)| declared).map_err(|error| error.in_words())
+}
+
+#[test]
+fn the_second_argument_of_stack_is_merged_into_its_services() {
+    let options = r#"{ web: { public: "example.org", env: { A: null, B: secret("b"), S: "plain", secret: "x" }, links: ["mail"], after: { "db.1": "started" },
+        health: { http: "/up" }, restart: "never", ports: [8080] }, "db.1": { build: "./db", env: { secret: "y" } } }"#;
+    let declared = stack_with(options, "compose: true").expect("the options are valid");
+    let web = json!({ "image": "web", "ports": [8080], "public": "example.org", "env": { "B": { "secret": "b" }, "S": "plain", "secret": "x" },
+        "links": { "db": "app-db-1", "mail": "mail" }, "after": { "app-db-1": "started" }, "health": { "http": "/up", "every": "5s" },
+        "restart": { "policy": "never", "with": ["app-db-1"] }, "compose": true });
+    for (name, spec) in [("app-web", web), ("app-db-1", json!({ "build": "./db", "env": { "secret": "y" }, "compose": true }))] {
+        assert_eq!(Ok(&declared.declaration.services[name]), disco_script::read_service(name, &spec).as_ref());
+    }
+    for (options, expected) in [
+        ("{ wbe: {} }", "app.yaml has no service `wbe` (it has web, db-1)"),
+        ("{ web: { pubic: null } }", "service `app-web` has no option `pubic` (it knows command, "),
+        ("{ web: { env: { A: undefined } } }", "`env.A` of a service is undefined"),
+        ("{ web: 'example.org' }", "`web` must be an object"),
+    ] {
+        let error = stack_with(options, "compose: true").expect_err(options);
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn modules_of_an_earlier_release_declare_what_they_did() {
+    let declared = stack_with("{ web: { public: 'example.org' }, gone: 1 }", "").expect("that release ignored the options");
+    assert!(declared.declaration.services["app-web"].public.is_none() && declared.warnings[0].contains("have no effect"));
+    let mut misspelt = host("export function confgure() {}");
+    assert!(smol::block_on(misspelt.configure(&Session::default())).is_ok(), "stored modules keep running");
+    let error = smol::block_on(misspelt.plan(&Session::default())).expect_err("a plan refuses them").in_words();
+    assert!(error.contains("exports `confgure` but no `configure`"), "{error}");
 }
 
 #[test]

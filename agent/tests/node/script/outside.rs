@@ -13,6 +13,8 @@ use disco_os::syscall;
 use disco_script::{HostOps, Limits, Modules, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
 
+use crate::script::session::{Session, memory, options};
+
 struct Nobody;
 
 impl HostOps for Nobody {
@@ -69,6 +71,8 @@ fn serve(listener: &TcpListener) {
                 "201 Created",
                 format!("{method} {} {}", request.contains("x-test: yes"), request.rsplit("\r\n\r\n").next().unwrap_or_default()),
             ),
+            "/login" => ("200 OK\r\nX-Many: 1\r\nx-many: 2", request.contains(": Bearer hunter2\r\n").to_string()),
+            "/moved" => ("302 Found\r\nlocation: /login", String::new()),
             "/large" => ("200 OK", "x".repeat(1024 * 1024 + 1)),
             _ => ("404 Not Found", "nothing here".to_owned()),
         };
@@ -89,6 +93,34 @@ fn read_request(connection: &mut TcpStream) -> String {
             return String::from_utf8_lossy(&request).into_owned();
         }
     }
+}
+
+#[test]
+fn fetch_sends_a_secret_only_where_the_script_says_and_a_confined_script_stays_off_its_machine() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("the socket is bound");
+    let address = listener.local_addr().expect("the socket is bound");
+    let server = thread::spawn(move || serve(&listener));
+    let evaluate = |confined, text: &str| {
+        let mut host = ScriptHost::for_cluster(ScriptOptions { confined, ..options(memory(&[])) });
+        smol::block_on(host.evaluate(text, "c", &Session::default())).unwrap_or_else(|error| error.in_words())
+    };
+    let get = |path: &str, value: &str, then: &str| {
+        format!("const r = await fetch('http://{address}{path}', {{ headers: {{ 'x-key': {value} }} }}); return String({then});")
+    };
+    let bearer = "['Bearer ', secret('token')]";
+    for (confined, text, expected) in [
+        (false, get("/login", bearer, "[await r.text(), r.headers.get('X-MANY'), r.headers.get('none') === null]"), "true,1, 2,true"),
+        (false, get("/moved", bearer, "[r.status, r.headers.get('location')]"), "302,/login"),
+        (false, get("/moved", "'plain'", "r.status"), "200"),
+        (false, get("/login", "'Bearer ' + secret('token')", "1"), "join a text and a secret with a list"),
+        (true, get("/json", "'plain'", "1"), "only the leader itself reaches 127.0.0.1; a deploy certificate needs"),
+        (true, "await run('true')".into(), "run() starts a program on the leader; a deploy certificate needs"),
+    ] {
+        let found = evaluate(confined, &text);
+        assert!(found.contains(expected), "{text}: {found}");
+    }
+    write!(TcpStream::connect(address).expect("the server listens"), "GET /stop HTTP/1.1\r\n\r\n").expect("the server reads");
+    server.join().expect("the server ends");
 }
 
 #[test]

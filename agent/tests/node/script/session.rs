@@ -33,6 +33,7 @@ impl HostOps for Session {
                 "cluster.nodes" => Ok(json!([{ "id": "n1", "name": "one" }])),
                 "cluster.leader" => Ok(self.leader.map_or(Value::Null, |name| json!({ "id": "0a", "name": name }))),
                 "cluster.never" => futures_lite::future::pending().await,
+                "fetch.secrets" => Ok(json!({ "token": "hunter2\n" })),
                 "ask" => Ok(json!(true)),
                 "key.get" => Ok(json!("value")),
                 "cluster.destroy" => Err("the cluster is locked".to_owned()),

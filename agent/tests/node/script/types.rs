@@ -96,3 +96,10 @@ fn the_types_declare_exactly_what_the_bindings_have() {
     let unbound: Vec<_> = declared.difference(&bound).collect();
     assert!(undeclared.is_empty() && unbound.is_empty(), "not declared: {undeclared:?}; not bound: {unbound:?}");
 }
+
+#[test]
+fn the_types_list_exactly_the_events_that_a_script_can_wait_for() {
+    let listed = TYPES.split_once("type EventName =").and_then(|(_, rest)| rest.split_once("\n\n")).expect("the type exists").0;
+    let listed: BTreeSet<&str> = listed.split("| \"").skip(1).filter_map(|name| Some(name.split_once('"')?.0)).collect();
+    assert_eq!(listed, disco_model::event::NAMES.split(' ').collect());
+}

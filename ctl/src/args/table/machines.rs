@@ -8,6 +8,11 @@ use crate::{
     },
     terminal::message::Failure,
 };
+use disco_model::{
+    admin::Scope,
+    project::Project,
+    rights::{Permission, Rights},
+};
 use disco_model::{instance::InstanceDesired, limits, node::Role};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,8 +76,7 @@ pub enum CaCommand {
     /// automatically.
     IssueLine {
         name: Option<String>,
-        /// If set, the certificate's holder may apply only this project. `None`: the holder may do everything.
-        deploy: Option<String>,
+        scope: Scope,
     },
     /// Write a certificate, its key and the nodes' addresses to `.disco/` in `folder`.
     IssueFolder {
@@ -205,13 +209,22 @@ Asks you to confirm that they are lost, unless the provider confirms it. If some
         flags: &[
             valued("name", "NAME", "the administrator's name in `disco ca ls` (default: the last part of DIR)"),
             valued("deploy", "PROJECT", "print a line that lets a CI job plan and apply this project, and nothing else"),
+            valued("allow", "LIST", "with --deploy: allow more than ordinary containers, like node,projects"),
+            switch("read", "print a line for monitoring: status, events, metrics, top and ui, without logs"),
         ],
         summary: "give an administrator's certificate to another person or folder",
         about: "With `-` as DIR, prints one line for `disco connect` on another machine.
 Otherwise writes an administrator's certificate, its key and the nodes' addresses into DIR/.disco. Hand the folder to a colleague,
 or copy it to another machine: `disco --dir DIR status`. Keep it as secret as a password. Run this command again if a
 folder's certificate became invalid through `disco ca rotate`, or expired after a year without use.
-On a manager, --socket DATA_DIR/control.sock needs no certificate.",
+On a manager, --socket DATA_DIR/control.sock needs no certificate.
+
+What --allow can give to a deploy certificate; `run`, `processes` and `node` can each give away the cluster:
+  run        run() and ENV in cluster.js, and fetch() of the leader's own addresses
+  processes  services without an image
+  node       options that give something of the node, like its folders, devices, network, or `privileged`
+  projects   links to other projects, their images, and paths below their public hosts
+  cluster    for the first project: the cluster's options, its number of nodes, and the bucket for its backup",
         parse: issue,
     },
     Spec {
@@ -390,12 +403,32 @@ fn labels(text: &str) -> Result<Vec<String>, Failure> {
 fn issue(words: &ParsedArguments) -> Result<Command, Failure> {
     let value = |flag| words.value(flag).map(str::to_owned);
     let name = value("name");
-    Ok(Command::Ca(match (words.operand(0), value("deploy")) {
-        (Some("-"), deploy) | (None, deploy @ Some(_)) => CaCommand::IssueLine { name, deploy },
-        (Some(folder), None) => CaCommand::IssueFolder { folder: folder.to_owned(), name },
-        (Some(_), Some(_)) => return Err(Failure::error("`--deploy` prints a line, and writes no folder").hint("leave DIR out")),
-        (None, None) => return Err(Failure::error("`disco ca issue` needs DIR").hint("`-` prints a line for `disco connect` instead")),
+    Ok(Command::Ca(match (words.operand(0), scope(words)?) {
+        (None, Scope::Admin) => {
+            return Err(Failure::error("`disco ca issue` needs DIR").hint("`-` prints a line for `disco connect` instead"));
+        }
+        (Some("-") | None, scope) => CaCommand::IssueLine { name, scope },
+        (Some(folder), Scope::Admin) => CaCommand::IssueFolder { folder: folder.to_owned(), name },
+        (Some(_), scope) => {
+            let flag = if scope == Scope::Read { "--read" } else { "--deploy" };
+            return Err(Failure::error(format!("`{flag}` prints a line, and writes no folder")).hint("leave DIR out"));
+        }
     }))
+}
+
+fn scope(words: &ParsedArguments) -> Result<Scope, Failure> {
+    match (words.value("deploy"), words.switch("read"), words.value("allow")) {
+        (None, _, Some(_)) => Err(Failure::error("`--allow` needs `--deploy PROJECT`")),
+        (None, read, None) => Ok(if read { Scope::Read } else { Scope::Admin }),
+        (Some(_), true, _) => Err(Failure::error("a certificate is either for `--deploy` or for `--read`")),
+        (Some(project), false, allow) => {
+            let project = Project::parse(project).ok_or_else(|| Failure::error(format!("`{project}` is not a valid project name")))?;
+            let (allow, known) = (allow.unwrap_or_default(), Permission::ALL.map(Permission::as_str).join(", "));
+            let unknown =
+                || Failure::error(format!("`--allow` cannot be `{allow}`")).hint(format!("choose from {known}, with commas between them"));
+            Ok(Scope::Deploy(project, Rights::parse(allow).ok_or_else(unknown)?))
+        }
+    }
 }
 
 #[cfg(test)]
@@ -438,8 +471,12 @@ mod tests {
             ("node drain n1", Command::Node(NodeCommand::Drain { node: "n1".into(), off: false, wait: true })),
             ("ca issue /home/b/lab", Command::Ca(CaCommand::IssueFolder { folder: "/home/b/lab".into(), name: None })),
             ("ca issue lab --name anna", Command::Ca(CaCommand::IssueFolder { folder: "lab".into(), name: Some("anna".into()) })),
-            ("ca issue - --name anna", Command::Ca(CaCommand::IssueLine { name: Some("anna".into()), deploy: None })),
-            ("ca issue --deploy blog", Command::Ca(CaCommand::IssueLine { name: None, deploy: Some("blog".into()) })),
+            ("ca issue - --name anna", Command::Ca(CaCommand::IssueLine { name: Some("anna".into()), scope: Scope::Admin })),
+            (
+                "ca issue --deploy /",
+                Command::Ca(CaCommand::IssueLine { name: None, scope: Scope::Deploy(Project::FIRST, Rights::default()) }),
+            ),
+            ("ca issue --read", Command::Ca(CaCommand::IssueLine { name: None, scope: Scope::Read })),
             ("ca ls", Command::Ca(CaCommand::Ls { stale: false })),
             ("ca revoke anna --yes", Command::Ca(CaCommand::Revoke { name: "anna".into(), yes: true })),
             ("ca rotate --force --yes", Command::Ca(CaCommand::Rotate { force: true, wait_ms: 60_000, yes: true })),

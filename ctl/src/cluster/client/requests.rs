@@ -3,7 +3,8 @@
 //! Each method returns an error if the request is refused, or if no node answers in time.
 
 use super::{ATTEMPT_MAX, CallError, Client, ErrorCode, mismatched, worth_another_try};
-use disco_model::{limits::BACKUP_PIECE_BYTES, project::Project};
+use disco_model::admin::Scope;
+use disco_model::limits::BACKUP_PIECE_BYTES;
 use futures_lite::{StreamExt as _, stream};
 use proto::{
     TransportError,
@@ -221,12 +222,15 @@ impl Client {
         .await
     }
 
-    /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of a new administrator. `deploy`: if set,
-    /// the certificate's holder may plan and apply this project, and nothing else.
-    pub async fn issue_admin(&mut self, csr: Vec<u8>, name: &str, deploy: Option<&Project>) -> Result<v1::IssueAdminReply, CallError> {
+    /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of a new administrator.
+    pub async fn issue_admin(&mut self, csr: Vec<u8>, name: &str, scope: &Scope) -> Result<v1::IssueAdminReply, CallError> {
         self.sequence += 1;
-        let (name, deploy) = (name.to_owned(), deploy.map(|project| project.name().to_owned()));
-        let request = v1::IssueAdminRequest { csr, name, client: self.client, sequence: self.sequence, deploy };
+        let (deploy, allow) = match scope {
+            Scope::Deploy(project, rights) => (Some(project.name().to_owned()), rights.to_string()),
+            Scope::Admin | Scope::Read => Default::default(),
+        };
+        let (name, read) = (name.to_owned(), *scope == Scope::Read);
+        let request = v1::IssueAdminRequest { csr, name, client: self.client, sequence: self.sequence, deploy, allow, read };
         self.call(|mut grpc| {
             let request = request.clone();
             async move { grpc.issue_admin(request).await }

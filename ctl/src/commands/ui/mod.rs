@@ -4,6 +4,7 @@
 //! because other users of this machine can connect to the port, too. The browser runs only the page's own script: the Content Security
 //! Policy identifies that script by a nonce, which changes with each start.
 
+mod browser;
 mod history;
 
 use super::{link, session::ClusterSession, top};
@@ -13,6 +14,7 @@ use crate::render::json;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
 use crate::web::{self, Answer, Handler, answer, text};
+use browser::Redirect;
 use history::History;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Bytes, Frame};
@@ -20,7 +22,6 @@ use hyper::http::{HeaderValue, StatusCode, header};
 use proto::{Spawner, v1};
 use serde_json::{Value, json};
 use std::convert::Infallible;
-use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -44,6 +45,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, open
         context: session.context.clone(),
         spawner: spawner.clone(),
         cluster: Mutex::new(cluster),
+        redirect: Mutex::default(),
     });
     let url = format!("http://{address}/{}/", site.secret);
     if session.out.json {
@@ -53,7 +55,10 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, open
         session.out.say("this page shows the cluster until you press Ctrl-C");
     }
     if opens && !session.out.json {
-        open(&url);
+        match browser::open(&url) {
+            Ok(redirect) => *site.redirect.lock().unwrap_or_else(PoisonError::into_inner) = redirect,
+            Err(error) => session.out.say(format!("warning: cannot open your browser ({error}); open the address yourself")),
+        }
     }
     let looking = async {
         loop {
@@ -63,14 +68,6 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, open
     };
     futures_lite::future::or(looking, web::serve(listener, spawner, site.clone())).await;
     Ok(Exit::Done)
-}
-
-/// Opens the user's browser, if this machine has a desktop. Otherwise the user has to open the printed address.
-fn open(url: &str) {
-    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
-    if has_desktop {
-        let _ = Command::new("xdg-open").arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    }
 }
 
 /// What is known about the cluster.
@@ -113,6 +110,8 @@ struct Ui {
     context: Context,
     spawner: Spawner,
     cluster: Mutex<Cluster>,
+    /// Kept until the browser has followed it.
+    redirect: Mutex<Option<Redirect>>,
 }
 
 impl Ui {
@@ -127,6 +126,7 @@ impl Ui {
     }
 
     fn page(&self) -> Answer {
+        self.redirect.lock().unwrap_or_else(PoisonError::into_inner).take();
         let mut page = answer(StatusCode::OK, "text/html; charset=utf-8", PAGE.replace("NONCE", &self.nonce));
         let policy = format!(
             "default-src 'none'; script-src 'nonce-{0}'; style-src 'nonce-{0}'; connect-src 'self'; img-src data:; base-uri 'none'; \

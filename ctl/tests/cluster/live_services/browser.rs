@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use std::{
     fs,
     io::{BufRead as _, BufReader},
-    os::unix::process::CommandExt,
+    os::unix::{fs::PermissionsExt as _, process::CommandExt},
     path::Path,
     process::{Child, Command, Stdio},
     time::Duration,
@@ -96,6 +96,22 @@ impl Browser {
     }
 }
 
+/// Starts `disco ui` as on a desktop, and returns the argument that `xdg-open` gets.
+fn opened_by_ui(project: &Project, folder: &Path) -> (Server, String) {
+    let opener = folder.join("xdg-open");
+    fs::write(&opener, "#!/bin/sh\necho \"$@\" > \"$0.arguments\"\n").expect("the folder exists");
+    fs::set_permissions(&opener, fs::Permissions::from_mode(0o755)).expect("the file exists");
+    let mut command = project.command(&["ui"]);
+    let page = Server::start(command.env("DISPLAY", ":0").env("XDG_RUNTIME_DIR", folder).env("PATH", folder), "http://");
+    let arguments = || fs::read_to_string(folder.join("xdg-open.arguments")).unwrap_or_default();
+    wait_until(SOON, "`xdg-open` to start", || arguments().ends_with('\n'), String::new);
+    let opened = arguments().trim_end().to_owned();
+    let secret = page.line.rsplit('/').nth(1).expect("the address has a path");
+    assert!(!opened.contains(secret), "other users can read a command line");
+    assert_eq!(fs::metadata(&opened).expect("it is a file").permissions().mode() & 0o777, 0o600);
+    (page, opened)
+}
+
 #[test]
 fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the_same() {
     let project = Project::new();
@@ -109,12 +125,14 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
     let page = Server::start(&mut project.command(&["ui", "--json"]), "url");
     let url = serde_json::from_str::<Value>(&page.line).expect("JSON")["url"].as_str().expect("an address").to_owned();
     let folder = tempfile::tempdir().expect("a temporary folder");
+    let (_on_desktop, opened) = opened_by_ui(&project, folder.path());
     let browser = Browser::open(folder.path());
-    browser.ask("/url", &json!({ "url": url }));
+    browser.ask("/url", &json!({ "url": format!("file://{opened}") }));
     let shown = |text: &str| browser.eval("document.body.innerText").as_str().is_some_and(|page| page.contains(text));
     for text in ["example", "healthy", "3 nodes", "chatty", "2 of 2 healthy", "<img id=evil src=x> hello"] {
         wait_until(SOON, &format!("`{text}` on the page"), || shown(text), || browser.eval("document.body.innerText").to_string());
     }
+    assert!(!Path::new(&opened).exists(), "the file has done its work");
     assert_eq!(browser.eval("document.querySelectorAll('#evil').length"), 0, "log lines must not be interpreted as HTML");
     assert_eq!(browser.eval("document.querySelectorAll('#map path').length"), 1, "the map must show one link");
     for (width, scheme, back) in

@@ -11,7 +11,7 @@ use super::{
 use crate::logic::{
     compat, kinds, plan,
     raft::NotProposed,
-    state::{BUSY, Outcome, SetBack},
+    state::{BUSY, Outcome, SetBack, State},
     token,
 };
 use disco_model::{
@@ -22,8 +22,10 @@ use disco_model::{
     project::Project,
     query::{Answer, Op, Principal, Query, Request, Written},
     refusal::Reason,
+    rights::{ONLY_READS, Permission, Rights, SCALES, only_deploys},
     secret::SecretName,
     topic::Topic,
+    version::Version,
 };
 use std::collections::BTreeMap;
 
@@ -80,15 +82,22 @@ impl Writes {
 impl Replica {
     pub(super) fn handle_request(&mut self, ticket: Ticket, principal: &Principal, request: Request) {
         match (request, principal) {
-            (request, Principal::Deploy(project)) => self.handle_deploy(ticket, project, request),
-            (Request::Write { id, op }, Principal::Admin | Principal::Script { .. }) => match may_write(principal, &op, &self.seat) {
-                Ok(fence) => self.handle_write(ticket, id, op, fence),
-                Err((code, why)) => self.outbox.refuse(ticket, code, why),
-            },
+            (request, Principal::Deploy(project, rights)) => self.handle_deploy(ticket, project, *rights, request),
+            (Request::Read { stale, query: query @ (Query::Status | Query::Events { .. }) }, Principal::Reader) => {
+                self.handle_read(ticket, stale, query)
+            }
+            (_, Principal::Reader) => self.outbox.refuse(ticket, "denied", ONLY_READS.into()),
+            (Request::ScriptSecret(name), Principal::Script { project, .. }) => self.handle_script_secret(ticket, project, &name),
+            (Request::Write { id, op }, Principal::Admin | Principal::Script { .. }) => {
+                match may_write(principal, &op, &self.seat, &self.state) {
+                    Ok(fence) => self.handle_write(ticket, id, op, fence, None),
+                    Err((code, why)) => self.outbox.refuse(ticket, code, why),
+                }
+            }
             (Request::Read { stale, query }, Principal::Admin | Principal::Node(_) | Principal::Script { .. }) => {
                 self.handle_read(ticket, stale, query)
             }
-            (Request::Plan { project, of }, Principal::Admin) => self.handle_plan(ticket, project, of, true),
+            (Request::Plan { project, of }, Principal::Admin) => self.handle_plan(ticket, project, of, true, None),
             (Request::Eval { project, expression }, Principal::Admin) => self.handle_eval(ticket, project, expression),
             (Request::Recover { lost }, Principal::Admin) => self.handle_recover(ticket, &lost),
             (Request::Backup { index }, Principal::Admin) => self.handle_backup(ticket, index),
@@ -116,20 +125,20 @@ impl Replica {
     }
 
     /// Handles requests with a deploy certificate. Such a client may plan and apply one project, and read that project's status.
-    fn handle_deploy(&mut self, ticket: Ticket, own: &Project, request: Request) {
+    fn handle_deploy(&mut self, ticket: Ticket, own: &Project, rights: Option<Rights>, request: Request) {
         match request {
-            Request::Write { id, op } if op.topic() == Topic::Modules(own.clone()) => self.handle_write(ticket, id, op, None),
+            Request::Write { id, op } if op.topic() == Topic::Modules(own.clone()) => self.handle_write(ticket, id, op, None, rights),
             Request::Read { stale, query: Query::Status } => self.handle_read(ticket, stale, Query::ProjectStatus(own.clone())),
             Request::Read { stale, query: Query::History(project) } if project == *own => {
                 self.handle_read(ticket, stale, Query::History(project))
             }
-            Request::Plan { project, of } if project == *own => self.handle_plan(ticket, project, of, false),
-            _ => self.outbox.refuse(ticket, "denied", format!("this certificate may apply project `{own}` and nothing else")),
+            Request::Plan { project, of } if project == *own => self.handle_plan(ticket, project, of, false, rights),
+            _ => self.outbox.refuse(ticket, "denied", only_deploys(own)),
         }
     }
 
-    /// Turns an already authorized request into a log command.
-    fn handle_write(&mut self, ticket: Ticket, id: RequestId, op: Op, fence: Option<u64>) {
+    /// Turns an already authorized request into a log command. `rights`: those of the client's deploy certificate.
+    fn handle_write(&mut self, ticket: Ticket, id: RequestId, op: Op, fence: Option<u64>, rights: Option<Rights>) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
@@ -206,6 +215,13 @@ impl Replica {
                 }
                 Command::NodePrefer { node, role }
             }
+        };
+        let command = match rights {
+            Some(rights) => match limited(command, rights) {
+                Some(command) => command,
+                None => return self.outbox.refuse(ticket, "denied", "only administrators may do this".into()),
+            },
+            None => command,
         };
         self.propose_for(ticket, Some(id), fence, command, token);
     }
@@ -379,9 +395,28 @@ fn lost_leadership() -> Answer {
     Answer::Unavailable { why: "another node became the leader before the request was complete; retrying the same request is safe".into() }
 }
 
+/// The same command, but with these rights for the modules that it stores or returns to. `None`: it cannot have rights.
+fn limited(command: Command, rights: Rights) -> Option<Command> {
+    let (project, change) = match command {
+        Command::Project { project, change } => (project, change),
+        Command::ModulesPut(files) => (Project::FIRST, ProjectChange::ModulesPut(files)),
+        Command::ModulesRollback => (Project::FIRST, ProjectChange::ModulesRollback),
+        _ => return None,
+    };
+    let apply = |version| ProjectChange::Apply(Box::new(Version { rights: Some(rights), ..version }));
+    let change = match change {
+        ProjectChange::Apply(version) => apply(*version),
+        ProjectChange::ModulesPut(files) => apply(Version { files, ..Version::default() }),
+        ProjectChange::ModulesRollback => ProjectChange::LimitedReturn { number: None, rights },
+        ProjectChange::ReturnTo(number) => ProjectChange::LimitedReturn { number: Some(number), rights },
+        _ => return None,
+    };
+    Some(Command::Project { project, change })
+}
+
 /// Checks that the client may perform this write. If a script sent the write, returns the script's term as a fence: the write takes
 /// effect only in that term.
-fn may_write(principal: &Principal, op: &Op, seat: &OwnSeat) -> Result<Option<u64>, (&'static str, String)> {
+fn may_write(principal: &Principal, op: &Op, seat: &OwnSeat, state: &State) -> Result<Option<u64>, (&'static str, String)> {
     let denied = |why: &str| Err(("denied", why.to_owned()));
     let Principal::Script { term, project } = principal else {
         return match op.topic() {
@@ -393,6 +428,15 @@ fn may_write(principal: &Principal, op: &Op, seat: &OwnSeat) -> Result<Option<u6
     let now = seat.consensus().filter(|c| c.is_leader()).map(|c| c.term());
     if now != Some(*term) {
         return Err(("stale", format!("the script belongs to term {term}, in which this node was the leader; that term has ended")));
+    }
+    if let Some(rights) = state.rights_of(project) {
+        // The services may still have rights that these modules lack.
+        if state.script_of(project).is_some_and(|script| script.applied != script.version) {
+            return denied("these modules of a deploy certificate are not in force, so they may change nothing");
+        }
+        if op.topic() == Topic::Size && project.is_first() {
+            rights.need(Permission::Cluster, || SCALES.into()).map_err(|why| ("denied", why))?;
+        }
     }
     match op.topic() {
         Topic::Keys(of) | Topic::Service(of) | Topic::Copies(of) if of == *project => Ok(Some(*term)),

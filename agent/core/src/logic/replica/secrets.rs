@@ -5,7 +5,7 @@ use disco_model::{
     ids::{NodeId, Ticket},
     project::Project,
     query::Answer,
-    secret,
+    secret::{self, SecretName},
     task::{Orders, TaskNumber},
 };
 
@@ -26,6 +26,12 @@ impl Replica {
     pub(super) fn handle_task_secrets(&mut self, ticket: Ticket, task: TaskNumber) {
         let secrets = self.tasks.supervisor().secrets_of(task);
         self.outbox.reply(ticket, Answer::TaskSecrets(secrets));
+    }
+
+    pub(super) fn handle_script_secret(&mut self, ticket: Ticket, project: &Project, name: &str) {
+        let key = SecretName::new(project.clone(), name);
+        let value = self.state.secrets.as_ref().and_then(|secrets| open_secret(&key, secrets.get(&key)?, &self.config));
+        self.outbox.reply(ticket, Answer::ScriptSecret(value));
     }
 
     pub(super) fn handle_registry_login(&mut self, ticket: Ticket, project: &Project, host: &str) {

@@ -3,7 +3,7 @@
 use super::{State, apply::Outcome, events::bounded};
 use crate::logic::token;
 use disco_model::{
-    admin::{AdminAccess, AdminRecord, Admins, Issuer, PublicKey},
+    admin::{AdminAccess, AdminRecord, Admins, Issuer, PublicKey, Scope},
     authority::Stage,
     ids::NodeId,
     limits::{ADMIN_CERTIFICATE_TTL_MS, ADMINS_MAX, ADMINS_REVOKED_KEPT, NAME_BYTES_MAX},
@@ -23,7 +23,7 @@ impl State {
         })
     }
 
-    pub(super) fn admin_issue(&mut self, name: &str, key: PublicKey, by: &Issuer) -> Outcome {
+    pub(super) fn admin_issue(&mut self, name: &str, key: PublicKey, by: &Issuer, scope: Option<Scope>) -> Outcome {
         let (stamp_ms, ca, issued_by) = (self.stamp_ms, self.signing_ca(), self.issuer(by, &key));
         let Some(admins) = &mut self.admins else { return no_list() };
         if key.0.len() != 32 || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
@@ -40,7 +40,7 @@ impl State {
         admins.listed.retain(|admin| admin.expires_ms > stamp_ms);
         let expires_ms = stamp_ms + ADMIN_CERTIFICATE_TTL_MS;
         if let Some(known) = admins.listed.iter_mut().find(|admin| admin.key == key) {
-            (known.renewed_ms, known.expires_ms, known.ca) = (stamp_ms, expires_ms, ca);
+            (known.renewed_ms, known.expires_ms, known.ca, known.scope) = (stamp_ms, expires_ms, ca, scope);
             let name = known.name.clone();
             self.event("admin.renewed", &name, &format!("its certificate was renewed by {issued_by}"));
             return Outcome::AdminIssued { name, stamp_ms };
@@ -50,7 +50,16 @@ impl State {
         }
         let name = free_name(admins, if name.is_empty() { format!("admin-{:.8}", id.to_string()) } else { name.into() });
         let (issued_ms, renewed_ms) = (stamp_ms, stamp_ms);
-        admins.listed.push(AdminRecord { name: name.clone(), key, issued_by: issued_by.clone(), issued_ms, renewed_ms, expires_ms, ca });
+        admins.listed.push(AdminRecord {
+            name: name.clone(),
+            key,
+            issued_by: issued_by.clone(),
+            issued_ms,
+            renewed_ms,
+            expires_ms,
+            ca,
+            scope,
+        });
         self.event("admin.issued", &name, &format!("has a certificate now: let in by {issued_by}"));
         Outcome::AdminIssued { name, stamp_ms }
     }
@@ -68,7 +77,8 @@ impl State {
                 _ => return Outcome::because(Reason::NoAdmin { admin: name.to_owned() }),
             },
         };
-        if place.is_some() && admins.listed.len() == 1 && !last {
+        let full = admins.listed.iter().filter(|admin| admin.may_administer());
+        if full.map(|admin| admin.name.as_str()).eq([name]) && !last {
             return Outcome::refused("invalid", format!("`{name}` is the last administrator"));
         }
         if admins.revoked.len() >= ADMINS_REVOKED_KEPT {

@@ -33,6 +33,7 @@ mod projects;
 mod recovery;
 mod removal;
 mod restore;
+mod rights;
 mod schedules;
 mod script;
 mod secrets;

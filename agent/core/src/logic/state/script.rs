@@ -25,7 +25,7 @@ impl State {
         let digest = digest(&declaration);
         let (first, new_modules) = (script.applied == 0, script.applied != version);
         let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
-        let set = script.current().cloned().unwrap_or_default();
+        let set = ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
         let secrets = if new_modules { self.secret_changes(project, &set, script.is_return.is_some()) } else { SecretChanges::default() };
         if !repeated && let Err(why) = self.check_declaration(project, &declaration, &set, &secrets) {
             return Outcome::refused("invalid", why);
@@ -62,6 +62,7 @@ impl State {
             self.set_spec(name, spec);
         }
         self.set_stack_secrets(project, secrets);
+        set.rights.into_iter().for_each(|rights| self.forget_versions_beyond(project, rights));
         merged.iter().for_each(|name| self.forget_earlier_versions(name));
         for (key, value) in &declaration.keys {
             if self.key(project, key).is_none_or(|record| record.value != value.as_bytes()) {
@@ -119,6 +120,7 @@ impl State {
         for (name, spec) in &declaration.services {
             self.check_service(project, name, spec)?;
         }
+        set.rights.into_iter().try_for_each(|rights| self.check_rights(project, declaration, rights))?;
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
         self.check_disks(project, declaration)?;

@@ -10,6 +10,7 @@ use disco_model::{
     local_files::{FileList, LIST},
     project::Project,
     refusal::Reason,
+    rights::Rights,
     script::{ModuleSet, ScriptRecord},
     version::{Standing, Version, VersionView},
 };
@@ -37,7 +38,7 @@ impl State {
         let add = if self.allows(kinds::VERSIONS) { add_numbered } else { add_as_before };
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         let is_new = add(script, set);
-        (script.version, script.is_return) = (index, None);
+        (script.version, script.is_return, script.return_rights) = (index, None, None);
         // The error came from the previous modules, so clear it.
         script.error.clear();
         if is_new {
@@ -103,7 +104,7 @@ impl State {
         }
     }
 
-    pub(super) fn modules_rollback(&mut self, project: &Project, number: Option<u32>) -> Outcome {
+    pub(super) fn modules_rollback(&mut self, project: &Project, number: Option<u32>, rights: Option<Rights>) -> Outcome {
         let version = match self.rollback_target(project, number) {
             Ok(set) => set.version,
             Err(refused) => return refused,
@@ -113,7 +114,7 @@ impl State {
         if is_return.is_some() {
             give_numbers(script);
         }
-        (script.version, script.is_return) = (version, is_return);
+        (script.version, script.is_return, script.return_rights) = (version, is_return, rights);
         script.error.clear();
         self.call_leader_again(project);
         self.adopt_rules_of_kind_8(project);

@@ -99,7 +99,7 @@ fn neither_a_project_nor_a_node_that_is_behind_gives_a_backup_or_its_key() {
     world.set("thief", using(BACKUP_KEY));
     world.advance(2_000);
     assert!(world.secrets.values().all(|secrets| !secrets.contains_key(BACKUP_KEY)));
-    for principal in [Principal::Deploy(Project::FIRST), Principal::Script { term: world.term(), project: Project::FIRST }] {
+    for principal in [Principal::Deploy(Project::FIRST, None), Principal::Script { term: world.term(), project: Project::FIRST }] {
         world.input(Input::Request { ticket: Ticket(0), principal, request: Request::Backup { index: 0 } });
         assert!(matches!(world.answers.remove(&0), Some(Answer::Refused { code: "denied", .. })));
     }

@@ -3,6 +3,7 @@
 mod backups;
 mod basics;
 mod certificates;
+mod deploy_rights;
 mod dns;
 mod images;
 mod projects;

@@ -231,7 +231,7 @@ fn only_an_administrator_may_plan_a_new_or_larger_disk() {
         let disco_model::query::Plan { error, disks, .. } = *plan;
         (error.is_empty(), disks.largest_gib, disks.grows)
     };
-    let deployer = || Principal::Deploy(project("blog"));
+    let deployer = || Principal::Deploy(project("blog"), None);
     assert_eq!(plan(deployer(), &[("db", 10)]), (true, 10, false));
     assert_eq!(plan(deployer(), &[]), (true, 10, false), "the old declaration may still create its disk");
     assert_eq!(plan(deployer(), &[("db", 11)]), (false, 11, true));
@@ -246,7 +246,7 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
     let mut ask = |request: Request| {
         world.asked += 1;
         let ticket = Ticket(world.asked);
-        world.input(Input::Request { ticket, principal: Principal::Deploy(project("blog")), request });
+        world.input(Input::Request { ticket, principal: Principal::Deploy(project("blog"), None), request });
         let planning = world.hook().is_some();
         if planning {
             world.answer(Ok(declares(&[("web", spec("blog", 1))], &[])));

@@ -104,12 +104,13 @@ fn is_denied(principal: &Principal, op: &Op) -> bool {
 fn a_request_may_contain_only_commands_that_its_sender_is_allowed_to_send() {
     let script = |project| Principal::Script { term: World::new().term(), project };
     let other = || Project::parse("shop").expect("the name is valid");
-    let senders: [(Principal, &[&str]); 7] = [
+    let senders: [(Principal, &[&str]); 8] = [
         (Principal::Admin, ADMINS_MAY),
         (script(Project::FIRST), SCRIPTS_MAY),
         (script(other()), &[]),
-        (Principal::Deploy(Project::FIRST), DEPLOYS_MAY),
-        (Principal::Deploy(other()), &[]),
+        (Principal::Deploy(Project::FIRST, None), DEPLOYS_MAY),
+        (Principal::Deploy(other(), None), &[]),
+        (Principal::Reader, &[]),
         (Principal::Node(NodeId(1)), &[]),
         (Principal::Joiner, &[]),
     ];
@@ -135,7 +136,9 @@ fn only_administrators_may_send_requests_that_the_leader_turns_into_commands() {
     let script = Principal::Script { term: World::new().term(), project: Project::FIRST };
     for op in ops {
         assert!(!is_denied(&Principal::Admin, &op), "{op:?}");
-        for sender in [script.clone(), Principal::Deploy(Project::FIRST), Principal::Node(NodeId(1)), Principal::Joiner] {
+        for sender in
+            [script.clone(), Principal::Deploy(Project::FIRST, None), Principal::Reader, Principal::Node(NodeId(1)), Principal::Joiner]
+        {
             assert!(is_denied(&sender, &op), "{sender:?} {op:?}");
         }
     }
@@ -161,4 +164,18 @@ fn a_member_that_is_behind_admits_the_administrators_of_the_newest_answer() {
     assert_eq!(world.authorities, newer);
     world.input(answer(applied + 50, &own));
     assert_eq!(world.authorities, newer, "a late answer must change nothing");
+}
+
+#[test]
+fn a_certificate_for_monitoring_reads_the_status_and_the_events_only() {
+    use disco_model::query::{Query, Request};
+    let mut world = World::new();
+    let mut is_denied = |request| matches!(world.request(Principal::Reader, request), Answer::Refused { code: "denied", .. });
+    let read = |query| Request::Read { stale: true, query };
+    assert!(!is_denied(read(Query::Status)) && !is_denied(read(Query::Events { after: 0, limit: 0 })));
+    let key = Query::ProjectKey { project: Project::FIRST, key: "k".into() };
+    for query in [Query::KvGet("k".into()), key, Query::Tokens, Query::Admins, Query::Secrets(Project::FIRST)] {
+        assert!(is_denied(read(query.clone())), "{query:?}");
+    }
+    assert!(is_denied(Request::Eval { project: Project::FIRST, expression: "1".into() }) && is_denied(Request::Backup { index: 0 }));
 }

@@ -335,6 +335,13 @@ impl World {
         self.asked
     }
 
+    /// The answer to a request that needs no script.
+    pub fn request(&mut self, principal: Principal, request: Request) -> Answer {
+        self.asked += 1;
+        self.input(Input::Request { ticket: Ticket(self.asked), principal, request });
+        self.answers.remove(&self.asked).expect("a cluster of one node answers at once")
+    }
+
     pub fn programs(&self) -> Vec<&str> {
         self.running.values().map(TaskOrder::command).collect()
     }

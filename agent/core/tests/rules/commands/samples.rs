@@ -5,7 +5,7 @@ use super::{certificates, specs};
 
 use certificates::certificate_changes;
 use disco_model::{
-    admin::{Issuer, PublicKey},
+    admin::{Issuer, PublicKey, Scope},
     authority::{CertificateStatus, Stage},
     backup::{Backup, Backups, Bucket},
     certificate::{CertificateAuthority, CertificateChange},
@@ -20,6 +20,7 @@ use disco_model::{
     instance::{EndReason, InstanceDesired, InstanceState},
     node::{NodeState, Role},
     project::Project,
+    rights::Rights,
     script::Declaration,
     service::{Replicas, RestartPolicy, Rollout, ServiceSpec},
     settings::{BelowMin, SettingsChange},
@@ -112,7 +113,7 @@ samples! {
     Piece: [Command::Piece { at: 0, bytes: disco_model::codec::encode(&Command::Scale(3)), is_last: true }],
     ClientsForget: [Command::ClientsForget(300)],
     Project: [in_project(ProjectChange::ModulesRollback)],
-    AdminIssue: [admin_issue(Issuer::Socket(NodeId(1)))],
+    AdminIssue: [admin_issue(Issuer::Socket(NodeId(1)), None), admin_issue(Issuer::Socket(NodeId(1)), Some(Scope::Deploy(Project::FIRST, Rights::default())))],
     AdminRevoke: [Command::AdminRevoke { name: "anna".into(), last: true }],
 }
 
@@ -161,7 +162,7 @@ pub fn values() -> Vec<(&'static str, Command)> {
     all.extend(volume_changes().map(|(name, change)| (name, Command::Volume(change))));
     all.extend(values!(Stage: Introduced, Certifying, Showing).map(|(name, value)| (name, ca_advance(value))));
     let issuers = values!(Issuer: Socket(NodeId(1)), Admin(PublicKey(vec![3; 32])), Node(NodeId(2)));
-    all.extend(issuers.map(|(name, value)| (name, admin_issue(value))));
+    all.extend(issuers.map(|(name, value)| (name, admin_issue(value, None))));
     all
 }
 
@@ -177,7 +178,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 14] {
+fn project_changes() -> [(&'static str, ProjectChange); 15] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -205,6 +206,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 14] {
             rights: Some(Default::default()),
         })),
         ReturnTo(1),
+        LimitedReturn { number: Some(1), rights: Rights::default() },
         Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
     ];
     changes.map(|change| {
@@ -223,6 +225,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 14] {
             Links { .. } => "ProjectChange::Links",
             Apply(_) => "ProjectChange::Apply",
             ReturnTo(_) => "ProjectChange::ReturnTo",
+            LimitedReturn { .. } => "ProjectChange::LimitedReturn",
         };
         (name, change)
     })
@@ -418,6 +421,6 @@ fn ca_advance(from: Stage) -> Command {
     Command::CaAdvance { from, force: true }
 }
 
-fn admin_issue(by: Issuer) -> Command {
-    Command::AdminIssue { name: "anna".into(), key: PublicKey(vec![4; 32]), by }
+fn admin_issue(by: Issuer, scope: Option<Scope>) -> Command {
+    Command::AdminIssue { name: "anna".into(), key: PublicKey(vec![4; 32]), by, scope }
 }

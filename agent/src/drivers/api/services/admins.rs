@@ -2,13 +2,19 @@
 //! signs the certificate.
 
 use crate::drivers::api::{Api, signing_error};
-use disco_model::{admin::Issuer, codec, query::Principal};
+use disco_core::logic::kinds;
+use disco_model::{
+    admin::{Issuer, Scope},
+    codec,
+    query::{Answer, Principal, Query, Request as Ask, View},
+    rights::Rights,
+};
 use disco_os::wall_clock::wall_ms;
 use proto::{
     v1::{self, forward_reply::Reply, forward_request::Request as Wire, write_reply::Result as Written},
     wire::{
         projects,
-        refusal::{refuse, wrong_reply},
+        refusal::{into_status, refuse, wrong_reply},
     },
 };
 use std::time::{Duration, Instant};
@@ -27,32 +33,57 @@ impl Api {
         let by = self.authorizer.issuer(&request, "issue administrators' certificates", self.node)?;
         let asked = request.into_inner();
         let key = self.trust.check_admin_request(&asked.csr).map_err(signing_error)?;
-        let deploys = asked.deploy.as_deref().map(projects::named).transpose()?;
+        let scope = scope_of(&asked)?;
         // Right after startup, this node does not know yet whether the cluster keeps a list of administrators. If the node signed the
         // certificate now, it would not add the key to the list, and all nodes might then reject the certificate.
         if !self.authorizer.has_learned() {
             return Err(refuse("unavailable", "this node has only just started: it does not know the administrators yet"));
         }
+        // Only a finished upgrade ensures that every manager enforces rights. Until then, a deploy certificate is one of the earlier
+        // release, and `disco` says so.
+        let has_rights = self.kinds_allowed().await? >= kinds::RIGHTS;
+        let unfinished = || refuse("too_old", "finish the upgrade first with `disco upgrade --finish`");
         let (name, stamp_ms) = match self.authorizer.admins() {
-            Some(_) => self.list_admin(asked, key.clone(), by).await?,
-            None if deploys.is_some() => {
-                return Err(refuse("too_old", "finish the upgrade first with `disco upgrade --finish`"));
-            }
+            _ if scope == Scope::Read && !has_rights => return Err(unfinished()),
+            Some(_) => self.list_admin(asked, key.clone(), by, has_rights.then_some(&scope)).await?,
+            None if scope != Scope::Admin => return Err(unfinished()),
             // While some members run an earlier release, the cluster keeps no list, because those members cannot read the list's log
             // entries.
             None => (String::new(), wall_ms()),
         };
-        let signed = match deploys {
-            Some(project) => self.trust.sign_deploy(&key, &project, stamp_ms),
-            None => self.trust.sign_admin(&key, stamp_ms),
+        let signed = match scope {
+            Scope::Admin => self.trust.sign_admin(&key, stamp_ms),
+            Scope::Deploy(project, rights) => self.trust.sign_deploy(&key, &project, has_rights.then_some(rights), stamp_ms),
+            Scope::Read => self.trust.sign_reader(&key, stamp_ms),
         };
         Ok((name, signed.map_err(signing_error)?))
     }
 
-    async fn list_admin(&self, asked: v1::IssueAdminRequest, key: Vec<u8>, by: Issuer) -> Result<(String, u64), Status> {
+    /// As far as this node knows. The number never falls.
+    async fn kinds_allowed(&self) -> Result<u32, Status> {
+        match self.replica.ask(Principal::Admin, Ask::Read { stale: true, query: Query::Member }).await {
+            Answer::Read { view: View::Member(member), .. } => Ok(member.kinds_allowed),
+            other => Err(into_status(other)),
+        }
+    }
+
+    async fn list_admin(
+        &self,
+        asked: v1::IssueAdminRequest,
+        key: Vec<u8>,
+        by: Issuer,
+        scope: Option<&Scope>,
+    ) -> Result<(String, u64), Status> {
         // Older clients send no request id: choose a random one.
         let client = if asked.client == 0 { u64::from_be_bytes(disco_pki::random_bytes()) } else { asked.client };
-        let issue = v1::AdminIssue { client, sequence: asked.sequence, name: asked.name, key: key.clone(), by: codec::encode(&by) };
+        let issue = v1::AdminIssue {
+            client,
+            sequence: asked.sequence,
+            name: asked.name,
+            key: key.clone(),
+            by: codec::encode(&by),
+            scope: scope.map(codec::encode),
+        };
         let Reply::Write(v1::WriteReply { result: Some(Written::AdminIssued(issued)), .. }) =
             self.settle(Principal::Admin, Wire::AdminIssue(issue)).await?
         else {
@@ -68,5 +99,17 @@ impl Api {
 
     fn lists(&self, key: &[u8]) -> bool {
         self.authorizer.admins().is_none_or(|admins| admins.keys.iter().any(|known| known.0 == key))
+    }
+}
+
+fn scope_of(asked: &v1::IssueAdminRequest) -> Result<Scope, Status> {
+    match (&asked.deploy, asked.read, asked.allow.as_str()) {
+        (None, false, "") => Ok(Scope::Admin),
+        (None, true, "") => Ok(Scope::Read),
+        (Some(project), false, allow) => {
+            let rights = Rights::parse(allow).ok_or_else(|| refuse("invalid", format!("`allow` cannot be `{allow}`")))?;
+            Ok(Scope::Deploy(projects::named(project)?, rights))
+        }
+        _ => Err(refuse("invalid", "`allow` needs `deploy`, and `read` excludes both")),
     }
 }

@@ -1,5 +1,5 @@
 //! The gRPC service `Disco`, which the `disco` command calls. Most methods accept only administrators and managers. Some also accept deploy
-//! certificates, whose holders may run `disco apply` for a single project.
+//! certificates, whose holders may run `disco apply` for a single project, and some accept certificates for monitoring.
 
 use crate::drivers::api::{
     Api,
@@ -35,7 +35,7 @@ impl Disco for DiscoService {
     }
 
     async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<v1::ReadReply>, Status> {
-        let principal = self.0.authorizer.admin_manager_or_deployer(&request, "read the cluster's state")?;
+        let principal = self.0.authorizer.listed_or_manager(&request, "read the cluster's state")?;
         self.0.activity.note(Work::Asked);
         match self.0.settle(principal, Wire::Read(request.into_inner())).await? {
             Reply::Read(reply) => Ok(Response::new(reply)),
@@ -46,7 +46,7 @@ impl Disco for DiscoService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::ReadReply, Status>> + Send>>;
 
     async fn watch(&self, request: Request<v1::ReadRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        self.0.authorizer.admin_manager_or_deployer(&request, watch::WHAT)?;
+        self.0.authorizer.listed_or_manager(&request, watch::WHAT)?;
         let changes = self
             .0
             .changes
@@ -102,10 +102,11 @@ impl Disco for DiscoService {
     type LogsStream = logs::Lines;
 
     async fn logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
-        let principal = self.0.authorizer.admin_or_manager(&request, "read logs")?;
+        let principal = self.0.authorizer.reader_of_logs(&request, &request.get_ref().service)?;
         self.0.activity.note(Work::Asked);
         let (api, (caller, wanted)) = (self.0.clone(), split_caller(request));
-        let allowed = move || api.authorizer.admin_or_manager(&caller, "read logs").map(drop);
+        let service = wanted.service.clone();
+        let allowed = move || api.authorizer.reader_of_logs(&caller, &service).map(drop);
         Ok(Response::new(logs::while_allowed(logs::merged(self.0.clone(), principal, wanted).await?, allowed)))
     }
 
@@ -120,7 +121,7 @@ impl Disco for DiscoService {
     }
 
     async fn usage(&self, request: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {
-        self.0.authorizer.admin_or_manager(&request, "see what nodes and tasks use")?;
+        self.0.authorizer.admin_manager_or_reader(&request, "see what nodes and tasks use")?;
         self.0.activity.note(Work::Asked);
         usage::everywhere(&self.0).await.map(Response::new)
     }

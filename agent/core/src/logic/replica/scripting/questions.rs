@@ -19,6 +19,7 @@ use disco_model::{
     open_port::open_ports,
     project::Project,
     query::{Answer, Plan},
+    rights::Rights,
     script::{Declaration, Hook, ModuleSet, ScriptReport},
     version::{PlanOf, Version},
 };
@@ -74,14 +75,22 @@ impl Scripting {
 }
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_plan(&mut self, ticket: Ticket, project: Project, of: PlanOf, is_admin: bool) {
+    pub(in crate::logic::replica) fn handle_plan(
+        &mut self,
+        ticket: Ticket,
+        project: Project,
+        of: PlanOf,
+        is_admin: bool,
+        rights: Option<Rights>,
+    ) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.outbox.reply(ticket, answer);
         }
         let is_return = matches!(of, PlanOf::Rollback(_));
         match self.version_to_plan(&project, of) {
-            Ok(set) => {
+            Ok(mut set) => {
+                set.rights = Rights::common(set.rights, rights);
                 self.ask_script(Question { ticket, project, hook: Hook::Configure, modules: Some(Arc::new(set)), is_return, is_admin })
             }
             Err(answer) => self.outbox.reply(ticket, answer),
@@ -145,7 +154,7 @@ impl Replica {
         state.complete(project, &mut declared, true);
         let secrets = state.secret_changes(project, set, question.is_return);
         let checked = state.check_declaration(project, &declared, set, &secrets).and_then(|()| check_room(state, &self.seat));
-        let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { check_adds_no_disk(&declared, state) });
+        let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { state.check_adds_no_disk(&declared) });
         let is_early = declared.kind() == kinds::COMPOSE && !state.allows(kinds::COMPOSE);
         let others = state.services.iter().filter(|(name, _)| !project.owns(name)).map(|(_, service)| service.spec());
         let before = state.largest_disk();
@@ -176,13 +185,4 @@ fn missing_files(project: &Project, declared: &Declaration, state: &State) -> Ve
         WantedFiles { is_written: part.is_some() || written.contains(&path), has_volume, path }
     };
     declared.missing_files().into_iter().map(wanted).collect()
-}
-
-/// Disks cost money, so only an administrator may declare a new one or a larger one.
-fn check_adds_no_disk(declared: &Declaration, state: &State) -> Result<(), String> {
-    let known = |name: &str| state.declared_disk(name).max(state.disk_of(name).map(|disk| disk.gib));
-    match declared.backups.iter().flat_map(|all| &all.disks).find(|(name, gib)| Some(**gib) > known(name)) {
-        Some((name, _)) => Err(format!("volume `{name}`: a deploy certificate may not add a `disk` or enlarge one; ask an administrator")),
-        None => Ok(()),
-    }
 }

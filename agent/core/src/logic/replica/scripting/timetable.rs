@@ -142,9 +142,12 @@ impl Timetable {
 
 impl Scripting {
     pub(super) fn notice_new_modules(&mut self, timetable: &mut Timetable, state: &State, outbox: &mut Outbox) {
-        let loaded = timetable.loaded.as_ref().map_or(0, |set| set.version);
-        let Some(script) = state.script_of(&timetable.project).filter(|script| script.version != loaded) else { return };
-        let modules = script.current().cloned().map(Arc::new);
+        let (loaded, rights) = timetable.loaded.as_ref().map_or((0, None), |set| (set.version, set.rights));
+        let Some(script) = state.script_of(&timetable.project).filter(|script| (script.version, script.rights()) != (loaded, rights))
+        else {
+            return;
+        };
+        let modules = script.current().map(|set| Arc::new(ModuleSet { rights: script.rights(), ..set.clone() }));
         if loaded != 0 {
             self.reset_script(timetable, outbox);
         }

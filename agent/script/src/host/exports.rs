@@ -1,0 +1,75 @@
+//! What a module exports, and the mistakes that show in these names.
+
+use disco_model::spelling::nearest;
+
+const CONFIGURE: &str = "configure";
+/// The exports of cluster.js that Disco uses.
+const OF_CLUSTER: [&str; 5] = ["init", CONFIGURE, "leader", "follower", "project"];
+
+/// The names that a module exports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Exports {
+    /// The functions.
+    pub hooks: Vec<String>,
+    pub(super) values: Vec<String>,
+}
+
+impl Exports {
+    pub fn has(&self, hook: &str) -> bool {
+        self.hooks.iter().any(|known| known == hook)
+    }
+
+    /// Returns a warning for each export of cluster.js that Disco does not use.
+    ///
+    /// # Errors
+    /// There is no `configure`, but an export that seems meant as one. Such a script would remove all services.
+    pub(super) fn check(&self) -> Result<Vec<String>, String> {
+        let unknown = || self.hooks.iter().chain(&self.values).filter(|name| !OF_CLUSTER.contains(&name.as_str()));
+        let meant = |name: &str| nearest(&name.to_lowercase(), OF_CLUSTER.into_iter().map(String::from));
+        if !self.has(CONFIGURE) {
+            if self.values.iter().any(|name| name == CONFIGURE) {
+                return Err("`configure` must be a function: `export function configure(cluster) { … }`".into());
+            }
+            if let Some(name) = unknown().find(|name| *name == "default" || self.has(name) && meant(name).as_deref() == Some(CONFIGURE)) {
+                return Err(format!(
+                    "it exports `{name}` but no `configure`, so it would declare no service: write `export function configure(cluster)`"
+                ));
+            }
+        }
+        let warning = |name: &String| match meant(name).filter(|meant| !self.has(meant) && !self.values.contains(meant)) {
+            Some(meant) => format!("cluster.js exports `{name}`, which Disco does not use; did you mean `{meant}`?"),
+            None => format!("cluster.js exports `{name}`, which only `disco eval` can use; Disco knows {}", OF_CLUSTER.join(", ")),
+        };
+        Ok(unknown().map(warning).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_misspelt_configure_is_refused_and_other_unknown_exports_are_named() {
+        let table: [(&str, &str, Result<&str, &str>); 10] = [
+            ("init configure leader follower", "project", Ok("")),
+            ("init", "", Ok("")),
+            ("init confgure", "", Err("exports `confgure` but no `configure`")),
+            ("Configure", "", Err("exports `Configure` but no `configure`")),
+            ("init", "default", Err("exports `default` but no `configure`")),
+            ("init", "configure", Err("`configure` must be a function")),
+            ("init", "config", Ok("exports `config`, which Disco does not use")),
+            ("configure confgure", "", Ok("exports `confgure`, which only `disco eval` can use")),
+            ("configure teardown", "", Ok("exports `teardown`, which only `disco eval` can use")),
+            ("configure", "projekt", Ok("did you mean `project`?")),
+        ];
+        for (hooks, values, expected) in table {
+            let names = |text: &str| text.split_whitespace().map(String::from).collect();
+            match (Exports { hooks: names(hooks), values: names(values) }.check(), expected) {
+                (Ok(warnings), Ok("")) => assert!(warnings.is_empty(), "{warnings:?}"),
+                (Ok(warnings), Ok(part)) => assert!(warnings.len() == 1 && warnings[0].contains(part), "{warnings:?}"),
+                (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
+                (found, _) => panic!("{hooks} {values}: {found:?}"),
+            }
+        }
+    }
+}

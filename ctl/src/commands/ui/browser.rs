@@ -1,0 +1,40 @@
+//! Opens the page in the user's browser.
+//!
+//! All users of a machine can read command lines, and the page's address is a secret. So the browser gets the name of a private file that
+//! redirects to the page.
+
+use crate::cluster::client::random;
+use std::{
+    env, fs,
+    io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
+
+/// The file. It is removed when this is dropped.
+pub struct Redirect(PathBuf);
+
+impl Drop for Redirect {
+    fn drop(&mut self) {
+        // If the file stays, its secret ends with this process.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Does nothing if this machine has no desktop.
+///
+/// # Errors
+/// The file cannot be written, or `xdg-open` cannot be started.
+pub fn open(url: &str) -> io::Result<Option<Redirect>> {
+    let variable = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
+    if variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_none() {
+        return Ok(None);
+    }
+    let path = variable("XDG_RUNTIME_DIR").map_or_else(env::temp_dir, PathBuf::from).join(format!("disco-ui-{:016x}.html", random()));
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+    let redirect = Redirect(path);
+    writeln!(file, "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={url}\"><a href=\"{url}\">Disco</a>")?;
+    Command::new("xdg-open").arg(&redirect.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    Ok(Some(redirect))
+}
