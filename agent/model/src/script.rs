@@ -26,7 +26,7 @@ pub struct ModuleSet {
     /// The number that people see: 1, 2, 3. It stays if the same version is applied again. See [`ScriptRecord::numbered`].
     #[n(3)]
     pub number: Option<u32>,
-    /// The number of the version that was in force when this one came.
+    /// The number of the version that was in force when this one came; if none was, of the last one before it.
     #[n(4)]
     pub previous: Option<u32>,
     /// Set when its declaration first takes effect.

@@ -43,7 +43,7 @@ fn an_unknown_word_is_named_with_the_most_similar_known_one() {
         ("scale", "`disco scale` needs N", "usage: disco scale N"),
         ("scale 3 4", "`disco scale` does not take `4`", "usage: disco scale N"),
         ("scale many", "`many` is not a number of nodes", "give a whole number from 1 to 64"),
-        ("service scale web many", "`many` is not a valid number of tasks", "give a whole number from 0 to 1024"),
+        ("service scale web many", "`many` is not a valid number of tasks", "give a whole number from 0 to 4096"),
         ("service scale web", "`disco service scale` needs N", "usage: disco service scale SERVICE N [--no-wait]"),
         ("logs web --since 5", "`5` is neither an age nor a time", "write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'"),
         ("logs web --since soon", "`soon` is neither an age nor a time", "write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'"),

@@ -10,5 +10,6 @@ mod pushed;
 mod renewed;
 mod stacks;
 mod waits;
+mod versions;
 
 const DISCO: &str = env!("CARGO_BIN_EXE_disco");

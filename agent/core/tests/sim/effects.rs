@@ -214,6 +214,7 @@ impl World {
             self.stop_process(host);
             self.at(self.now + 10, Event::Boot { host });
         }
+        self.maybe_crash_inside_apply(host);
     }
 
     // ---- the provider
@@ -378,6 +379,7 @@ impl World {
         let state = (news && applied % STATE_EVERY == 0).then(|| running.replica.state().encode());
         if news {
             self.see_entries(host);
+            self.check_apply_is_whole(host);
         }
         let Some(running) = self.machines[host].running() else { return };
         running.watched_applied = applied;

@@ -127,6 +127,7 @@ impl Logs {
             Command::NodeState { node, state: NodeState::Ready | NodeState::Draining, .. } if self.lost.remove(node) => {
                 Count::NodesReturned
             }
+            Command::Piece { is_last: true, .. } => Count::CommandsInPieces,
             Command::ModulesPut(_) => {
                 if rolls {
                     counts.add(Count::ModulesPutInRoll);

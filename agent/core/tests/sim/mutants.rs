@@ -61,6 +61,10 @@ mutants! {
     SnapshotForgetsAnswers "snapshot-forgets-answers" |o| { group(o); o.value_bytes = 12_000 },
     // A node also gets the secrets of another node.
     SecretsOfOthers "secrets-of-others" |o| { workers(o); script(o); o.secrets = true },
+    // `disco apply` sets the secrets of a version with a request of their own.
+    SecretsBeforeTheirVersion "secrets-before-their-version" |o| {
+        script(o); (o.secrets, o.whim_every_ms, o.safety_ms, o.older_build, o.upgrade_every_ms) = (true, 500, 20_000, false, 0)
+    },
     // Old answers to reports are treated as new, so a node again gets orders for tasks that were moved to other nodes.
     OrdersOutOfDate "orders-out-of-date" |o| { workers(o); script(o); o.whim_every_ms = 2_000 },
     // The runtime reports the end of a task as soon as it has asked the task to end.

@@ -99,7 +99,7 @@ fn read_container(text: &str) -> Option<Box<ContainerSpec>> {
 
 fn declaration(text: &str) -> Declaration {
     let mut services = BTreeMap::new();
-    for line in text.split(';').filter(|line| !line.is_empty()) {
+    for line in text.split(';').filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [name, copies, program, order, parallel, rollback, memory_mib, zone, deadline_s, container] = words[..] else {
             panic!("expected a line of ten words: {line}")

@@ -182,9 +182,9 @@ mod tests {
             (json!({ "command": ["web", 8080] }), "`command[1]` must be a string, not 8080"),
             (json!({ "command": ["a\u{0}b"] }), "`command[0]` contains a NUL character"),
             (with(&json!({ "replica": 3 })), "the spec has no field `replica` (it knows command, cwd,"),
-            (with(&json!({ "replicas": 2.5 })), "`replicas` must be a whole number from 0 to 1024, or \"every-node\", not 2.5"),
+            (with(&json!({ "replicas": 2.5 })), "`replicas` must be a whole number from 0 to 4096, or \"every-node\", not 2.5"),
             (with(&json!({ "replicas": -1 })), "`replicas` must be"),
-            (with(&json!({ "replicas": null })), "`replicas` must be a whole number from 0 to 1024, or \"every-node\", not null"),
+            (with(&json!({ "replicas": null })), "`replicas` must be a whole number from 0 to 4096, or \"every-node\", not null"),
             (with(&json!({ "env": { "PORT": 8080 } })), "`env.PORT` must be a string, not 8080"),
             (with(&json!({ "env": { "A=B": "" } })), "`env` has a variable `A=B`"),
             (

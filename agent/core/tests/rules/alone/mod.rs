@@ -14,4 +14,5 @@ mod services;
 mod time;
 mod tokens;
 mod upgrade;
+mod versions;
 mod world;

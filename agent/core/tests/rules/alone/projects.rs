@@ -294,7 +294,7 @@ fn the_number_of_projects_is_limited_and_a_key_creates_a_project() {
         assert!(matches!(answer, Answer::Written { result: Written::Done, .. }), "{answer:?}");
     }
     let answer = change(&mut world, "more", ProjectChange::KvSet { key: "k".into(), value: vec![1] });
-    assert!(matches!(&answer, Answer::Refused { code: "limit", why, .. } if why.contains("16 projects")), "{answer:?}");
+    assert!(matches!(&answer, Answer::Refused { code: "limit", why, .. } if why.contains("256 projects")), "{answer:?}");
 }
 
 /// Makes the cluster look as if it came from an earlier release and had not finished its upgrade yet.

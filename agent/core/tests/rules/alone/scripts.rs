@@ -143,11 +143,11 @@ fn a_declaration_that_is_too_large_for_the_log_is_refused_once() {
     let mut world = World::new();
     push(&mut world, "one");
     let mut large = declares(&[("web", spec("a", 1))]);
-    let keys = (0..8).map(|n| (format!("k{n}"), "x".repeat(60 * 1024)));
+    let keys = (0..80).map(|n| (format!("k{n}"), "x".repeat(60 * 1024)));
     large.declared.as_mut().expect("it declares").keys.extend(keys);
     world.answer(Ok(large));
     let error = world.replica.state().script.error.clone();
-    assert!(error.contains("bytes, but at most 262144 are allowed"), "{error}");
+    assert!(error.contains("bytes, but at most 4194304 are allowed"), "{error}");
     world.advance(600_000);
     assert_eq!(world.hook(), None, "the same declaration must not be sent again");
     push(&mut world, "two");
@@ -303,7 +303,7 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     let line = |sign, subject: &str, detail: &str| (sign, subject.to_owned(), detail.to_owned());
     let changes: Vec<_> = changes.iter().map(|change| (change.sign(), change.subject(), change.detail())).collect();
     let expected = [
-        line('+', "service cron", "1 of `c`"),
+        line('+', "service cron", "1 of `c`; it runs outside a container"),
         line(
             '~',
             "service web",

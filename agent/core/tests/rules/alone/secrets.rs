@@ -170,8 +170,8 @@ fn secrets_are_limited_and_removed_with_their_project() {
         ("", "x", "invalid: a secret's name has 1 to 64"),
         ("a b", "x", "not `a b`"),
         ("-a", "x", "not `-a`"),
-        ("a", "", "invalid: a secret must have 1 to 16384 bytes, but this one has 0"),
-        ("a", &long, "this one has 16385"),
+        ("a", "", "invalid: a secret must have 1 to 131072 bytes, but this one has 0"),
+        ("a", &long, "this one has 131073"),
     ] {
         let refused = refusal(set_in(&mut world, &Project::FIRST, name, value));
         assert!(refused.contains(expected), "{refused}");
@@ -179,9 +179,7 @@ fn secrets_are_limited_and_removed_with_their_project() {
     let most = &long[1..];
     let refused =
         (0..20).map(|n| set_in(&mut world, &Project::FIRST, &format!("s{n}"), most)).find(|a| matches!(a, Answer::Refused { .. }));
-    assert!(
-        refusal(refused.expect("one of them exceeds the limit")).starts_with("limit: a cluster keeps at most 256 secrets of 131072 bytes")
-    );
+    assert!(refusal(refused.expect("one of them exceeds the limit")).contains("bytes, the most is 2097152; remove those"));
     let before = world.replica.state().secrets.clone();
     let blog = Project::parse("blog").expect("a valid name");
     set_in(&mut world, &blog, "db", PLAIN);

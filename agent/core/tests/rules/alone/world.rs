@@ -288,7 +288,7 @@ impl World {
 
     pub fn ask(&mut self, principal: Principal, op: Op) -> Answer {
         self.asked += 1;
-        self.has_secrets |= matches!(op, Op::SecretSet { .. });
+        self.has_secrets |= matches!(op, Op::SecretSet { .. } | Op::Apply { .. });
         let request = Request::Write { id: RequestId { client: 1, sequence: self.asked }, op };
         self.input(Input::Request { ticket: Ticket(self.asked), principal, request });
         self.answers.remove(&self.asked).expect("a cluster of one node answers at once")

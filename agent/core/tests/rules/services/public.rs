@@ -35,9 +35,9 @@ fn two_services_cannot_have_the_same_public_name() {
     assert_eq!(check(&["example.org/blog"]), Ok(()));
     let why = check(&["blog.example.org", "www.example.org"]).expect_err("web has it");
     assert_eq!(why, "the services `/web` and `page` both have the public name www.example.org");
-    let many: Vec<String> = (0..64).map(|n| format!("n{n}.example.org")).collect();
-    let why = check(&many.iter().map(String::as_str).collect::<Vec<_>>()).expect_err("there would be 66");
-    assert!(why.contains("66 public names on 66 hosts"), "{why}");
+    let many: Vec<String> = (0..1024).map(|n| format!("n{n}.example.org")).collect();
+    let why = check(&many.iter().map(String::as_str).collect::<Vec<_>>()).expect_err("there would be 1026");
+    assert!(why.contains("1026 public names on 1026 hosts"), "{why}");
 }
 
 #[test]

@@ -73,7 +73,7 @@ fn a_declaration_of_other_modules_or_with_one_bad_service_changes_nothing() {
 
     let before = cluster.state.clone();
     let mut long = spec("a", 1);
-    long.env.insert("X".into(), "x".repeat(20_000));
+    long.env.insert("X".into(), "x".repeat(200_000));
     for (name, bad) in [("web", ServiceSpec::default()), ("no spaces", spec("a", 1)), ("web", spec("a", 5_000)), ("web", long)] {
         let outcome = declare(&mut cluster, &[("good", spec("a", 1)), (name, bad)]);
         let Outcome::Refused { code: "invalid", why, .. } = outcome else { panic!("{outcome:?}") };
@@ -88,19 +88,19 @@ fn a_declaration_of_other_modules_or_with_one_bad_service_changes_nothing() {
 }
 
 #[test]
-fn modules_are_limited_and_the_last_four_earlier_versions_can_be_restored() {
+fn modules_are_limited_and_the_last_nine_earlier_versions_can_be_restored() {
     let mut cluster = Cluster::new(1);
     assert_eq!(code(&cluster.apply(Command::ModulesPut(BTreeMap::new()))), "invalid");
     let many = (0..=SCRIPT_MODULES_MAX).map(|n| (format!("m{n}.js"), String::new())).chain(modules(""));
     assert_eq!(code(&cluster.apply(Command::ModulesPut(many.collect()))), "limit");
     assert_eq!(code(&cluster.apply(Command::ModulesPut(modules(&"x".repeat(SCRIPT_SOURCE_BYTES_MAX))))), "limit");
     assert_eq!(code(&cluster.apply(Command::ModulesRollback)), "not_found");
-    for n in 0..8 {
+    for n in 0..12 {
         cluster.apply(Command::ModulesPut(modules(&n.to_string())));
     }
     assert_eq!(cluster.state.script.sets.len(), VERSIONS_KEPT);
     let text = |cluster: &Cluster| cluster.state.script.current().expect("a version is in force").files["cluster.js"].clone();
-    for expected in ["6", "5", "4", "3"] {
+    for expected in ["10", "9", "8", "7", "6", "5", "4", "3", "2"] {
         assert_eq!(cluster.apply(Command::ModulesRollback), Outcome::Done);
         assert_eq!(text(&cluster), expected);
     }
@@ -110,9 +110,11 @@ fn modules_are_limited_and_the_last_four_earlier_versions_can_be_restored() {
 #[test]
 fn services_are_limited_and_refusals_name_the_missing_object() {
     let mut cluster = Cluster::new(1);
-    for n in 0..SERVICES_MAX {
-        cluster.set(&format!("s{n}"), spec("a", 0));
-    }
+    cluster.set("s0", spec("a", 0));
+    let record = cluster.state.services["s0"].clone();
+    let copy = |name: String| (name.clone(), disco_model::service::ServiceRecord { name, ..record.clone() });
+    cluster.state.services.extend((1..SERVICES_MAX - 1).map(|n| copy(format!("s{n}"))));
+    cluster.set("last", spec("a", 0));
     assert_eq!(code(&cluster.apply(Command::ServiceSet { name: "more".into(), spec: Box::new(spec("a", 1)) })), "limit");
     cluster.set("s0", ServiceSpec { replicas: Replicas::EveryNode, ..spec("a", 0) });
     let cases = [

@@ -10,10 +10,7 @@ use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN, Proposal},
     ids::{ClusterId, NodeId, OperationId, RequestId},
     instance::{EndReason, InstanceDesired, InstanceState},
-    limits::{
-        CLIENTS_MAX, CLIENTS_MAX_BEFORE, EVENT_TEXT_BYTES_MAX, EVENTS_KEPT, KV_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, SERVICE_USERS_KEPT,
-        TOKENS_MAX,
-    },
+    limits::{CLIENTS_MAX, CLIENTS_MAX_BEFORE, EVENT_TEXT_BYTES_MAX, EVENTS_KEPT, KV_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX, TOKENS_MAX},
     node::{NodeState, Role},
     service::{PortSpec, ServiceSpec, USER_NUMBERS},
     settings::SettingsChange,
@@ -476,7 +473,9 @@ fn each_service_has_a_user_of_its_own_and_keeps_it() {
     assert_eq!(log.state.user_of("web"), Some(web), "the service gets its user back");
     assert!(![web, db].contains(&log.state.user_of("api").expect("the service has a user")));
     // Create and remove many services. The state forgets the users of old services, but must never give two services the same user.
-    for number in 0..2 * SERVICE_USERS_KEPT {
+    // With the smaller capacity of kind 7, it takes less time to get there.
+    log.state.kinds_allowed = Some(7);
+    for number in 0..1024 {
         let name = format!("s{number}");
         set(&mut log, &name);
         let user = log.state.user_of(&name).expect("the service has a user");
