@@ -35,7 +35,7 @@ pub const LOG_BYTES_MAX: usize = 512 * 1024;
 pub const LOG_ENTRIES_KEPT: u64 = 64;
 /// Maximum size of one log entry. A version and a declaration may be larger: they take several entries (`Command::Piece`).
 pub const COMMAND_BYTES_MAX: usize = 320 * 1024;
-pub const PIECE_BYTES: usize = 256 * 1024;
+pub const PIECE_BYTES: usize = 60 * 1024;
 /// Maximum size of one encoded snapshot of the state.
 pub const SNAPSHOT_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services) are refused. Data added by nodes and by

@@ -271,6 +271,9 @@ fn a_node_that_the_cluster_does_not_know_cannot_use_up_the_connections_of_member
             assert_refused(refused, Code::Unauthenticated, &["is not a node of this cluster"]);
             kept.push(channel);
         }
+        // Only a caller who may apply a version gets the room for one.
+        let large = v1::PlanRequest { project: "x".repeat(1 << 20), ..Default::default() };
+        assert_refused(nobody.channel(&spawner, &node.address).admin_client().plan(large).await, Code::OutOfRange, &["524288"]);
         let query = v1::read_request::Query::Status(v1::StatusQuery {});
         let request = v1::ReadRequest { stale: false, query: Some(query) };
         admin.channel(&spawner, &node.address).admin_client().read(request).await.expect("an administrator is still served");
@@ -288,7 +291,8 @@ fn messages_over_their_limits_are_refused_with_the_reason_and_change_nothing() {
         ("a value of 64 KiB and one byte", set("k", 64 * 1024 + 1), Code::ResourceExhausted, "65536"),
         ("a key of 257 bytes", set(&"k".repeat(257), 1), Code::InvalidArgument, "256"),
         ("an empty key", set("", 1), Code::InvalidArgument, "key"),
-        ("a message of 1 MiB", set("k", 1 << 20), Code::OutOfRange, "524288"),
+        ("a message of 1 MiB", set("k", 1 << 20), Code::ResourceExhausted, "327680"),
+        ("a message of 13 MiB", set("k", 13 << 20), Code::OutOfRange, "12582912"),
         ("65 nodes", Op::Scale(v1::ScaleRequest { nodes: 65 }), Code::InvalidArgument, "64"),
         ("no nodes", Op::Scale(v1::ScaleRequest { nodes: 0 }), Code::InvalidArgument, "disco destroy"),
         ("an unknown node", Op::NodeRemove(v1::NodeRemove { node: "nobody".into() }), Code::NotFound, "node"),

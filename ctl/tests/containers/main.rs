@@ -9,7 +9,7 @@ mod linked;
 mod pushed;
 mod renewed;
 mod stacks;
-mod waits;
 mod versions;
+mod waits;
 
 const DISCO: &str = env!("CARGO_BIN_EXE_disco");

@@ -53,7 +53,6 @@ impl World {
                 below_min: self.rng.pick(&[BelowMin::Stop, BelowMin::Pause, BelowMin::Keep]).copied(),
                 ..SettingsChange::default()
             })),
-            11 if self.options.secrets => return self.apply_with_secret(),
             _ => Op::Command(Command::ModulesPut(self.write_modules(true, &Project::FIRST))),
         };
         self.workload.admin.todo.push_back(op);

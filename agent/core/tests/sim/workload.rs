@@ -179,6 +179,9 @@ impl World {
         if self.options.services && self.rng.chance(800) {
             let files = self.write_modules(true, &Project::FIRST);
             self.workload.admin.todo.push_back(Op::Command(Command::ModulesPut(files)));
+            if self.options.secrets {
+                self.apply_with_secret();
+            }
         }
         for client in 0..self.workload.clients.len() {
             self.at(200, Event::Client(client));
@@ -261,7 +264,7 @@ impl World {
         } else if due(self, 4 * self.options.upgrade_every_ms) {
             self.workload.admin.todo.push_back(Op::UpgradeFinish);
         } else if self.options.secrets && due(self, self.options.whim_every_ms) {
-            self.whim_of_secrets();
+            if self.rng.chance(500) { self.whim_of_secrets() } else { self.apply_with_secret() }
         } else if self.options.services && due(self, self.options.whim_every_ms) {
             self.counts.add(Count::ServicesChanged);
             if self.options.projects && self.rng.chance(500) { self.whim_of_second() } else { self.whim() }

@@ -138,11 +138,11 @@ fn files_of_a_folder_are_bounded_and_stay_inside_it() {
     write("inside.js", "export const x = 'inside';");
     std::os::unix::fs::symlink("inside.js", folder.path().join("alias.js")).expect("the link can be created");
     std::fs::create_dir(folder.path().join("sub.js")).expect("the folder can be created");
-    write("large.js", &format!("export const x = 1; //{}", "x".repeat(300 * 1024)));
+    write("large.js", &format!("export const x = 1; //{}", "x".repeat(4100 * 1024)));
     write("binary.js", "");
     std::fs::write(folder.path().join("binary.js"), [0xff, 0xfe]).expect("the file can be written");
-    // The limit of 64 modules includes client.js and the importing module itself. That leaves `modules - 2` imports.
-    for modules in [64, 65] {
+    // The limit of 4096 modules includes client.js and the importing module itself. That leaves `modules - 2` imports.
+    for modules in [4096, 4097] {
         let imports: String = (2..modules).map(|n| format!("import './m{n}.js';\n")).collect();
         (2..modules).for_each(|n| write(&format!("m{n}.js"), ""));
         let body = "import { Cluster } from 'disco';\nimport * as provider from '@disco/provider';\n";
@@ -155,9 +155,9 @@ fn files_of_a_folder_are_bounded_and_stay_inside_it() {
         ("import './none.js';", Err("cannot read none.js: there is no such file")),
         ("import './sub.js';", Err("cannot read sub.js: it is not a file")),
         ("import './binary.js';", Err("cannot read binary.js: it is not UTF-8 text")),
-        ("import './many64.js'; export const bootstrap = () => 'as many';", Ok("as many")),
-        ("import './many65.js';", Err("a script has at most 64 modules")),
-        ("import './large.js';", Err("cannot load large.js: all modules of a script together may have at most 256 KiB")),
+        ("import './many4096.js'; export const bootstrap = () => 'as many';", Ok("as many")),
+        ("import './many4097.js';", Err("a script has at most 4096 modules")),
+        ("import './large.js';", Err("cannot load large.js: all modules of a script together may have at most 4096 KiB")),
         ("export async function bootstrap() { return (await import('./inside.js')).x }", Ok("inside")),
         ("export async function bootstrap() { return (await run('ls', ['alias.js'])).stdout }", Ok("alias.js\n")),
     ];

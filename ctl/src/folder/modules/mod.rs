@@ -371,7 +371,7 @@ mod tests {
         let (_dir, context) = folder(&[("cluster.js", "import './large.js'; import './small.js'"), ("large.js", &large), ("small.js", "")]);
         let failure = Modules::collect(&context).expect_err("a large folder is refused");
         let line = failure.in_one_line();
-        assert!(line.contains("at most 262144 are allowed: the largest are, in bytes: large.js 262144, cluster.js 40"), "{line}");
+        assert!(line.contains("at most 4194304 are allowed: the largest are, in bytes: large.js 4194304, cluster.js 40"), "{line}");
 
         let many: String = (0..SCRIPT_MODULES_MAX).map(|n| format!("import './m{n}.js';\n")).collect();
         let names: Vec<String> = (0..SCRIPT_MODULES_MAX).map(|n| format!("m{n}.js")).collect();
@@ -379,7 +379,7 @@ mod tests {
         files.push(("cluster.js", &many));
         let (_dir, context) = folder(&files);
         let failure = Modules::collect(&context).expect_err("too many files are refused");
-        assert_eq!(failure.in_one_line(), "cluster.js imports too much: with its imports, it has more than 64 modules");
+        assert_eq!(failure.in_one_line(), "cluster.js imports too much: with its imports, it has more than 4096 modules");
     }
 
     #[test]

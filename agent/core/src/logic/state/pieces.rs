@@ -21,8 +21,11 @@ impl State {
             self.pieces = None;
             return Some(whole.unwrap_or(command));
         };
-        let before = self.pieces.take().map(Vec::from).filter(|_| at != 0).unwrap_or_default();
-        self.pieces = (before.len() as u64 == at).then(|| [before, bytes].concat().into());
+        let mut joined = self.pieces.take().filter(|_| at != 0).unwrap_or_else(|| Vec::new().into());
+        if joined.len() as u64 == at {
+            joined.extend(bytes);
+            self.pieces = Some(joined);
+        }
         None
     }
 
