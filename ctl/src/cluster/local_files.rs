@@ -8,7 +8,7 @@ use super::{archive::Archive, client::Client};
 use crate::{
     folder::{
         context::Context,
-        modules::Modules,
+        modules::{ENTRY, Modules},
         packed::{PackedFiles, place},
     },
     terminal::{message::Failure, out::Out},
@@ -40,6 +40,11 @@ impl LocalFiles {
                     list.found.insert(path, Found::Folder(None));
                     continue;
                 }
+                // As with Docker.
+                Ok(None) if !written && !is_named_like_a_file(&path) && modules.mounts.contains_key(&path) => {
+                    out.say(format!("warning: {}: {path} does not exist, so the container gets an empty folder", modules.mounts[&path]));
+                    Some(PackedFiles::empty(&path)?)
+                }
                 packed => packed?,
             };
             let found = match packed {
@@ -49,7 +54,7 @@ impl LocalFiles {
                     }
                     Found::Folder(None)
                 }
-                None => return Err(missing(&path, written)),
+                None => return Err(missing(&path, written, modules.mounts.get(&path).map_or(ENTRY, String::as_str))),
                 Some(packed) => {
                     for path in &packed.left_out {
                         out.say(format!("warning: {} is not sent: it is neither a file, a folder nor a link", path.display()));
@@ -124,8 +129,9 @@ fn is_named_like_a_file(path: &str) -> bool {
     Path::new(path).extension().is_some() || path.ends_with("file")
 }
 
-fn missing(path: &str, written: bool) -> Failure {
-    let failure = Failure::negative(format!("{path} does not exist, but cluster.js mounts it into a container"));
+/// `place`: the file that mounts it.
+fn missing(path: &str, written: bool, place: &str) -> Failure {
+    let failure = Failure::negative(format!("{path} does not exist, but {place} mounts it into a container"));
     match written {
         true => failure.hint(format!("create this file; if you meant an empty folder: mkdir {path}")),
         false => failure.hint("create this file or folder; its path is relative to the folder of cluster.js"),

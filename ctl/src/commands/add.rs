@@ -2,8 +2,12 @@
 //! project folder.
 
 use super::init;
-use crate::args::Global;
-use crate::compose::{Stack, script};
+use crate::args::{Global, table::ComposeFiles};
+use crate::compose::{
+    Stack, is_compose,
+    reading::{Naming, Reading, SEPARATOR},
+    script,
+};
 use crate::folder::cluster_js::with_lines;
 use crate::folder::context::{Context, replace_file};
 use crate::folder::modules::{self, ENTRY};
@@ -26,15 +30,15 @@ struct Addition {
     module: Option<(String, String)>,
 }
 
-pub fn run(global: &Global, out: Out, file: &str, eject: bool) -> Result<Exit, Failure> {
+pub fn run(global: &Global, out: Out, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let path = context.folder.join(ENTRY);
     let text = fs::read_to_string(&path).map_err(|e| {
         let failure = Failure::negative(format!("cannot read {}", path.display())).caused_by(&e);
-        failure.hint(format!("`disco init {}` makes a new project folder", plain(file)))
+        failure.hint(format!("`disco init {}` makes a new project folder", plain(&given.first)))
     })?;
-    let addition = Addition::new(&context, out, file, eject, &text)?;
-    if text.contains(&addition.import) {
+    let addition = Addition::new(&context, out, given, eject, &text)?;
+    if text.contains(&addition.import) || !eject && modules::is_imported(&text, &addition.stack.file) {
         return Err(Failure::negative(format!("{ENTRY} has the stack `{}` already", addition.stack.name)));
     }
     let call = |cluster: &str| match addition.module {
@@ -56,12 +60,12 @@ pub fn run(global: &Global, out: Out, file: &str, eject: bool) -> Result<Exit, F
     Ok(Exit::Done)
 }
 
-pub fn init(global: &Global, out: Out, provider: &str, file: &str, eject: bool) -> Result<Exit, Failure> {
+pub fn init(global: &Global, out: Out, provider: &str, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let (mut files, next) = init::files(global, provider)?;
     // Leave out the example's own service, because the Compose file replaces it.
     files.retain(|(name, _)| *name != "server.js");
-    let addition = Addition::new(&context, out, file, eject, "")?;
+    let addition = Addition::new(&context, out, given, eject, "")?;
     for (_, text) in files.iter_mut().filter(|(name, _)| *name == ENTRY) {
         let head = text.split(CONFIGURE).next().unwrap_or_default().replace("import { server } from \"./server.js\";\n\n", "");
         let empty = format!("{head}{CONFIGURE}}}\n");
@@ -77,9 +81,15 @@ pub fn init(global: &Global, out: Out, provider: &str, file: &str, eject: bool) 
 
 impl Addition {
     /// `text`: the current content of cluster.js.
-    fn new(context: &Context, out: Out, file: &str, eject: bool, text: &str) -> Result<Addition, Failure> {
-        let file = inside(context, file)?;
-        let stack = modules::stack(context, &file)?;
+    fn new(context: &Context, out: Out, given: &ComposeFiles, eject: bool, text: &str) -> Result<Addition, Failure> {
+        let file = inside(context, &given.first)?;
+        if !eject && !is_compose(&file) {
+            return Err(Failure::negative(format!("cannot use {}", plain(&file))).because("its name must end with .yaml or .yml"));
+        }
+        let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
+        let (merge, env_files) = (given.merge.as_deref().map(paths).transpose()?, paths(&given.env_files)?);
+        let reading = Reading { name: Naming::New, merge, env_files, traefik: true };
+        let stack = modules::stack(context, &file, &reading)?;
         if let Some((_, why)) = stack.unprotected.first() {
             return Err(Failure::negative(format!("cannot use {file}")).because(why.clone()).hint(modules::DO_WITHOUT));
         }
@@ -90,7 +100,8 @@ impl Addition {
             name = format!("stack_{name}");
         }
         if !eject {
-            let import = format!("import {name} from \"./{file}\";");
+            let import =
+                format!("import {name} from {} {};", serde_json::Value::from(format!("./{file}")), reading.attributes(&stack.name));
             return Ok(Addition { stack, name, import, module: None });
         }
         for network in stack.networks.keys() {
@@ -98,40 +109,38 @@ impl Addition {
             out.say(format!("warning: with --eject, the network `{network}` links no services of other stacks: name them in `links`"));
         }
         let module = format!("{}.js", stack.name);
-        let text = format!("// The services of {file}.\nexport function {name}(cluster) {{\n{}}}\n", script::declarations(&stack));
+        let text = format!(
+            "// The services of {}.\nexport function {name}(cluster) {{\n{}}}\n",
+            file.escape_debug(),
+            script::declarations(&stack)
+        );
         let import = format!("import {{ {name} }} from \"./{module}\";");
         Ok(Addition { stack, name, import, module: Some((module, text)) })
     }
 }
 
 fn is_free(name: &str) -> bool {
-    const WORDS: [&str; 24] = [
-        "cluster",
-        "init",
-        "configure",
-        "project",
-        "console",
-        "run",
-        "fetch",
-        "every",
-        "secret",
-        "delay",
-        "new",
-        "in",
-        "do",
-        "if",
-        "for",
-        "let",
-        "var",
-        "this",
-        "with",
-        "case",
-        "class",
-        "import",
-        "export",
-        "default",
-    ];
-    !WORDS.contains(&name)
+    const OF_DISCO: &str = "cluster init configure project console run fetch every secret delay";
+    const OF_JAVASCRIPT: &str = "arguments await break case catch class const continue debugger default delete do else enum eval export \
+        extends false finally for function if implements import in instanceof interface let new null package private protected public \
+        return static super switch this throw true try typeof undefined var void while with yield";
+    !OF_DISCO.split(' ').chain(OF_JAVASCRIPT.split(' ')).any(|word| word == name)
+}
+
+/// Returns the way from the project folder to a file, which may be outside of it. The file is looked up as in `inside`.
+fn from_project(context: &Context, file: &str) -> Result<String, Failure> {
+    let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
+    let path = if Path::new(file).exists() { Path::new(".").join(file) } else { context.folder.join(file) };
+    // The file itself may be a link that is changed later, like `.env.current`.
+    let folder = fs::canonicalize(path.parent().unwrap_or(&path)).map_err(|e| cannot().caused_by(&e))?;
+    let path = folder.join(path.file_name().unwrap_or_default());
+    let way = |(up, folder): (usize, &Path)| Some("../".repeat(up) + path.strip_prefix(folder).ok()?.to_str()?);
+    let found = if file.starts_with('/') && !path.starts_with(&context.folder) {
+        Some(file.to_owned())
+    } else {
+        context.folder.ancestors().enumerate().find_map(way)
+    };
+    found.filter(|path| !path.contains(SEPARATOR)).ok_or_else(|| cannot().because(format!("its path must be UTF-8, without `{SEPARATOR}`")))
 }
 
 /// Returns the path of a Compose file, relative to the project folder. A relative `file` is looked up in the current folder first, then in
@@ -166,5 +175,40 @@ fn name_secrets(out: Out, addition: &Addition) {
     }
     for name in addition.stack.secrets.keys() {
         out.say(format!("the services need a secret: `disco secret set {name}`"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{folder::modules::Modules, terminal::text::Paint};
+
+    #[test]
+    fn later_commands_read_what_init_has_read_also_in_a_renamed_folder() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| Global { dir: Some(dir.path().join(name)), ..Global::default() };
+        fs::create_dir(dir.path().join("static")).unwrap();
+        for (name, text) in [
+            ("static/compose.yaml", "services: { db: { image: a, volumes: ['data:/data'] } }\nvolumes: { data: }"),
+            ("static/compose.override.yaml", "services: { unwanted: { image: a } }"),
+            ("static/prod.yaml", "services: { db: { user: $WHO } }"),
+            ("static/a\"b.yaml", "services: { web: { image: a } }"),
+            ("static/.env", "COMPOSE_PROJECT_NAME=blog"),
+            ("prod.env", "WHO=ann"),
+        ] {
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        let out = Out { json: false, paint: Paint::off() };
+        let files =
+            ComposeFiles { first: "compose.yaml".into(), merge: Some(vec!["prod.yaml".into()]), env_files: vec!["../prod.env".into()] };
+        init(&at("static"), out, "local", &files, false).unwrap();
+        let other = ComposeFiles { first: "a\"b.yaml".into(), merge: None, env_files: Vec::new() };
+        run(&at("static"), out, &other, false).unwrap();
+        assert_eq!(run(&at("static"), out, &other, false).unwrap_err().what(), "cluster.js has the stack `blog` already");
+        fs::rename(dir.path().join("static"), dir.path().join("moved")).unwrap();
+        let texts = Modules::collect(&Context::new(&at("moved")).unwrap()).unwrap().texts;
+        let stack = &texts["compose.yaml"];
+        assert!(stack.contains("\"static-data:/data\"") && stack.contains("user: \"ann\"") && !stack.contains("unwanted"), "{stack}");
+        assert!(texts["a\"b.yaml"].contains("\"blog-web\""), "{texts:?}");
     }
 }

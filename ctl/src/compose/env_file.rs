@@ -1,97 +1,129 @@
 //! Reads files with variables: `.env`, and the files that the Compose field `env_file` lists.
 //!
 //! The rules are those of Compose. In single quotes, `$` has no special meaning. All other values can refer to variables that are already
-//! known or that an earlier line of the file sets.
+//! known or that an earlier line or file sets.
 
-use super::variables::expand;
+use super::{
+    budget::{Budget, ENTRIES_MAX, VALUE_BYTES},
+    variables::expand,
+};
+use std::collections::BTreeMap;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
-    pub name: String,
-    /// `None`: the line has only a name, and no such variable is known.
-    pub value: Option<String>,
+/// Reads one file, or several in a row.
+pub struct EnvFiles<'a> {
+    /// In `$NAME`, these variables take precedence over those of the files.
+    known: &'a dyn Fn(&str) -> Option<String>,
+    budget: &'a Budget,
+    /// What the files have set so far.
+    pub values: BTreeMap<String, String>,
 }
 
-/// # Errors
-/// A line is neither a variable nor a comment, or its value is invalid. The error message begins with the number of the line.
-pub fn parse(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Result<Vec<Line>, String> {
-    let mut lines: Vec<Line> = Vec::new();
-    let mut rest = text.trim_start_matches('\u{feff}');
-    loop {
-        rest = rest.trim_start();
-        if rest.is_empty() {
-            return Ok(lines);
+impl<'a> EnvFiles<'a> {
+    pub fn new(known: &'a dyn Fn(&str) -> Option<String>, budget: &'a Budget) -> EnvFiles<'a> {
+        EnvFiles { known, budget, values: BTreeMap::new() }
+    }
+
+    /// Returns the names and values that this file sets, in its order. With `is_raw` (`format: raw`), all after the first `=` of a line
+    /// is the value.
+    ///
+    /// # Errors
+    /// A line is neither a variable nor a comment, or its value is invalid. The error message begins with the number of the line.
+    pub fn read(&mut self, text: &str, is_raw: bool) -> Result<Vec<(String, String)>, String> {
+        let (mut set, mut rest) = (Vec::new(), text.trim_start());
+        while !rest.is_empty() {
+            let before = &text[..text.len() - rest.len()];
+            let broken = |why: String| format!("{}: {why}", before.matches('\n').count() + 1);
+            if rest.starts_with('#') {
+                rest = first_line(rest).1.trim_start();
+                continue;
+            }
+            let (name, value, after) = if is_raw { raw_statement(rest) } else { self.statement(rest).map_err(broken)? };
+            // A name alone passes a known variable on.
+            let value = value.or_else(|| (self.known)(name)).filter(|_| !name.is_empty());
+            self.budget.spend(VALUE_BYTES + value.as_ref().map_or(0, String::len)).map_err(broken)?;
+            if let Some(value) = value {
+                if set.len() == ENTRIES_MAX {
+                    return Err(broken(format!("a file may have at most {ENTRIES_MAX} variables")));
+                }
+                self.values.insert(name.to_owned(), value.clone());
+                set.push((name.to_owned(), value));
+            }
+            rest = after.trim_start();
         }
-        let number = text.len() - rest.len();
-        let broken = |why: String| format!("{}: {why}", text[..number].matches('\n').count() + 1);
-        rest = rest.strip_prefix("export ").map_or(rest, str::trim_start);
-        let line = rest.lines().next().unwrap_or_default();
-        if line.starts_with('#') {
-            rest = &rest[line.len()..];
-            continue;
+        Ok(set)
+    }
+
+    /// Returns the name and the value at the start of `text`, and the text after them.
+    fn statement<'t>(&self, text: &'t str) -> Result<(&'t str, Option<String>, &'t str), String> {
+        let text = text.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(text);
+        let (name, rest) = text.split_at(text.find(['=', ':', '\n']).unwrap_or(text.len()));
+        let name = name.trim();
+        if name.contains([' ', '"', '\'']) {
+            return Err(format!("`{}` is not a valid name for a variable", name.chars().take(40).collect::<String>()));
         }
-        let end = line.find(['=', ':']).unwrap_or(line.len());
-        let name = line[..end].trim();
-        if name.is_empty() || name.contains(|c: char| c.is_whitespace() || c == '"' || c == '\'') {
-            return Err(broken(format!("`{}` is not a valid name for a variable", name.chars().take(40).collect::<String>())));
-        }
-        if end == line.len() {
-            lines.push(Line { name: name.to_owned(), value: known(name) });
-            rest = &rest[end..];
-            continue;
-        }
-        let value = rest[end + 1..].trim_start_matches([' ', '\t']);
-        let (raw, is_literal, after) = value_at_start(value).map_err(broken)?;
-        let earlier = |name: &str| known(name).or_else(|| lines.iter().rev().find(|line| line.name == name)?.value.clone());
-        let value = if is_literal { raw } else { expand(&raw, &earlier, &mut Vec::new()).map_err(broken)?.text };
-        lines.push(Line { name: name.to_owned(), value: Some(value) });
-        rest = after;
+        let Some(rest) = rest.strip_prefix(['=', ':']) else { return Ok((name, None, rest)) };
+        let rest = rest.trim_start_matches(|c: char| c != '\n' && c.is_whitespace());
+        let (value, after) = match rest.chars().next() {
+            Some('\'') => return quoted(rest, '\'').map(|(value, after)| (name, Some(value), after)),
+            Some('"') => quoted(rest, '"')?,
+            // Only a `#` after a space inside the value begins a comment, so `PASS=#9x` has a value.
+            _ => {
+                let (line, after) = first_line(rest);
+                (line.split(" #").next().unwrap_or_default().trim_end().to_owned(), after)
+            }
+        };
+        let earlier = |name: &str| (self.known)(name).or_else(|| self.values.get(name).cloned());
+        Ok((name, Some(expand(&value, &earlier, self.budget, &mut Vec::new())?.text), after))
     }
 }
 
-/// `format: raw` of `env_file`: each line is `NAME=VALUE`, and everything after the first `=` is the value.
-pub fn parse_raw(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Vec<Line> {
-    let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let variable = |line: &str| match line.split_once('=') {
-        Some((name, value)) => Line { name: name.to_owned(), value: Some(value.to_owned()) },
-        None => Line { name: line.trim_end().to_owned(), value: known(line.trim_end()) },
-    };
-    lines.map(variable).collect()
+fn raw_statement(text: &str) -> (&str, Option<String>, &str) {
+    let (line, after) = first_line(text);
+    match line.split_once('=') {
+        Some((name, value)) => (name, Some(value.strip_suffix('\r').unwrap_or(value).to_owned()), after),
+        None => (line.trim_end(), None, after),
+    }
 }
 
-/// Parses the value at the start of `text`. Returns three things: the value without its quotes, a flag that is true if variables in the
-/// value must not be expanded, and the text after the value's line.
-fn value_at_start(text: &str) -> Result<(String, bool, &str), String> {
-    let after_line = |text: &'_ str| text.find('\n').map_or(text.len(), |at| at + 1);
-    let Some(quote) = text.chars().next().filter(|c| ['"', '\''].contains(c)) else {
-        let (line, after) = text.split_at(after_line(text));
-        let end = line.char_indices().find(|(at, c)| *c == '#' && (*at == 0 || line[..*at].ends_with([' ', '\t'])));
-        return Ok((line[..end.map_or(line.len(), |(at, _)| at)].trim_end().to_owned(), false, after));
-    };
+fn first_line(text: &str) -> (&str, &str) {
+    text.split_once('\n').unwrap_or((text, ""))
+}
+
+/// `text` begins with `quote`. Returns what is inside, and the text after the closing quote, where the next variable may begin.
+fn quoted(text: &str, quote: char) -> Result<(String, &str), String> {
+    const ESCAPES: [(char, &str); 9] = [
+        ('a', "\x07"),
+        ('b', "\x08"),
+        ('f', "\x0c"),
+        ('n', "\n"),
+        ('r', "\r"),
+        ('t', "\t"),
+        ('v', "\x0b"),
+        ('\\', "\\"),
+        // `expand` turns two dollar signs into one.
+        ('$', "$$"),
+    ];
     let mut value = String::new();
-    let mut chars = text.char_indices().skip(1);
+    let mut chars = text.char_indices().skip(1).peekable();
     while let Some((at, c)) = chars.next() {
         if c == quote {
-            let rest = &text[at + 1..];
-            let (line, after) = rest.split_at(after_line(rest));
-            let line = line.trim();
-            if !line.is_empty() && !line.starts_with('#') {
-                return Err(format!("unexpected `{}` after the closing quote", line.chars().take(40).collect::<String>()));
-            }
-            return Ok((value, quote == '\'', after));
+            return Ok((value, &text[at + 1..]));
         }
-        match (c, quote) {
-            ('\\', '"') => match chars.next().map(|(_, next)| next) {
-                Some('n') => value.push('\n'),
-                Some('r') => value.push('\r'),
-                Some('t') => value.push('\t'),
-                // `expand` turns two dollar signs into one.
-                Some('$') => value.push_str("$$"),
-                Some(other) => value.push(other),
-                None => {}
-            },
-            ('\\', _) if text[at + 1..].starts_with('\'') => value.extend(chars.next().map(|(_, next)| next)),
-            _ => value.push(c),
+        let Some((_, next)) = chars.next_if(|_| c == '\\') else {
+            value.push(c);
+            continue;
+        };
+        match ESCAPES.iter().find(|(letter, _)| *letter == next) {
+            _ if next == quote => value.push(quote),
+            Some((_, meaning)) if quote == '"' => value.push_str(meaning),
+            _ if quote == '"' && next == '0' => {
+                let digits: String = (0..3).map_while(|_| Some(chars.next_if(|(_, c)| c.is_ascii_digit())?.1)).collect();
+                match u8::from_str_radix(&digits, 8) {
+                    Ok(code) if digits.len() == 3 => value.push(code.into()),
+                    _ => value.extend(["\\", &digits]),
+                }
+            }
+            _ => value.extend([c, next]),
         }
     }
     Err(format!("the quote {quote} is not closed"))
@@ -108,7 +140,13 @@ mod tests {
             ("# a comment\n\n  A = 1  # one\n", "A=1"),
             ("A=a#b", "A=a#b"),
             ("A=", "A="),
-            ("A=# nothing", "A="),
+            ("A=#9x\nB= #y\nC=a\t#b", "A=#9x B=#y C=a\t#b"),
+            (r#"A="^\d+\.txt\\n\0123\'""#, r"A=^\d+\.txt\nS\'"),
+            ("A='a\\\\'\nB='x' C=3", r"A=a\\ B=x C=3"),
+            ("A=$ $1 pa$%x$", "A=$ $1 pa$%x$"),
+            ("A=${B:-{a}", "A={a"),
+            ("=1\nexport\tA=1\nexport=2", "A=1 export=2"),
+            ("HOME_OF=own\nB=$HOME_OF", "HOME_OF=own B=/home"),
             ("export A=1", "A=1"),
             ("A: 1", "A=1"),
             ("A='four$five' # as it stands", "A=four$five"),
@@ -120,31 +158,28 @@ mod tests {
             ("A=${HOME_OF}/x", "A=/home/x"),
             ("A=1\nA=2\nB=$A", "A=1 A=2 B=2"),
             ("A=${B:-none}", "A=none"),
-            ("HOME_OF\nNOT_SET", "HOME_OF=/home NOT_SET"),
+            ("HOME_OF\nNOT_SET", "HOME_OF=/home"),
             ("A=postgres://u:p@h/d?x=1", "A=postgres://u:p@h/d?x=1"),
             ("A=1\r\nB=2\r\n", "A=1 B=2"),
-            ("\u{feff}A=1", "A=1"),
         ];
         let known = |name: &str| (name == "HOME_OF").then(|| "/home".to_owned());
         for (text, expected) in table {
-            let lines = parse(text, &known).expect(text);
-            let shown = lines.into_iter().map(|Line { name, value }| value.map_or(name.clone(), |value| format!("{name}={value}")));
-            assert_eq!(shown.collect::<Vec<_>>().join(" "), expected, "{text}");
+            let set = EnvFiles::new(&known, &Budget::default()).read(text, false).expect(text);
+            assert_eq!(set.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" "), expected, "{text}");
         }
-        assert_eq!(parse_raw("A='1' # x\n# y", &known), [Line { name: "A".into(), value: Some("'1' # x".into()) }]);
+        assert_eq!(EnvFiles::new(&known, &Budget::default()).read("A='1' # x\n# y", true), Ok(vec![("A".into(), "'1' # x".into())]));
     }
 
     #[test]
     fn a_wrong_line_is_reported_with_its_number() {
         for (text, expected) in [
             ("A=1\n\nB C=2", "3: `B C` is not a valid name for a variable"),
-            ("=1", "1: `` is not a valid name for a variable"),
             ("A='x", "1: the quote ' is not closed"),
-            ("A=1\nB='x' y", "2: unexpected `y` after the closing quote"),
+            ("A=1\nB='x'y'", "2: `y'` is not a valid name for a variable"),
             ("A=${B", "1: `${B` has no closing `}`"),
             ("A=${B:?set it}", "1: the variable B is required: set it"),
         ] {
-            assert_eq!(parse(text, &|_| None), Err(expected.to_owned()), "{text}");
+            assert_eq!(EnvFiles::new(&|_| None, &Budget::default()).read(text, false), Err(expected.to_owned()), "{text}");
         }
     }
 }

@@ -1,10 +1,11 @@
 //! Reads individual values in a Compose file. Each error names the file and line, and says what is allowed there.
 
-use super::yaml::{Node, Place, Text, Value};
+use super::scalar;
+use super::yaml::{Form, Node, Place, Text, Value};
 
 /// The accepted spellings of true and false. YAML 1.1 has more forms than YAML 1.2, and people use all of them.
-const YES: [&str; 4] = ["true", "yes", "on", "1"];
-const NO: [&str; 4] = ["false", "no", "off", "0"];
+const YES: [&str; 5] = ["true", "yes", "y", "on", "1"];
+const NO: [&str; 5] = ["false", "no", "n", "off", "0"];
 
 /// An entry of a map, or of a list whose items are like `NAME=VALUE`.
 pub struct Pair {
@@ -67,7 +68,7 @@ impl Node {
             Value::Null => Ok(Vec::new()),
             Value::Map(map) => {
                 let pair = |entry: &super::yaml::Entry| {
-                    let value = if entry.value.is_null() { None } else { Some(entry.value.text()?.clone()) };
+                    let value = if entry.value.is_null() { None } else { Some(as_printed(entry.value.text()?)) };
                     Ok(Pair { name: entry.name.clone(), place: entry.place.clone(), value })
                 };
                 map.0.iter().map(pair).collect()
@@ -122,18 +123,42 @@ impl Node {
         size(&text).ok_or_else(|| self.place.error(format!("`{text}` is not a size like `64m` or `1gb`")))
     }
 
-    /// A command line: a list of words, or a string that is split into words the way a shell would.
-    pub fn words(&self) -> Result<Vec<Text>, String> {
+    /// A command line: a list of words, or a string that is split into words. Also returns the operator, like `&`, at which the string
+    /// ends for Compose.
+    pub fn words(&self) -> Result<(Vec<Text>, Option<char>), String> {
         let Value::Text(line) = &self.value else {
-            return Ok(self.texts()?.into_iter().map(|(_, text)| text.clone()).collect());
+            return Ok((self.texts()?.into_iter().map(|(_, text)| text.clone()).collect(), None));
         };
         shell_words(line).ok_or_else(|| self.place.error("a quote is not closed"))
     }
+
+    /// `external: true`, or the old form `external: { name: proxy }`. Returns whether it is external, and that name.
+    pub fn external(&self) -> Result<(bool, Option<String>), String> {
+        match &self.value {
+            Value::Map(map) => Ok((true, map.get("name").map(Node::string).transpose()?)),
+            _ => Ok((self.boolean()?, None)),
+        }
+    }
+}
+
+/// The value of a map's entry, as Compose passes it on.
+fn as_printed(text: &Text) -> Text {
+    let typed = (text.form == Form::Plain).then(|| scalar::typed(&text.text)).flatten();
+    typed.map_or_else(|| text.clone(), |value| Text::new(scalar::printed(&value)))
 }
 
 fn duration_ms(text: &str) -> Option<u64> {
-    const UNITS: [(&str, f64); 7] =
-        [("ms", 1.0), ("us", 0.001), ("µs", 0.001), ("ns", 0.000_001), ("s", 1_000.0), ("m", 60_000.0), ("h", 3_600_000.0)];
+    const UNITS: [(&str, f64); 9] = [
+        ("ms", 1.0),
+        ("us", 0.001),
+        ("µs", 0.001),
+        ("ns", 0.000_001),
+        ("s", 1_000.0),
+        ("m", 60_000.0),
+        ("h", 3_600_000.0),
+        ("d", 86_400_000.0),
+        ("w", 604_800_000.0),
+    ];
     let (mut rest, mut ms) = (text.trim(), 0.0);
     if rest == "0" {
         return Some(0);
@@ -167,31 +192,49 @@ fn size(text: &str) -> Option<u64> {
     Some((number * 1024_f64.powi(power)).round() as u64)
 }
 
-/// Splits a command line into words. Like Compose, this supports quotes and backslashes, but no other shell syntax. `None`: a quote is not
-/// closed.
-fn shell_words(line: &Text) -> Option<Vec<Text>> {
+/// Splits a command line into words as Compose does, which is not quite as a shell does: a backslash works inside double quotes, too,
+/// `$(…)` and backticks stay one word, and an operator ends the line. `None`: a quote is not closed.
+fn shell_words(line: &Text) -> Option<(Vec<Text>, Option<char>)> {
     let (mut words, mut word) = (Vec::new(), None::<Text>);
-    let mut quote = None;
-    let mut chars = line.text.char_indices().peekable();
+    // `kept` closes a `$(` or a backtick, which stay in the word.
+    let (mut quote, mut kept, mut operator) = (None, None, None);
+    let mut chars = line.text.char_indices();
     while let Some((at, c)) = chars.next() {
         let mut add = |c: char| word.get_or_insert_default().push(c.encode_utf8(&mut [0; 4]), line.variable_at(at));
         match (c, quote) {
-            ('\\', None | Some('"')) => match chars.next_if(|(_, next)| quote.is_none() || "\"\\$`\n".contains(*next)) {
-                Some((_, '\n')) => {}
-                Some((_, next)) => add(next),
-                None => add(c),
-            },
+            ('\\', None | Some('"')) => add(match chars.next().map_or(c, |(_, next)| next) {
+                'n' => '\n',
+                't' => '\t',
+                next => next,
+            }),
             (_, Some(open)) if c == open => quote = None,
-            ('"' | '\'', None) => {
+            (_, Some(_)) => add(c),
+            ('"' | '\'', None) if kept != Some(')') => {
                 quote = Some(c);
                 word.get_or_insert_default();
             }
-            (_, None) if c.is_whitespace() => words.extend(word.take()),
-            _ => add(c),
+            _ if kept.is_some() => {
+                kept = kept.filter(|end| *end != c);
+                add(c);
+            }
+            (' ' | '\t' | '\r' | '\n', None) => words.extend(word.take()),
+            (';' | '&' | '|' | '<' | '>', None) => {
+                // The 2 of `2>/dev/null` belongs to the operator.
+                word.take_if(|word| c == '>' && word.text.starts_with(|c: char| c.is_ascii_digit()));
+                operator = Some(c);
+                break;
+            }
+            _ => {
+                kept = [("`", '`'), ("$(", ')')]
+                    .into_iter()
+                    .find(|(start, _)| line.text[..at + c.len_utf8()].ends_with(start))
+                    .map(|(_, end)| end);
+                add(c);
+            }
         }
     }
     words.extend(word);
-    quote.is_none().then_some(words)
+    quote.is_none().then_some((words, operator))
 }
 
 #[cfg(test)]
@@ -199,15 +242,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn command_lines_are_split_as_a_shell_does_it() {
+    fn command_lines_are_split_as_compose_does_it() {
         for (line, expected) in [
             ("nginx -g 'daemon off;'", Some(vec!["nginx", "-g", "daemon off;"])),
-            (r#"sh -c "echo \"$HOME\" \n""#, Some(vec!["sh", "-c", r#"echo "$HOME" \n"#])),
+            (r#"sh -c "echo \"$HOME\" \n""#, Some(vec!["sh", "-c", "echo \"$HOME\" \n"])),
+            ("a $(b 'c') `d e` '&' 2>f", Some(vec!["a", "$(b 'c')", "`d e`", "&"])),
+            ("a b; c", Some(vec!["a", "b"])),
             ("a  b\\ c ''\n\td", Some(vec!["a", "b c", "", "d"])),
             ("a 'b", None),
             ("", Some(vec![])),
         ] {
-            let words = shell_words(&Text::new(line)).map(|words| words.into_iter().map(|word| word.text).collect::<Vec<_>>());
+            let words = shell_words(&Text::new(line)).map(|(words, _)| words.into_iter().map(|word| word.text).collect::<Vec<_>>());
             assert_eq!(words, expected.map(|words| words.into_iter().map(str::to_owned).collect()), "{line}");
         }
     }

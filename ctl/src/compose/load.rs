@@ -1,32 +1,33 @@
 //! Assembles a stack (the services of one Compose project) from its files: the Compose file, its override file, and the files that
 //! `include` and `extends` refer to.
 
-use super::env_file;
+use super::budget::{Budget, ENTRIES_MAX};
+use super::env_file::EnvFiles;
+use super::files::Files;
 use super::merge;
 use super::notes::Notes;
 use super::variables::Variables;
 use super::yaml::{Entry, File, Map, Node, Value, parse};
 use std::collections::BTreeMap;
-use std::io;
+use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
-/// The files that `docker compose` finds by itself, and the override files that it merges into them.
+/// The files that `docker compose` finds by itself, and the override files of which it merges the first one into them.
 const DEFAULTS: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const OVERRIDES: [&str; 4] =
-    ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+    ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
+/// The variable that names a stack. Compose also sets it, and files use it to build names.
+pub const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 /// The maximum length of a chain of `include` or `extends`.
 const DEPTH_MAX: usize = 16;
 
-/// Reads a text file. Tests supply a function that reads from memory instead of the disk.
-pub type ReadText<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
-
 pub struct Loader<'a> {
-    /// The absolute path of the project folder.
-    pub project: &'a Path,
-    pub read: ReadText<'a>,
-    pub notes: &'a Notes,
+    pub files: &'a Files<'a>,
 }
+
+/// The services of each file that `extends` has named.
+type Bases = BTreeMap<PathBuf, Rc<Map>>;
 
 /// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after the folder that contains the file.
 pub fn is_default(path: &Path) -> bool {
@@ -46,51 +47,90 @@ pub fn plain_path(path: &Path) -> PathBuf {
     plain
 }
 
+/// The last `name` in the documents, with its variables replaced.
+pub fn name_in(documents: &[Node], variables: &Variables, budget: &Budget) -> Result<Option<String>, String> {
+    let mut names = documents.iter().filter_map(|document| if let Value::Map(top) = &document.value { top.get("name") } else { None });
+    let Some(mut name) = names.next_back().filter(|name| !name.is_null()).cloned() else { return Ok(None) };
+    variables.fill(&mut name, budget, &Notes::default())?;
+    Ok(Some(name.string()?).filter(|name| !name.is_empty()))
+}
+
 impl Loader<'_> {
-    /// Returns the merged content of the file, its override files and its included files. Each service inherits the fields of the services
-    /// that it extends. `path` must be absolute.
+    /// The files to merge if cluster.js names only `path`, which must be absolute.
+    pub fn paths(&self, path: &Path, variables: &Variables) -> Vec<PathBuf> {
+        let (folder, Files { notes, .. }) = (path.parent().unwrap_or(path), self.files);
+        if let Some(list) = variables.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {
+            let separator = variables.get("COMPOSE_PATH_SEPARATOR").filter(|separator| !separator.is_empty()).unwrap_or(":");
+            let paths: Vec<PathBuf> = list.split(separator).take(ENTRIES_MAX).map(|listed| plain_path(&folder.join(listed))).collect();
+            if paths.iter().any(|listed| listed == path) {
+                return paths;
+            }
+            if is_default(path) {
+                notes.warn(&self.files.name_of(path), "COMPOSE_FILE has no effect, because it does not list this file");
+            }
+        }
+        let mut overrides = self.overrides(path).into_iter();
+        let paths = [path.to_owned()].into_iter().chain(overrides.next()).collect();
+        overrides
+            .for_each(|other| notes.warn(&self.files.name_of(&other), "this file has no effect: Compose reads only one override file"));
+        paths
+    }
+
+    /// The override files beside this file.
+    pub fn overrides(&self, path: &Path) -> Vec<PathBuf> {
+        let is_there = |path: &PathBuf| !(self.files.read)(path).is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        OVERRIDES.iter().filter(|_| is_default(path)).map(|name| path.with_file_name(name)).filter(is_there).collect()
+    }
+
+    /// The documents of these files, with their variables still in them. Their relative paths begin at `folder`.
     ///
     /// # Errors
     /// A file is missing or invalid. The message names the file and line.
-    pub fn stack(&self, path: &Path, variables: &Variables) -> Result<Map, String> {
-        let folder = path.parent().unwrap_or(Path::new("/"));
-        let mut top = self.file(path, folder, variables)?;
-        if is_default(path) {
-            for name in OVERRIDES {
-                let beside = folder.join(name);
-                if (self.read)(&beside).is_ok() {
-                    merge::files(&mut top, self.file(&beside, folder, variables)?);
-                }
-            }
+    pub fn documents(&self, paths: &[PathBuf], folder: &Path) -> Result<Vec<Node>, String> {
+        let mut documents = Vec::new();
+        for path in paths {
+            let file = Rc::new(File { name: self.files.name_of(path), folder: folder.to_owned() });
+            let text = self.files.text(path).map_err(|e| format!("cannot read {}: {e}", file.name))?;
+            documents.extend(parse(&text, &file, self.files.budget)?);
         }
-        self.complete(top, variables, 0)
+        Ok(documents)
     }
 
-    /// Returns `variables` plus the variables of the file at `path`, such as `.env`. A variable that is known already keeps its value.
+    /// Returns the merged content of the documents and their included files. Each service inherits the fields of the services that it
+    /// extends.
     ///
     /// # Errors
-    /// The file exists and cannot be read, or one of its lines is invalid.
-    pub fn with_env(&self, variables: &Variables, path: &Path) -> Result<Variables, String> {
-        let text = match (self.read)(path) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(variables.clone()),
-            text => text.map_err(|e| format!("cannot read {}: {e}", self.name_of(path)))?,
-        };
-        let lines = env_file::parse(&text, &|name| variables.get(name).map(str::to_owned));
-        let lines = lines.map_err(|why| format!("{}:{why}", self.name_of(path)))?;
-        Ok(variables.or(lines.into_iter().filter_map(|line| Some((line.name, line.value?))).collect::<BTreeMap<_, _>>()))
+    /// A file is missing or invalid. The message names the file and line.
+    pub fn stack(&self, documents: Vec<Node>, variables: &Variables) -> Result<Map, String> {
+        let mut top = self.complete(self.merged(documents, variables)?, variables, 0)?;
+        merge::drop_resets(&mut top);
+        Ok(top)
     }
 
-    /// Formats a path for use in messages.
-    pub fn name_of(&self, path: &Path) -> String {
-        path.strip_prefix(self.project).unwrap_or(path).display().to_string()
+    /// Returns `variables` plus the variables of these files, or else of `.env` in `folder`. A variable that is known already keeps its
+    /// value. Otherwise the last file counts.
+    ///
+    /// # Errors
+    /// A file cannot be read, or one of its lines is invalid.
+    pub fn with_env(&self, variables: &Variables, paths: &[PathBuf], folder: &Path) -> Result<Variables, String> {
+        let known = |name: &str| variables.get(name).map(str::to_owned);
+        let (mut env, default) = (EnvFiles::new(&known, self.files.budget), [folder.join(".env")]);
+        for path in if paths.is_empty() { &default } else { paths } {
+            let text = match self.files.text(path) {
+                // A folder `.env` is usually Python's.
+                Err(e) if paths.is_empty() && matches!(e.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => continue,
+                text => text.map_err(|e| format!("cannot read {}: {e}", self.files.name_of(path)))?,
+            };
+            env.read(&text, false).map_err(|why| format!("{}:{why}", self.files.name_of(path)))?;
+        }
+        Ok(variables.or(env.values))
     }
 
-    fn file(&self, path: &Path, folder: &Path, variables: &Variables) -> Result<Map, String> {
-        let file = Rc::new(File { name: self.name_of(path), folder: folder.to_owned() });
-        let text = (self.read)(path).map_err(|e| format!("cannot read {}: {e}", file.name))?;
+    fn merged(&self, documents: Vec<Node>, variables: &Variables) -> Result<Map, String> {
         let mut top = Map::default();
-        for mut document in parse(&text, &file)? {
-            variables.fill(&mut document, self.notes)?;
+        for mut document in documents {
+            variables.fill(&mut document, self.files.budget, self.files.notes)?;
+            self.files.budget.spend(top.weight()).map_err(|why| document.place.error(why))?;
             match document.value {
                 Value::Map(map) => merge::files(&mut top, map),
                 Value::Null => {}
@@ -106,18 +146,21 @@ impl Loader<'_> {
                 return Err(item.place.error(format!("`include` is nested more than {DEPTH_MAX} levels deep")));
             }
             for section in self.included(&item, variables, depth)?.0 {
-                self.add_section(&mut top, section)?;
+                self.add_section(&mut top, section).map_err(|why| item.place.error(why))?;
             }
         }
         let Some(Entry { value: Node { value: Value::Map(services), .. }, .. }) = top.0.iter_mut().find(|entry| entry.name == "services")
         else {
             return Ok(top);
         };
-        let all = services.clone();
-        for service in &mut services.0 {
-            if let Value::Map(own) = &service.value.value {
-                service.value.value = Value::Map(self.extended(own.clone(), &all, variables, 0)?);
+        let (mut extended, mut bases) = (Vec::new(), Bases::new());
+        for (at, service) in services.0.iter().enumerate() {
+            if matches!(&service.value.value, Value::Map(own) if own.get("extends").is_some()) {
+                extended.push((at, self.extended(&service.value, services, variables, &mut bases, 0)?));
             }
+        }
+        for (at, fields) in extended {
+            services.0[at].value.value = Value::Map(fields);
         }
         Ok(top)
     }
@@ -135,43 +178,41 @@ impl Loader<'_> {
         let beside = |path: &str| plain_path(&place.file.folder.join(path));
         let Some(first) = paths.first().map(|path| beside(path)) else { return Err(place.error("`include` needs a `path`")) };
         let folder = folder.map_or_else(|| first.parent().unwrap_or(&first).to_owned(), |folder| beside(&folder));
-        let mut known = variables.clone();
-        if env.is_empty() {
-            known = self.with_env(&known, &folder.join(".env"))?;
-        }
-        for path in env {
-            known = self.with_env(&known, &beside(&path))?;
-        }
-        let mut top = Map::default();
-        for path in paths {
-            merge::files(&mut top, self.file(&beside(&path), &folder, &known).map_err(|why| place.error(why))?);
-        }
+        let [paths, env] = [paths, env].map(|paths| paths.iter().map(|path| beside(path)).collect::<Vec<_>>());
+        let known = self.with_env(variables, &env, &folder).map_err(|why| place.error(why))?;
+        let top = self.documents(&paths, &folder).and_then(|documents| self.merged(documents, &known));
+        let mut top = top.map_err(|why| place.error(why))?;
         top.take("name");
         top.take("version");
         self.complete(top, &known, depth + 1)
     }
 
-    /// Adds a section of an included file. As in Compose, it is an error if two services have the same name.
+    /// Adds a section of an included file. What the stack has already is merged into it, like an override file.
     fn add_section(&self, top: &mut Map, section: Entry) -> Result<(), String> {
-        let Some(own) = top.0.iter_mut().find(|entry| entry.name == section.name) else {
-            top.0.push(section);
+        self.files.budget.spend(top.0.len())?;
+        let Some(own) = top.0.iter_mut().find(|entry| entry.name == section.name && !entry.value.is_null()) else {
+            top.put(section);
             return Ok(());
         };
         let (Value::Map(own), Value::Map(more)) = (&mut own.value.value, section.value.value) else { return Ok(()) };
         for item in more.0 {
-            match own.0.iter().find(|known| known.name == item.name) {
-                Some(known) if section.name == "services" => {
-                    return Err(item.place.error(format!("the included service `{}` is already defined at {}", item.name, known.place)));
-                }
-                Some(_) => {}
-                None => own.0.push(item),
-            }
+            self.files.budget.spend(own.0.len())?;
+            let Some(at) = own.0.iter().position(|known| known.name == item.name) else {
+                own.0.push(item);
+                continue;
+            };
+            self.files.budget.spend(own.0[at].value.weight())?;
+            let mut merged = Map(vec![item]);
+            merge::entry(&mut merged, own.0.remove(at));
+            own.0.splice(at..at, merged.0);
         }
         Ok(())
     }
 
-    /// A service, together with the fields of the service that it extends.
-    fn extended(&self, mut service: Map, all: &Map, variables: &Variables, depth: usize) -> Result<Map, String> {
+    /// The fields of a service, together with those of the service that it extends.
+    fn extended(&self, service: &Node, all: &Map, variables: &Variables, bases: &mut Bases, depth: usize) -> Result<Map, String> {
+        service.spend(self.files.budget)?;
+        let Value::Map(mut service) = service.value.clone() else { return Ok(Map::default()) };
         let Some(Entry { value: extends, .. }) = service.take("extends") else { return Ok(service) };
         let place = &extends.place;
         if depth > DEPTH_MAX {
@@ -186,23 +227,25 @@ impl Loader<'_> {
             Value::Map(map) => (text(map, "service").ok_or_else(|| place.error("`extends` needs a `service`"))?, text(map, "file")),
             _ => return Err(place.error("`extends` needs the name of a service")),
         };
-        let others = match file {
-            None => all.clone(),
-            Some(file) => {
-                let path = plain_path(&place.file.folder.join(file));
-                let mut top = self.file(&path, path.parent().unwrap_or(&path), variables).map_err(|why| place.error(why))?;
-                match top.take("services").map(|services| services.value.value) {
-                    Some(Value::Map(services)) => services,
-                    _ => Map::default(),
-                }
-            }
-        };
-        let Some(Value::Map(base)) = others.get(&name).map(|node| &node.value) else {
-            return Err(place.error(format!("`extends` names the service `{name}`, which does not exist")));
-        };
-        let mut base = self.extended(base.clone(), &others, variables, depth + 1)?;
+        let others = file.map(|file| self.services_of(plain_path(&place.file.folder.join(file)), variables, bases));
+        let others = others.transpose().map_err(|why| place.error(why))?;
+        let others = others.as_deref().unwrap_or(all);
+        let base = others.get(&name).ok_or_else(|| place.error(format!("`extends` names the service `{name}`, which does not exist")))?;
+        let mut base = self.extended(base, others, variables, bases, depth + 1)?;
         merge::services(&mut base, service);
         Ok(base)
+    }
+
+    fn services_of(&self, path: PathBuf, variables: &Variables, bases: &mut Bases) -> Result<Rc<Map>, String> {
+        if let Some(services) = bases.get(&path) {
+            return Ok(services.clone());
+        }
+        let mut top = self.merged(self.documents(std::slice::from_ref(&path), path.parent().unwrap_or(&path))?, variables)?;
+        let services = match top.take("services").map(|services| services.value.value) {
+            Some(Value::Map(services)) => services,
+            _ => Map::default(),
+        };
+        Ok(bases.entry(path).or_insert(Rc::new(services)).clone())
     }
 }
 

@@ -6,18 +6,24 @@
 //! replaces the earlier one.
 
 use super::yaml::{Entry, Map, Node, Place, Tag, Value};
+use std::collections::BTreeMap;
 
 /// The top-level sections in which the user chooses the names of the entries.
 const SECTIONS: [&str; 5] = ["services", "volumes", "networks", "secrets", "configs"];
+/// The fields that are a map, or a list with items like `NAME=VALUE`.
+const PAIRS: [&str; 6] = ["environment", "labels", "annotations", "sysctls", "args", "extra_hosts"];
 
 /// Merges a whole file into another one.
 pub fn files(base: &mut Map, over: Map) {
     for entry in over.0 {
-        let known = base.0.iter().position(|known| known.name == entry.name && SECTIONS.contains(&known.name.as_str()));
-        match (known.map(|at| &mut base.0[at].value.value), entry.value.value) {
-            (Some(Value::Map(known)), Value::Map(items)) => {
-                items.0.into_iter().for_each(|item| field(known, item, entry.name == "services"))
+        let is_section = SECTIONS.contains(&entry.name.as_str()) && entry.value.tag.is_none();
+        let known = base.0.iter_mut().find(|known| known.name == entry.name);
+        match (known.map(|known| &mut known.value.value), entry.value.value) {
+            (Some(Value::Map(known)), Value::Map(items)) if is_section => {
+                items.0.into_iter().for_each(|item| field(known, item, Within::Section))
             }
+            (Some(_), Value::Null) if is_section => {}
+            (Some(Value::List(known)), Value::List(more)) if entry.name == "include" => known.extend(more),
             (_, value) => base.put(Entry { value: Node { value, ..entry.value }, ..entry }),
         }
     }
@@ -25,14 +31,36 @@ pub fn files(base: &mut Map, over: Map) {
 
 /// Merges a service into another one.
 pub fn services(base: &mut Map, over: Map) {
-    for entry in over.0 {
-        field(base, entry, false);
+    over.0.into_iter().for_each(|entry| field(base, entry, Within::Fields));
+}
+
+/// Merges an entry of a section, like a service, into the entry of that name in `section`.
+pub fn entry(section: &mut Map, over: Entry) {
+    field(section, over, Within::Section);
+}
+
+/// Removes the values with `!reset` that had nothing to remove.
+pub fn drop_resets(map: &mut Map) {
+    map.0.retain(|entry| entry.value.tag != Some(Tag::Reset));
+    for entry in &mut map.0 {
+        if let Value::Map(inner) = &mut entry.value.value {
+            drop_resets(inner);
+        }
     }
 }
 
-/// Merges the entry `new` into `base`. If `is_service` is true, the entry is a whole service. Otherwise the entry's name, such as
-/// `environment`, selects the merge rule.
-fn field(base: &mut Map, new: Entry, is_service: bool) {
+/// What the names in a map are.
+#[derive(Clone, Copy, PartialEq)]
+enum Within {
+    /// The user's names for services, volumes and so on.
+    Section,
+    /// Fields like `ports`. The name selects the merge rule.
+    Fields,
+    /// Variables or labels, for which no value is a value, too.
+    Pairs,
+}
+
+fn field(base: &mut Map, new: Entry, within: Within) {
     match new.value.tag {
         Some(Tag::Reset) => {
             base.take(&new.name);
@@ -42,26 +70,29 @@ fn field(base: &mut Map, new: Entry, is_service: bool) {
         None => {}
     }
     let Some(known) = base.0.iter_mut().find(|known| known.name == new.name) else { return base.0.push(new) };
-    let name = if is_service { "" } else { new.name.as_str() };
-    let (before, after) = (long_form(name, known.value.clone()), long_form(name, new.value));
+    let name = if within == Within::Fields { new.name.as_str() } else { "" };
+    let is_replaced = ["command", "entrypoint", "test"].contains(&name);
+    if new.value.is_null() && !is_replaced && within != Within::Pairs {
+        return;
+    }
+    let before = Node { value: std::mem::replace(&mut known.value.value, Value::Null), ..known.value.clone() };
+    let (before, after) = (long_form(name, before), long_form(name, new.value));
     known.value = match (before.value, after.value) {
-        (Value::Map(mut before), Value::Map(more)) => {
-            services(&mut before, more);
-            Node { value: Value::Map(before), ..known.value.clone() }
+        (Value::Map(mut fields), Value::Map(more)) => {
+            let within = if PAIRS.contains(&name) { Within::Pairs } else { Within::Fields };
+            more.0.into_iter().for_each(|entry| field(&mut fields, entry, within));
+            Node { value: Value::Map(fields), ..before }
         }
-        (Value::List(before), Value::List(more)) if !["command", "entrypoint", "test"].contains(&name) => {
-            Node { value: Value::List(joined(name, before, more)), ..known.value.clone() }
-        }
+        (Value::List(items), Value::List(more)) if !is_replaced => Node { value: Value::List(joined(name, items, more)), ..before },
         (_, value) => Node { value, place: after.place, tag: None },
     };
 }
 
 /// Joins two lists. If two entries have the same text or the same path in the container, keeps only the later one.
 fn joined(name: &str, before: Vec<Node>, more: Vec<Node>) -> Vec<Node> {
-    let mut all = before;
-    for node in more {
-        let target = target_of(name, &node);
-        match all.iter_mut().find(|known| target.is_some() && target_of(name, known) == target) {
+    let (mut all, mut places) = (Vec::new(), BTreeMap::new());
+    for node in before.into_iter().chain(more) {
+        match target_of(name, &node).map(|target| *places.entry(target).or_insert(all.len())).and_then(|at| all.get_mut(at)) {
             Some(known) => *known = node,
             None => all.push(node),
         }
@@ -96,7 +127,7 @@ fn long_form(name: &str, node: Node) -> Node {
         place,
     };
     let value = match (name, value) {
-        ("environment" | "labels" | "annotations" | "sysctls" | "args" | "extra_hosts", Value::List(items)) => {
+        (_, Value::List(items)) if PAIRS.contains(&name) => {
             let mut map = Map::default();
             for item in items {
                 let Value::Text(text) = item.value else { continue };

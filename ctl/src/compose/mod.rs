@@ -3,24 +3,37 @@
 //! `disco` reads the file; nodes get only the result. The services of one Compose file are called a stack. A stack `blog` with the service
 //! `db` declares the service `blog-db`. The other services of the stack reach it under the name `db`.
 
+mod budget;
+mod compat;
 mod env_file;
 mod fields;
+mod files;
+mod indent;
 mod links;
 mod load;
 mod merge;
+mod names;
 mod notes;
+pub mod reading;
+mod scalar;
 pub mod script;
 mod secrets;
 mod service;
+mod sides;
+mod traefik;
 mod variables;
 mod yaml;
 
 #[cfg(test)]
 mod tests;
 
-use disco_model::limits::NAME_BYTES_MAX;
-use load::{Loader, ReadText, is_default};
+use budget::Budget;
+use disco_model::limits::{NAME_BYTES_MAX, SERVICES_MAX};
+use files::{Files, ReadFile};
+use load::{Loader, PROJECT_NAME, plain_path};
+use names::Names;
 use notes::Notes;
+use reading::Reading;
 use secrets::Secrets;
 use serde_json::{Map as Options, Value as Json, json};
 use service::{Service, Shared, full_name};
@@ -28,6 +41,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
+use traefik::Traefik;
 use variables::Variables;
 use yaml::{Entry, Map, Value};
 
@@ -45,6 +59,8 @@ pub struct Stack {
     pub secrets: BTreeMap<String, String>,
     /// The private values that builds need, by the names that `{ env: NAME }` has in the declarations. They stay on this machine.
     pub build_values: BTreeMap<String, String>,
+    /// The file and line of each mount of a path in the project folder, by that path.
+    pub mounts: BTreeMap<String, String>,
     /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
     /// The protections that services ask for and Disco cannot give: the name of the service, and a message.
@@ -70,61 +86,94 @@ pub fn is_compose(name: &str) -> bool {
 }
 
 /// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file` is relative. `environment`: the
-/// environment variables of the `disco` process. `read` reads a text file.
+/// environment variables of the `disco` process. `read` reads a file.
 ///
 /// # Errors
 /// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
-pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, read: ReadText) -> Result<Stack, String> {
-    let notes = Notes::default();
-    let loader = Loader { project, read, notes: &notes };
+pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap<String, String>, read: ReadFile) -> Result<Stack, String> {
+    let (notes, budget) = (Notes::default(), Budget::default());
+    let files = Files { project, read, budget: &budget, notes: &notes };
+    let loader = Loader { files: &files };
     let path = project.join(file);
-    let folder = path.parent().unwrap_or(project);
-    let fallback = if is_default(&path) { folder.file_name() } else { path.file_stem() };
-    let fallback = stack_name(&fallback.unwrap_or_default().to_string_lossy());
-    let variables = loader.with_env(&Variables::of_shell(environment), &folder.join(".env"))?;
-    // Compose sets this variable, and Compose files use it to build names.
-    let variables = variables.or([("COMPOSE_PROJECT_NAME".to_owned(), fallback.clone())].into());
-    let top = loader.stack(&path, &variables)?;
-    let name = match top.get("name") {
-        Some(node) => stack_name(&node.string()?),
-        None => fallback,
+    let in_project = |paths: &[String]| paths.iter().map(|path| plain_path(&project.join(path))).collect::<Vec<_>>();
+    let variables =
+        loader.with_env(&Variables::of_shell(environment), &in_project(&reading.env_files), path.parent().unwrap_or(project))?;
+    let paths = match &reading.merge {
+        Some(more) => [vec![path.clone()], in_project(more)].concat(),
+        None => loader.paths(&path, &variables),
     };
-    if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(format!("{file}: the stack needs a `name` of 1 to {NAME_BYTES_MAX} letters and digits"));
-    }
+    let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;
+    let names = Names::of(&loader, &path, &documents, &reading.name, &variables)?;
+    let variables = variables.with(PROJECT_NAME, &names.variable);
+    let top = loader.stack(documents, &variables)?;
+    names.check(file, &reading.name, &variables, &notes)?;
+    let name = names.stack;
     check_sections(&top, file)?;
-    let secrets = Secrets::new(&name);
     let services = match top.get("services").map(|node| &node.value) {
         Some(Value::Map(services)) if !services.0.is_empty() => services,
         _ => return Err(format!("{file}: it has no `services`")),
     };
+    if let Some(entry) = services.0.get(SERVICES_MAX) {
+        return Err(entry.place.error(format!("the stack has {} services, but a cluster has at most {SERVICES_MAX}", services.0.len())));
+    }
     let started: Vec<&Entry> =
         services.0.iter().filter_map(|entry| is_active(entry, &variables, &notes).transpose()).collect::<Result<_, _>>()?;
-    let active: Vec<String> = started.iter().map(|entry| entry.name.clone()).collect();
-    let shared =
-        Shared { project, stack: &name, top: &top, variables: &variables, read, active: &active, notes: &notes, secrets: &secrets };
-    let mut declared = started.into_iter().map(|entry| service::declare(&shared, entry)).collect::<Result<Vec<Service>, _>>()?;
-    let members: Vec<_> = declared.iter().map(|service| (service.name, &service.member)).collect();
-    let full = |service: &str| full_name(&name, service);
-    let (links, networks) = (links::between(&members, &full), links::shared(&members, &full));
-    for (service, links) in declared.iter_mut().zip(links).filter(|(_, links)| !links.is_empty()) {
-        service.options.insert("links".to_owned(), json!(links));
-    }
-    let unprotected = declared.iter().flat_map(|service| service.unprotected.iter().map(|why| (full(service.name), why.clone()))).collect();
+    let (started, left_out) = sides::split(&started, &budget, &notes)?;
+    let (secrets, traefik) = (Secrets::new(&name), Traefik::of(&started, &left_out, reading.traefik));
+    let [active, left_out] = [&started, &left_out].map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
+    let shared = Shared {
+        project,
+        stack: &name,
+        top: &top,
+        variables: &variables,
+        files: &files,
+        active,
+        left_out,
+        traefik,
+        notes: &notes,
+        secrets: &secrets,
+    };
+    let (declared, networks) = declare(&shared, &started)?;
+    let full = |service: &Service| full_name(&name, service.name);
+    let unprotected = declared.iter().flat_map(|service| service.unprotected.iter().map(|why| (full(service), why.clone()))).collect();
     let build_values = declared.iter().flat_map(|service| service.build_values.clone()).collect();
-    let services = declared.into_iter().map(|service| (full(service.name), service.options)).collect();
+    let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
+    let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
     let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
     let (file, secrets, warnings) = (file.to_owned(), secrets.into_values(), notes.into_texts());
-    let mut stack = Stack { name, file, services, networks, secrets, build_values, warnings, unprotected, shell_variables, outside_files };
+    let mut stack =
+        Stack { name, file, services, networks, secrets, build_values, mounts, warnings, unprotected, shell_variables, outside_files };
     stack.drop_unused_secrets();
     Ok(stack)
 }
 
-/// Applies Compose's rule for project names: keeps letters (converted to lowercase), digits, `-` and `_`. Other characters are left out.
-fn stack_name(name: &str) -> String {
-    let plain = |c: &char| c.is_ascii_lowercase() || c.is_ascii_digit() || ['-', '_'].contains(c);
-    let name: String = name.to_ascii_lowercase().chars().filter(plain).collect();
-    name.trim_start_matches(['-', '_']).to_owned()
+/// Declares the services, and links them.
+fn declare<'a>(shared: &'a Shared<'a>, entries: &[&'a Entry]) -> Result<(Vec<Service<'a>>, links::SharedNetworks), String> {
+    let full = |service: &str| full_name(shared.stack, service);
+    let mut taken = BTreeMap::new();
+    for entry in entries {
+        let name = full(&entry.name);
+        // The name is repeated in warnings and links.
+        if entry.name.len() > 4 * NAME_BYTES_MAX {
+            return Err(entry.place.error(format!("the name of a service may have at most {} bytes", 4 * NAME_BYTES_MAX)));
+        }
+        if let Some(other) = taken.insert(name.clone(), &entry.name) {
+            return Err(entry.place.error(format!("`{other}` and `{}` would both be called `{name}`: rename one", entry.name)));
+        }
+    }
+    let mut declared = entries.iter().map(|entry| service::declare(shared, entry)).collect::<Result<Vec<Service>, _>>()?;
+    let members: Vec<_> = declared.iter_mut().map(|service| (service.name, std::mem::take(&mut service.member))).collect();
+    let members: Vec<_> = members.iter().map(|(name, member)| (*name, member)).collect();
+    let weight = links::weight(&members);
+    for (service, (name, member)) in declared.iter_mut().zip(&members) {
+        service.spend(weight)?;
+        let links = links::of(name, member, &members, &full);
+        if !links.is_empty() {
+            service.options.insert("links".to_owned(), json!(links));
+        }
+        service::finish(service)?;
+    }
+    Ok((declared, links::shared(&members, &full)))
 }
 
 fn check_sections(top: &Map, file: &str) -> Result<(), String> {

@@ -16,7 +16,7 @@ pub fn module(stack: &Stack) -> String {
     let services: Map<String, Value> =
         stack.services.iter().map(|(name, options)| (name.clone(), Value::Object(options.clone()))).collect();
     let value = json!({ "stack": stack.name, "file": stack.file, "services": services, "networks": stack.networks });
-    format!("// Made by `disco` from {}.\nexport default {};\n", stack.file, object(&value, 0, 0))
+    format!("// Made by `disco` from {}.\nexport default {};\n", stack.file.escape_debug(), object(&value, 0, 0))
 }
 
 /// The declarations of all services, as lines for the body of `configure(cluster)`.
@@ -41,7 +41,8 @@ fn object(value: &Value, indent: usize, used: usize) -> String {
         Value::Object(fields) if secret_of(value).is_none() => {
             let line = |(name, value): (&String, &Value)| {
                 let name = key_of(name);
-                format!("{margin}{name}: {},\n", object(value, indent + 2, indent + name.len() + 5))
+                let text = as_map(&name, value).unwrap_or_else(|| object(value, indent + 2, indent + name.len() + 5));
+                format!("{margin}{name}: {text},\n")
             };
             format!("{{\n{}{end}}}", ordered(fields).into_iter().map(line).collect::<String>())
         }
@@ -59,7 +60,8 @@ pub fn one_line(value: &Value) -> String {
             Some(name) => format!("secret({})", text_of(name)),
             None if fields.is_empty() => "{}".to_owned(),
             None => {
-                let fields = ordered(fields).into_iter().map(|(name, value)| format!("{}: {}", key_of(name), one_line(value)));
+                let text = |name: &str, value| as_map(name, value).unwrap_or_else(|| one_line(value));
+                let fields = ordered(fields).into_iter().map(|(name, value)| format!("{}: {}", key_of(name), text(name, value)));
                 format!("{{ {} }}", fields.collect::<Vec<_>>().join(", "))
             }
         },
@@ -77,6 +79,12 @@ fn ordered(fields: &Map<String, Value>) -> Vec<(&String, &Value)> {
 
 fn secret_of(value: &Value) -> Option<&str> {
     value.as_object().filter(|fields| fields.len() == 1)?.get("secret")?.as_str()
+}
+
+/// In these options the user chooses the keys, so `env: { secret: "a" }` is a variable and no secret.
+fn as_map(option: &str, value: &Value) -> Option<String> {
+    let text = secret_of(value).filter(|_| ["env", "links", "hosts", "args", "labels"].contains(&option))?;
+    Some(format!("{{ secret: {} }}", text_of(text)))
 }
 
 fn key_of(name: &str) -> String {

@@ -28,6 +28,17 @@ impl Secrets {
         self.values.into_inner()
     }
 
+    /// The name of a secret in this option whose value has more than `bytes` bytes.
+    pub fn longer_than(&self, bytes: usize, option: &Value) -> Option<String> {
+        let (values, mut found) = (self.values.borrow(), None);
+        secrets_below(&mut option.clone(), &mut |name| {
+            if values.get(name).is_some_and(|value| value.len() > bytes) {
+                found = Some(name.clone());
+            }
+        });
+        found
+    }
+
     /// Converts the text to a value for the declaration. A private text becomes a secret. `owner` is the service that uses the text, and
     /// `name` is the variable or file that receives it.
     pub fn value(&self, text: &Text, owner: &str, name: &str) -> Value {

@@ -1,11 +1,12 @@
 //! Replaces variables in texts, with the grammar of Compose: `$A`, `${A}`, `${A:-default}`, `${A:?error}`, `${A:+other}` and `$$`.
 //!
 //! The forms with a colon treat an empty variable as unset. The forms without the colon, like `${A-default}`, treat it as set. Defaults may
-//! contain variables.
+//! contain variables. A `$` that begins none of these forms is text, as in `$(date)`.
 
+use super::budget::{Budget, VALUE_BYTES};
 use super::notes::Notes;
-use super::yaml::{Map, Node, Place, Text, Value};
-use std::cell::RefCell;
+use super::yaml::{Form, Map, Node, Place, Text, Value};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -15,8 +16,17 @@ const DEPTH_MAX: usize = 32;
 /// Several sets of variables with their values. An earlier set takes precedence over a later one.
 #[derive(Clone, Debug, Default)]
 pub struct Variables {
+    /// A variable that `disco` itself sets, whatever the shell says.
+    fixed: Option<Rc<Fixed>>,
     shell: Rc<Shell>,
     sets: Vec<Rc<BTreeMap<String, String>>>,
+}
+
+#[derive(Debug)]
+struct Fixed {
+    name: &'static str,
+    value: String,
+    is_used: Cell<bool>,
 }
 
 /// The environment of `disco`. It takes precedence over all files.
@@ -28,10 +38,14 @@ struct Shell {
 
 impl Variables {
     pub fn of_shell(values: BTreeMap<String, String>) -> Variables {
-        Variables { shell: Rc::new(Shell { values, used: RefCell::default() }), sets: Vec::new() }
+        Variables { shell: Rc::new(Shell { values, used: RefCell::default() }), ..Variables::default() }
     }
 
     pub fn get(&self, name: &str) -> Option<&str> {
+        if let Some(fixed) = self.fixed.as_ref().filter(|fixed| fixed.name == name) {
+            fixed.is_used.set(true);
+            return Some(&fixed.value);
+        }
         if let Some(value) = self.shell.values.get(name) {
             self.shell.used.borrow_mut().insert(name.to_owned());
             return Some(value);
@@ -46,30 +60,41 @@ impl Variables {
 
     /// Adds variables with a lower precedence.
     pub fn or(&self, others: BTreeMap<String, String>) -> Variables {
-        Variables { shell: self.shell.clone(), sets: self.sets.iter().cloned().chain([Rc::new(others)]).collect() }
+        Variables { sets: self.sets.iter().cloned().chain([Rc::new(others)]).collect(), ..self.clone() }
+    }
+
+    /// Sets the one variable that takes precedence over all others.
+    pub fn with(&self, name: &'static str, value: &str) -> Variables {
+        Variables { fixed: Some(Rc::new(Fixed { name, value: value.to_owned(), is_used: Cell::new(false) })), ..self.clone() }
+    }
+
+    /// Whether `get` has returned the value that `with` has set.
+    pub fn has_used_fixed(&self) -> bool {
+        self.fixed.as_ref().is_some_and(|fixed| fixed.is_used.get())
     }
 
     /// Replaces the variables in all texts below this node. The keys of maps stay as they are, as in Compose.
     ///
     /// # Errors
     /// A variable is malformed, or it is required and has no value. The message begins with the file and line.
-    pub fn fill(&self, node: &mut Node, notes: &Notes) -> Result<(), String> {
+    pub fn fill(&self, node: &mut Node, budget: &Budget, notes: &Notes) -> Result<(), String> {
         let Node { place, value, .. } = node;
         match value {
             Value::Null => Ok(()),
-            Value::List(items) => items.iter_mut().try_for_each(|item| self.fill(item, notes)),
-            Value::Map(Map(entries)) => entries.iter_mut().try_for_each(|entry| self.fill(&mut entry.value, notes)),
+            Value::List(items) => items.iter_mut().try_for_each(|item| self.fill(item, budget, notes)),
+            Value::Map(Map(entries)) => entries.iter_mut().try_for_each(|entry| self.fill(&mut entry.value, budget, notes)),
             Value::Text(text) if text.text.contains('$') => {
-                *text = self.replaced(&text.text, place, notes)?;
+                let form = if text.form == Form::Plain { Form::PlainWithVariables } else { text.form };
+                *text = Text { form, ..self.replaced(&text.text, place, budget, notes)? };
                 Ok(())
             }
             Value::Text(_) => Ok(()),
         }
     }
 
-    fn replaced(&self, text: &str, place: &Place, notes: &Notes) -> Result<Text, String> {
+    fn replaced(&self, text: &str, place: &Place, budget: &Budget, notes: &Notes) -> Result<Text, String> {
         let mut unset = Vec::new();
-        let text = expand(text, &|name| self.get(name).map(str::to_owned), &mut unset).map_err(|why| place.error(why))?;
+        let text = expand(text, &|name| self.get(name).map(str::to_owned), budget, &mut unset).map_err(|why| place.error(why))?;
         for name in unset {
             notes.warn_once(&name, place, format!("the variable {name} is not set, so it is empty here"));
         }
@@ -81,14 +106,15 @@ impl Variables {
 ///
 /// # Errors
 /// A variable is malformed, or it is required and has no value.
-pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>, unset: &mut Vec<String>) -> Result<Text, String> {
+pub fn expand(text: &str, value_of: &dyn Fn(&str) -> Option<String>, budget: &Budget, unset: &mut Vec<String>) -> Result<Text, String> {
     let mut result = Text::default();
-    Expansion { value_of, unset }.pieces(text, &mut result, 0)?;
+    Expansion { value_of, budget, unset }.pieces(text, &mut result, 0)?;
     Ok(result)
 }
 
 struct Expansion<'a> {
     value_of: &'a dyn Fn(&str) -> Option<String>,
+    budget: &'a Budget,
     unset: &'a mut Vec<String>,
 }
 
@@ -105,18 +131,16 @@ impl Expansion<'_> {
                 into.push("$", None);
                 after
             } else if let Some(inside) = after.strip_prefix('{') {
-                let end = closing_brace(inside).ok_or_else(|| format!("`${{{inside}` has no closing `}}`"))?;
+                let end = closing_brace(inside).or_else(|| inside.rfind('}'));
+                let end = end.ok_or_else(|| format!("`${{{inside}` has no closing `}}`"))?;
                 self.braced(&inside[..end], into, depth)?;
                 &inside[end + 1..]
             } else {
                 let name = name_at_start(after);
-                if name.is_empty() {
-                    return Err(format!(
-                        "`${}` is not a variable; write `$$` for a dollar sign",
-                        after.chars().next().map_or(String::new(), String::from)
-                    ));
+                match name {
+                    "" => into.push("$", None),
+                    name => self.plain(name, into)?,
                 }
-                self.plain(name, into);
                 &after[name.len()..]
             };
         }
@@ -124,11 +148,18 @@ impl Expansion<'_> {
         Ok(())
     }
 
-    fn plain(&mut self, name: &str, into: &mut Text) {
-        match (self.value_of)(name) {
+    fn value(&self, name: &str) -> Result<Option<String>, String> {
+        let value = (self.value_of)(name);
+        self.budget.spend(VALUE_BYTES + value.as_ref().map_or(0, String::len))?;
+        Ok(value)
+    }
+
+    fn plain(&mut self, name: &str, into: &mut Text) -> Result<(), String> {
+        match self.value(name)? {
             Some(value) => into.push(&value, Some(name)),
             None => self.unset.push(name.to_owned()),
         }
+        Ok(())
     }
 
     /// `inside` is the text between the braces.
@@ -139,15 +170,14 @@ impl Expansion<'_> {
             return Err(format!("`${{{inside}}}` names no variable"));
         }
         if rest.is_empty() {
-            self.plain(name, into);
-            return Ok(());
+            return self.plain(name, into);
         }
         let operator = [":-", ":?", ":+", "-", "?", "+"].into_iter().find(|operator| rest.starts_with(operator));
         let Some(operator) = operator else {
             return Err(format!("`${{{inside}}}` is not a valid variable: the name must be followed by `:-`, `-`, `:?`, `?`, `:+` or `+`"));
         };
         let argument = &rest[operator.len()..];
-        let value = (self.value_of)(name).filter(|value| !(operator.starts_with(':') && value.is_empty()));
+        let value = self.value(name)?.filter(|value| !(operator.starts_with(':') && value.is_empty()));
         match (operator.trim_start_matches(':'), value) {
             ("-" | "?", Some(value)) => into.push(&value, Some(name)),
             ("-", None) | ("+", Some(_)) => self.pieces(argument, into, depth + 1)?,

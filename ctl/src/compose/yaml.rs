@@ -2,6 +2,10 @@
 //!
 //! Each alias is replaced by the value of its anchor. Each merge key (`<<`) is replaced by the entries that it adds.
 
+use super::{
+    budget::{Budget, ENTRIES_MAX, VALUE_BYTES},
+    indent,
+};
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag as YamlTag};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,9 +13,6 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-/// Maximum number of values in a file. Values are counted after aliases are expanded, because a few nested aliases could otherwise fill the
-/// memory.
-const NODES_MAX: usize = 100_000;
 /// The maximum nesting depth of lists and maps.
 const DEPTH_MAX: usize = 64;
 
@@ -67,6 +68,16 @@ pub struct Text {
     /// The parts of the text that came from variables. These parts are treated as private (secret), because the Compose file itself does
     /// not contain them.
     pub private: Vec<Part>,
+    pub form: Form,
+}
+
+/// How a text is written. Only without quotes can it be a number or a boolean.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Form {
+    #[default]
+    Quoted,
+    Plain,
+    PlainWithVariables,
 }
 
 /// The value of a variable inside a text.
@@ -78,7 +89,7 @@ pub struct Part {
 
 impl Text {
     pub fn new(text: impl Into<String>) -> Text {
-        Text { text: text.into(), private: Vec::new() }
+        Text { text: text.into(), ..Text::default() }
     }
 
     /// Whether any part of the text came from a variable.
@@ -105,16 +116,14 @@ impl Text {
 
     /// The variable whose value contains this byte.
     pub fn variable_at(&self, at: usize) -> Option<&str> {
-        self.private.iter().find(|part| part.bytes.contains(&at)).map(|part| part.variable.as_str())
+        let part = self.private.get(self.private.partition_point(|part| part.bytes.end <= at))?;
+        part.bytes.contains(&at).then_some(&part.variable)
     }
 
     /// The rest of the text, starting at byte offset `at`.
     pub fn after(&self, at: usize) -> Text {
-        let mut rest = Text::default();
-        for (index, c) in self.text[at..].char_indices() {
-            rest.push(c.encode_utf8(&mut [0; 4]), self.variable_at(at + index));
-        }
-        rest
+        let moved = |part: &Part| Part { variable: part.variable.clone(), bytes: part.bytes.start.saturating_sub(at)..part.bytes.end - at };
+        Text { private: self.private.iter().filter(|part| part.bytes.end > at).map(moved).collect(), ..Text::new(&self.text[at..]) }
     }
 }
 
@@ -139,6 +148,11 @@ pub struct Entry {
 pub struct Map(pub Vec<Entry>);
 
 impl Map {
+    /// See `Node::weight`.
+    pub fn weight(&self) -> usize {
+        self.0.iter().map(|entry| self.0.len() + entry.name.len() + entry.value.weight()).sum()
+    }
+
     pub fn get(&self, name: &str) -> Option<&Node> {
         self.0.iter().find(|entry| entry.name == name).map(|entry| &entry.value)
     }
@@ -158,12 +172,34 @@ impl Map {
 }
 
 impl Node {
-    fn count(&self) -> usize {
-        1 + match &self.value {
+    /// What it costs to copy the value and to work with it. Entries are searched one by one, so each costs more in a long list or map.
+    pub fn weight(&self) -> usize {
+        VALUE_BYTES
+            + match &self.value {
+                Value::Null => 0,
+                Value::Text(text) => text.text.len() + text.private.iter().map(|part| VALUE_BYTES + part.variable.len()).sum::<usize>(),
+                Value::List(items) => items.iter().map(|item| items.len() + item.weight()).sum(),
+                Value::Map(map) => map.weight(),
+            }
+    }
+
+    fn depth(&self) -> usize {
+        match &self.value {
             Value::Null | Value::Text(_) => 0,
-            Value::List(items) => items.iter().map(Node::count).sum(),
-            Value::Map(map) => map.0.iter().map(|entry| entry.value.count()).sum(),
+            Value::List(items) => 1 + items.iter().map(Node::depth).max().unwrap_or(0),
+            Value::Map(map) => 1 + map.0.iter().map(|entry| entry.value.depth()).max().unwrap_or(0),
         }
+    }
+
+    /// Adds the value's place to an error of the budget.
+    pub fn spend(&self, budget: &Budget) -> Result<(), String> {
+        budget.spend(self.weight()).map_err(|why| self.place.error(why))
+    }
+
+    /// A field of a map, unless it is missing or null.
+    pub fn field(&self, name: &str) -> Option<&Node> {
+        let Value::Map(fields) = &self.value else { return None };
+        fields.get(name).filter(|node| !node.is_null())
     }
 
     pub fn is_null(&self) -> bool {
@@ -175,16 +211,15 @@ impl Node {
 ///
 /// # Errors
 /// The text is not valid YAML, or exceeds the limits above. The message begins with the file and line.
-pub fn parse(text: &str, file: &Rc<File>) -> Result<Vec<Node>, String> {
-    let mut reader = Reader { parser: Parser::new_from_str(text), file: file.clone(), anchors: BTreeMap::new(), nodes: 0 };
-    let mut documents = Vec::new();
-    loop {
-        match reader.next()? {
-            (Event::StreamEnd, _) => return Ok(documents),
-            (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing, _) => {}
-            (event, span) => documents.push(reader.node(event, span, 0)?),
-        }
-    }
+pub fn parse(text: &str, file: &Rc<File>, budget: &Budget) -> Result<Vec<Node>, String> {
+    let reader =
+        |text| Reader { parser: Parser::new_from_str(text), file: file.clone(), anchors: BTreeMap::new(), budget, is_invalid: false };
+    let mut strict = reader(text);
+    let documents = strict.documents();
+    let indented = strict.is_invalid.then(|| indent::continuations(text)).flatten();
+    let Some(indented) = &indented else { return documents };
+    budget.spend(indented.len()).map_err(|why| strict.place(1).error(why))?;
+    reader(indented).documents()
 }
 
 struct Reader<'a> {
@@ -192,12 +227,26 @@ struct Reader<'a> {
     file: Rc<File>,
     /// The value of each anchor, keyed by the parser's anchor id.
     anchors: BTreeMap<usize, Node>,
-    nodes: usize,
+    budget: &'a Budget,
+    /// Whether the parser has refused the text.
+    is_invalid: bool,
 }
 
 impl<'a> Reader<'a> {
+    fn documents(&mut self) -> Result<Vec<Node>, String> {
+        let mut documents = Vec::new();
+        loop {
+            match self.next()? {
+                (Event::StreamEnd, _) => return Ok(documents),
+                (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing, _) => {}
+                (event, span) => documents.push(self.node(event, span, 0)?),
+            }
+        }
+    }
+
     fn next(&mut self) -> Result<(Event<'a>, Span), String> {
         let event = self.parser.next_event().unwrap_or_else(|| Ok((Event::StreamEnd, Span::default())));
+        self.is_invalid = event.is_err();
         event.map_err(|e: ScanError| self.place(e.marker().line()).error(format!("this is not valid YAML: {}", e.info())))
     }
 
@@ -207,48 +256,54 @@ impl<'a> Reader<'a> {
 
     fn node(&mut self, event: Event<'a>, span: Span, depth: usize) -> Result<Node, String> {
         let place = self.place(span.start.line());
+        let too_deep = || place.error(format!("lists and maps are nested more than {DEPTH_MAX} levels deep here"));
         if depth > DEPTH_MAX {
-            return Err(place.error(format!("lists and maps are nested more than {DEPTH_MAX} levels deep here")));
+            return Err(too_deep());
         }
+        let spend = |bytes| self.budget.spend(bytes).map_err(|why| place.error(why));
+        spend(VALUE_BYTES)?;
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let is_null = style == ScalarStyle::Plain && tag.is_none() && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
-                (if is_null { Value::Null } else { Value::Text(Text::new(text)) }, anchor, tag)
+                let form = if style == ScalarStyle::Plain && tag.is_none() { Form::Plain } else { Form::Quoted };
+                let is_null = form == Form::Plain && matches!(&*text, "" | "~" | "null" | "Null" | "NULL");
+                (if is_null { Value::Null } else { Value::Text(Text { form, ..Text::new(text) }) }, anchor, tag)
             }
             Event::SequenceStart(anchor, tag) => (Value::List(self.list(depth)?), anchor, tag),
             Event::MappingStart(anchor, tag) => (Value::Map(self.map(depth)?), anchor, tag),
             Event::Alias(anchor) => {
-                let node = self.anchors.get(&anchor).cloned();
-                let node = node.ok_or_else(|| place.error("this alias refers to a value that contains it"))?;
-                self.nodes += node.count();
-                return self.within_limit(node);
+                let node = self.anchors.get(&anchor).ok_or_else(|| place.error("this alias refers to a value that contains it"))?;
+                spend(node.weight())?;
+                return if depth + node.depth() > DEPTH_MAX { Err(too_deep()) } else { Ok(node.clone()) };
             }
             _ => return Err(place.error("a value is missing")),
         };
         let tag = tag.map(|tag| known_tag(&tag, &place)).transpose()?.flatten();
         let node = Node { place, value, tag };
-        self.nodes += 1;
         // The parser counts anchors from 1; 0 means that there is none.
         if anchor > 0 {
+            node.spend(self.budget)?;
             self.anchors.insert(anchor, node.clone());
         }
-        self.within_limit(node)
+        Ok(node)
     }
 
-    fn within_limit(&self, node: Node) -> Result<Node, String> {
-        if self.nodes <= NODES_MAX {
-            return Ok(node);
+    /// Pays for one more entry of a list or map that has `length` entries.
+    fn grow(&self, length: usize, place: &Place) -> Result<(), String> {
+        if length == ENTRIES_MAX {
+            return Err(place.error(format!("a list or map may have at most {ENTRIES_MAX} entries")));
         }
-        Err(node.place.error(format!("the file has more than {NODES_MAX} values after expanding its aliases")))
+        self.budget.spend(2 * length).map_err(|why| place.error(why))
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, String> {
         let mut items = Vec::new();
         loop {
-            match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(items),
-                (event, span) => items.push(self.node(event, span, depth + 1)?),
+            let (event, span) = self.next()?;
+            if event == Event::SequenceEnd {
+                return Ok(items);
             }
+            self.grow(items.len(), &self.place(span.start.line()))?;
+            items.push(self.node(event, span, depth + 1)?);
         }
     }
 
@@ -260,6 +315,7 @@ impl<'a> Reader<'a> {
                 break;
             }
             let key = self.node(event, span, depth + 1)?;
+            self.grow(map.0.len(), &key.place)?;
             let (event, span) = self.next()?;
             let value = self.node(event, span, depth + 1)?;
             let name = match key.value {
@@ -278,6 +334,7 @@ impl<'a> Reader<'a> {
         // The map's own entries take precedence over merged entries, wherever `<<` appears (https://yaml.org/type/merge.html).
         for source in merged {
             for entry in taken_over(source)? {
+                self.grow(map.0.len(), &entry.place)?;
                 if map.get(&entry.name).is_none() {
                     map.0.push(entry);
                 }

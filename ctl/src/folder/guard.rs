@@ -1,5 +1,6 @@
 //! The guard for each file that a project names. A project may come from somebody else, and what it reads goes to a cluster.
 
+use super::files::read_whole;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -19,6 +20,23 @@ pub fn outside(folder: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
         return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {OWN}/, which holds the keys of a cluster")));
     }
     Ok(Some(real).filter(|real| !real.starts_with(folder)))
+}
+
+/// Reads a file that the project names. Also returns what [`outside`] says.
+///
+/// # Errors
+/// As [`outside`], or the file is too large, or it is a pipe or a device, which may never end.
+pub fn read(folder: &Path, path: &Path, bytes_max: u64) -> io::Result<(Vec<u8>, Option<PathBuf>)> {
+    let outside = outside(folder, path)?;
+    // The usual way to say "no file" in a default.
+    if outside.as_deref() == Some(Path::new("/dev/null")) {
+        return Ok((Vec::new(), None));
+    }
+    let about = fs::metadata(path)?;
+    if !about.is_file() && !about.is_dir() {
+        return Err(io::Error::new(ErrorKind::InvalidInput, "it is not a file"));
+    }
+    Ok((read_whole(path, bytes_max)?, outside))
 }
 
 #[cfg(test)]

@@ -90,7 +90,8 @@ impl PackedFiles {
     /// # Errors
     /// A file cannot be read or must not be sent, or all files together are too large.
     pub fn of(folder: &Path, path: &str) -> Result<Option<PackedFiles>, Failure> {
-        let mut found = Found::default();
+        let own = fs::metadata(folder.join(OWN)).ok().map(|own| (own.dev(), own.ino()));
+        let mut found = Found { own, ..Found::default() };
         let place = place(folder, path)?;
         // If the path itself is a symbolic link, follow it, as Docker does.
         let about = match fs::metadata(&place) {
@@ -105,8 +106,21 @@ impl PackedFiles {
             return Err(Failure::negative(format!("{path} has {bytes}, and `disco apply` sends at most {max}"))
                 .hint("put the files into an image (`build`), or onto the node: into a volume or a folder with an absolute path"));
         }
+        PackedFiles::pack(path, found, about.is_dir(), outside).map(Some)
+    }
+
+    /// What a container sees of a folder that does not exist.
+    ///
+    /// # Errors
+    /// As [`PackedFiles::of`].
+    pub fn empty(path: &str) -> Result<PackedFiles, Failure> {
+        let folder = Entry { path: path.into(), name: CONTENT.into(), mode: 0o755, owner: (0, 0), modified: 0, what: What::Folder };
+        PackedFiles::pack(path, Found { entries: vec![folder], ..Found::default() }, true, None)
+    }
+
+    fn pack(path: &str, found: Found, is_folder: bool, outside: Option<PathBuf>) -> Result<PackedFiles, Failure> {
         let Found { entries, left_out, private, .. } = found;
-        let (is_folder, is_empty) = (about.is_dir(), entries.len() == 1);
+        let is_empty = entries.len() == 1;
         let documents = Default::default();
         let nothing = Packed { image: Digest::new([0; 32]), layer: Digest::new([0; 32]) };
         let (digests, fingerprint, layer_bytes) = (nothing, nothing.layer, 0);
@@ -121,7 +135,7 @@ impl PackedFiles {
         packed.fingerprint = fingerprint;
         packed.layer_bytes = layer.bytes;
         packed.describe(layer.digest());
-        Ok(Some(packed))
+        Ok(packed)
     }
 
     /// Whether these files have the content that the mount names, whatever their times are.
@@ -221,6 +235,8 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 /// The result of scanning a file or folder recursively.
 #[derive(Default)]
 struct Found {
+    /// The device and inode of `.disco`, which may be a link to a folder with another name.
+    own: Option<(u64, u64)>,
     entries: Vec<Entry>,
     left_out: Vec<PathBuf>,
     private: Vec<PathBuf>,
@@ -239,6 +255,9 @@ impl Found {
         // In a layer of an image, such a name means that another file is deleted (OCI image specification, "Whiteouts").
         if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
             return refuse("its name begins with `.wh.`".into());
+        }
+        if self.own == Some((about.dev(), about.ino())) {
+            return Ok(());
         }
         if kind.is_dir() {
             let mut inside = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)?;

@@ -46,7 +46,10 @@ fn a_compose_file_runs_without_changes() {
     project.write(".env", "SHOP_PASSWORD=hunter2\n");
     project.ok(&["init", "compose.yaml"]);
     let written = fs::read_to_string(project.path().join("cluster.js")).expect("it was just written");
-    assert!(written.contains("import shop from \"./compose.yaml\";") && written.contains("  cluster.stack(shop);\n"), "{written}");
+    assert!(
+        written.contains("import shop from \"./compose.yaml\" with { name: \"shop\",") && written.contains("  cluster.stack(shop);\n"),
+        "{written}"
+    );
 
     // The cluster does not have the image yet, so bootstrap it without the services of the Compose file.
     project.write("cluster.js", &written.replace("  cluster.stack(shop);\n", ""));

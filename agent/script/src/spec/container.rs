@@ -220,12 +220,12 @@ fn volumes_from(at: &str, value: &Value) -> Result<Vec<VolumesFrom>, String> {
     }
 }
 
-/// RFC 1123, section 2.1.
+/// RFC 1123, section 2.1, and `_`, which Docker allows.
 fn hostname(at: &str, value: &Value) -> Result<String, String> {
     let name = text(at, value)?;
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     let good = !name.is_empty() && name.len() <= 63 && name.chars().all(plain) && !name.starts_with(['-', '.']);
-    if good { Ok(name) } else { Err(format!("`{at}` must have 1 to 63 letters, digits, `-` and `.`, not {}", shown(value))) }
+    if good { Ok(name) } else { Err(format!("`{at}` must have 1 to 63 letters, digits, `-`, `_` and `.`, not {}", shown(value))) }
 }
 
 fn own_or_host(at: &str, value: &Value) -> Result<bool, String> {

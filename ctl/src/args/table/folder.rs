@@ -1,7 +1,7 @@
 //! The commands that create, show, change and remove a project folder's cluster.
 
-use super::{Command, STALE, Spec, YES, may_have, needs, switch};
-use crate::args::spec::Flag;
+use super::{Command, ComposeFiles, STALE, Spec, YES, may_have, needs, switch};
+use crate::args::spec::{Flag, ParsedArguments};
 use crate::terminal::message::Failure;
 
 const PROVIDER: Flag = Flag {
@@ -21,6 +21,22 @@ const TAKE_OVER: Flag = Flag {
     help: "take over a cluster that runs on your machines but has lost its project folder",
 };
 const EJECT: Flag = switch("eject", "write the services of the Compose file as JavaScript, which you can change");
+const FILE: Flag = Flag {
+    long: "file",
+    short: Some('f'),
+    value: Some("FILE..."),
+    choices: &[],
+    required: false,
+    help: "a Compose file; later ones are merged into the first, and no override file is read",
+};
+const ENV_FILE: Flag = Flag {
+    long: "env-file",
+    short: None,
+    value: Some("FILE..."),
+    choices: &[],
+    required: false,
+    help: "read variables from this file instead of .env",
+};
 pub(super) const NO_WAIT: Flag = switch("no-wait", "do not wait until the change is complete");
 
 pub const SPECS: &[Spec] = &[
@@ -29,6 +45,8 @@ pub const SPECS: &[Spec] = &[
         operands: &[may_have("COMPOSE_FILE")],
         flags: &[
             PROVIDER,
+            FILE,
+            ENV_FILE,
             EJECT,
             switch("image", "write the files for a machine image into image/ instead; machines booted from it form a cluster"),
         ],
@@ -38,7 +56,7 @@ name a Compose file in this folder, cluster.js declares its services (docs/compo
 workers and a disco.toml for the machine image (docs/membership.md).",
         parse: |w| {
             let (image, provider) = (w.switch("image"), w.value("provider").unwrap_or("local").to_owned());
-            let (compose, eject) = (w.operand(0).map(str::to_owned), w.switch("eject"));
+            let (compose, eject) = (compose_files(w)?, w.switch("eject"));
             match compose {
                 None if eject => Err(Failure::error("--eject needs a Compose file").hint("name it: `disco init compose.yaml --eject`")),
                 Some(_) if image => Err(Failure::error("--image takes no Compose file")),
@@ -48,11 +66,14 @@ workers and a disco.toml for the machine image (docs/membership.md).",
     },
     Spec {
         words: &["add"],
-        operands: &[needs("COMPOSE_FILE")],
-        flags: &[EJECT],
+        operands: &[may_have("COMPOSE_FILE")],
+        flags: &[FILE, ENV_FILE, EJECT],
         summary: "add the services of a Compose file to cluster.js",
         about: "cluster.js then imports the file, so later changes to the file take effect, too. Run `disco apply` afterwards.",
-        parse: |w| Ok(Command::Add { file: w.required(0), eject: w.switch("eject") }),
+        parse: |w| {
+            let missing = || Failure::error("`disco add` needs COMPOSE_FILE").hint("name it: `disco add compose.yaml`");
+            Ok(Command::Add { files: compose_files(w)?.ok_or_else(missing)?, eject: w.switch("eject") })
+        },
     },
     Spec {
         words: &["bootstrap"],
@@ -161,10 +182,24 @@ has no cluster. Run it again to continue after an interruption. The exit status 
     },
 ];
 
+fn compose_files(words: &ParsedArguments) -> Result<Option<ComposeFiles>, Failure> {
+    let (flagged, env_files) = (words.values("file"), words.values("env-file").to_vec());
+    let mut all = words.operand(0).map(str::to_owned).into_iter().chain(flagged.iter().cloned());
+    match all.next() {
+        Some(first) => Ok(Some(ComposeFiles { first, merge: (!flagged.is_empty()).then(|| all.collect()), env_files })),
+        None if env_files.is_empty() => Ok(None),
+        None => Err(Failure::error("--env-file needs a Compose file")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::args::tests::each_line_means;
+
+    fn files(first: &str) -> ComposeFiles {
+        ComposeFiles { first: first.into(), merge: None, env_files: Vec::new() }
+    }
 
     #[test]
     fn each_line_means_its_command() {
@@ -185,9 +220,16 @@ mod tests {
             ("init --image", Command::Init { image: true, provider: "local".into(), compose: None, eject: false }),
             (
                 "init compose.yaml --eject",
-                Command::Init { image: false, provider: "local".into(), compose: Some("compose.yaml".into()), eject: true },
+                Command::Init { image: false, provider: "local".into(), compose: Some(files("compose.yaml")), eject: true },
             ),
-            ("add web/compose.yaml", Command::Add { file: "web/compose.yaml".into(), eject: false }),
+            ("add web/compose.yaml", Command::Add { files: files("web/compose.yaml"), eject: false }),
+            (
+                "add -f a.yaml -f b.yaml --env-file c",
+                Command::Add {
+                    files: ComposeFiles { merge: Some(vec!["b.yaml".into()]), env_files: vec!["c".into()], ..files("a.yaml") },
+                    eject: false,
+                },
+            ),
             ("backup lab.age", Command::Backup("lab.age".into())),
             ("restore lab.age --yes", Command::Restore { file: "lab.age".into(), yes: true }),
             ("destroy", Command::Destroy { yes: false }),

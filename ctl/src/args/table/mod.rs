@@ -42,12 +42,12 @@ pub enum Command {
     Init {
         image: bool,
         provider: String,
-        compose: Option<String>,
+        compose: Option<ComposeFiles>,
         eject: bool,
     },
     /// Adds the services of a Compose file to cluster.js. `eject`: declare them in JavaScript instead of importing the file.
     Add {
-        file: String,
+        files: ComposeFiles,
         eject: bool,
     },
     /// `take_over`: the id of a cluster that was created from another project folder. This folder takes control of that cluster.
@@ -149,6 +149,15 @@ pub enum Command {
     Completions(Shell),
     /// Lists names for the shell completions. The string says what to list, such as `services`.
     Names(String),
+}
+
+/// The files of a stack, as the user typed them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ComposeFiles {
+    pub first: String,
+    /// The other files. `None`: there was no `-f`.
+    pub merge: Option<Vec<String>>,
+    pub env_files: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -38,11 +38,13 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         service.set("devices", devices);
     }
-    if let Some(node) = service.get("shm_size") {
+    if let Some(node) = service.get("shm_size")
+        && node.size()? > 0
+    {
         service.set("shm", size(node.size()?));
     }
     if let Some(node) = service.get("pids_limit")
-        && node.string()? != "-1"
+        && node.number::<i64>()? > 0
     {
         service.set("pids", node.number::<u32>()?);
     }
@@ -51,12 +53,29 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         Some((node, pid)) => return Err(node.place.error(format!("`pid: {pid}` is not supported: only `host` is"))),
         None => {}
     }
-    if let Some(node) = service.get("ipc")
-        && !["private", "shareable"].contains(&node.string()?.as_str())
-    {
-        return Err(node.place.error("`ipc` is not supported: no container shares its memory with others"));
+    if let Some(node) = service.get("ipc") {
+        ipc(service, node)?;
     }
     limits(service)
+}
+
+/// Browsers and numeric libraries ask for `ipc: host` to get a large /dev/shm. Only if two services ask for it do they share memory.
+fn ipc(service: &mut Service, node: &Node) -> Result<(), String> {
+    let is_host = |name: &&String| {
+        service.shared.top.get("services").and_then(|all| all.field(name)?.field("ipc")?.string().ok()).is_some_and(|ipc| ipc == "host")
+    };
+    match node.string()?.as_str() {
+        "private" | "shareable" => Ok(()),
+        "host" if service.shared.active.iter().filter(is_host).count() == 1 => {
+            service
+                .shared
+                .notes
+                .warn(&node.place, format!("`{}` shares no memory with its node: it gets a large /dev/shm of its own", service.name));
+            service.options.entry("shm").or_insert(json!("2GiB"));
+            Ok(())
+        }
+        _ => Err(node.place.error("`ipc` is not supported: no container shares its memory with others")),
+    }
 }
 
 /// Formats a size as a string like `64MiB`, or as a number of bytes if no unit divides it evenly.
@@ -101,7 +120,8 @@ fn device(node: &Node) -> Result<(String, Option<String>), String> {
 
 fn limits(service: &mut Service) -> Result<(), String> {
     if let Some(node) = service.get("mem_limit")
-        && node.string()? != "0"
+        && node.string()? != "-1"
+        && node.size()? > 0
     {
         service.set("memory", size(node.size()?));
     }

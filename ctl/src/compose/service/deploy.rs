@@ -100,12 +100,15 @@ fn resources(service: &mut Service, node: &Node) -> Result<(), String> {
         for (field, value) in values.fields(&["cpus", "memory", "pids", "devices", "generic_resources"])? {
             match (kind, field) {
                 _ if value.is_null() => {}
+                // 0 stands for no limit.
+                (_, "memory") if value.size()? == 0 => {}
+                (_, "cpus" | "pids") if value.number::<f64>()? <= 0.0 => {}
+                (_, "devices") if value.items()?.is_empty() => {}
                 ("limits", "memory") => service.set("memory", size(value.size()?)),
                 ("limits", "cpus") => service.set("cpus", value.number::<f64>()?),
                 ("limits", "pids") => service.set("pids", value.number::<u32>()?),
-                ("reservations", "memory") if value.size()? > 0 => service.set_in("reserve", "memory", size(value.size()?)),
-                ("reservations", "cpus") if value.number::<f64>()? > 0.0 => service.set_in("reserve", "cpus", value.number::<f64>()?),
-                ("reservations", "memory" | "cpus") => {}
+                ("reservations", "memory") => service.set_in("reserve", "memory", size(value.size()?)),
+                ("reservations", "cpus") => service.set_in("reserve", "cpus", value.number::<f64>()?),
                 (_, "devices") => {
                     return Err(value.place.error(format!("`{}` needs a graphics processor, which containers cannot use", service.name)));
                 }
@@ -126,9 +129,9 @@ fn restart_policy(service: &mut Service, node: &Node) -> Result<(), String> {
         match field {
             "condition" => {
                 policy = match value.string()?.as_str() {
-                    "none" => "never",
+                    "none" | "no" => "never",
                     "on-failure" => "on-failure",
-                    "any" => "always",
+                    "any" | "always" | "unless-stopped" => "always",
                     other => return Err(value.place.error(format!("`{other}` must be one of none, on-failure, any"))),
                 }
             }

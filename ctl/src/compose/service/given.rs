@@ -45,10 +45,11 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
         service.defined(section, &source, place)?.fields(&["file", "environment", "content", "external", "name", "labels"])?
     {
         let content = match field {
+            _ if value.is_null() => continue,
             "file" => {
                 let path = value.string()?;
-                let file = plain_path(&value.place.file.folder.join(&path));
-                let text = (service.shared.read)(&file);
+                let file = plain_path(&value.place.file.folder.join(service.at_home(&path, &value.place)?));
+                let text = service.shared.files.exact(&file);
                 let is_declared = |name: &String| rights.contains_key(if name == "adapt" { "uid" } else { name });
                 let own: Vec<_> = rights_of(&file).into_iter().filter(|(name, _)| !is_declared(name)).collect();
                 rights.extend(own);
@@ -57,12 +58,11 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
             }
             "environment" => {
                 let name = value.string()?;
-                let text =
-                    service.shared.variables.get(&name).ok_or_else(|| value.place.error(format!("the variable {name} is not set")))?;
+                let text = service.variable(&name)?.ok_or_else(|| value.place.error(format!("the variable {name} is not set")))?;
                 secrets.keep(&name, service.name, text)
             }
             "content" => secrets.value(value.text()?, service.name, &source),
-            "external" if section == "secrets" && value.boolean()? => json!({ "secret": source }),
+            "external" if section == "secrets" && value.external()?.0 => json!({ "secret": source }),
             _ => continue,
         };
         if rights.is_empty() {

@@ -18,6 +18,10 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 service.set("health", false);
                 return Ok(());
             }
+            // Docker takes an empty test and a 0 for "as in the image".
+            "test" if value.items().is_ok_and(<[Node]>::is_empty) => {}
+            "interval" | "timeout" if value.duration_ms()? == 0 => {}
+            "retries" if value.number::<u32>()? == 0 => {}
             "test" => match test(value)? {
                 Some(command) => _ = health.insert("command".into(), without_secrets(service, command)),
                 None => {
@@ -50,12 +54,13 @@ fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
     let shell = |script: &Text| Some(vec![Text::new("/bin/sh"), Text::new("-c"), script.clone()]);
     let words = match &node.value {
         Value::Text(script) => return Ok(shell(script)),
-        _ => node.words()?,
+        _ => node.words()?.0,
     };
     match (words.first().map(|word| word.text.as_str()), &words[..]) {
         (Some("NONE"), _) => Ok(None),
         (Some("CMD"), [_, command @ ..]) if !command.is_empty() => Ok(Some(command.to_vec())),
-        (Some("CMD-SHELL"), [_, script]) => Ok(shell(script)),
+        // Docker gives all words to `sh -c`, so only the first one is the script.
+        (Some("CMD-SHELL"), [_, script, more @ ..]) => Ok(shell(script).map(|words| [&words, more].concat())),
         _ => Err(node.place.error("`test` must be a string, or a list that begins with CMD, CMD-SHELL or NONE")),
     }
 }

@@ -4,26 +4,37 @@
 //! service would not work without it. If the service would still work, but differently, the field causes only a warning.
 
 mod build;
+mod check;
 mod container;
 mod deploy;
 mod given;
 mod health;
 mod mounts;
 mod network;
+mod own;
 mod ports;
 mod process;
+mod public;
 mod surroundings;
 
 use super::{
-    load::{ReadText, plain_path},
+    files::Files,
+    load::plain_path,
     notes::Notes,
     secrets::Secrets,
+    traefik::Traefik,
     variables::Variables,
     yaml::{Entry, Map, Node, Place, Value},
 };
-use disco_model::spelling::nearest;
+use disco_model::{limits::NAME_BYTES_MAX, spelling::nearest};
+use disco_pki::sha256;
 use serde_json::{Map as Options, Value as Json};
-use std::path::{Path, PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+pub use mounts::{NO_DOCKER, is_socket};
 
 /// How Disco treats a field of a Compose service.
 enum Effect {
@@ -83,7 +94,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("ipc", Read),
     ("isolation", Lost("it is for Windows")),
     ("label_file", Lost("labels have no effect")),
-    ("labels", Lost("labels have no effect")),
+    ("labels", Read),
     ("links", Read),
     ("logging", Lost("`disco logs` keeps the last 4 MiB of each task")),
     ("mac_address", Lost("the node chooses the hardware address")),
@@ -122,7 +133,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("tmpfs", Read),
     ("tty", Read),
     ("ulimits", Read),
-    ("use_api_socket", Refused(mounts::NO_DOCKER)),
+    ("use_api_socket", Refused(NO_DOCKER)),
     ("user", Read),
     ("userns_mode", Lost("containers have the users of their node")),
     ("uts", Lost("a container has a host name of its own")),
@@ -139,9 +150,12 @@ pub struct Shared<'a> {
     /// The whole file, in which services look up volumes, networks, secrets and configs.
     pub top: &'a Map,
     pub variables: &'a Variables,
-    pub read: ReadText<'a>,
+    pub files: &'a Files<'a>,
     /// The services to start. A service is started if it has no profile, or if one of its profiles is active.
-    pub active: &'a [String],
+    pub active: BTreeSet<String>,
+    /// The side services whose work Disco does.
+    pub left_out: BTreeSet<String>,
+    pub traefik: Traefik,
     pub notes: &'a Notes,
     pub secrets: &'a Secrets,
 }
@@ -158,8 +172,10 @@ pub struct Service<'a> {
     pub member: Member,
     /// The protections that the service asks for and does not get, as messages.
     pub unprotected: Vec<String>,
+    /// See `Stack::mounts`.
+    pub mounts: Vec<(String, String)>,
     /// See `Stack::build_values`.
-    pub build_values: std::collections::BTreeMap<String, String>,
+    pub build_values: BTreeMap<String, String>,
 }
 
 /// The networks of a service, and the names under which other services reach it there.
@@ -193,6 +209,7 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
         options: Options::new(),
         member: Member::default(),
         unprotected: Vec::new(),
+        mounts: Vec::new(),
         build_values: Default::default(),
     };
     service.check()?;
@@ -206,7 +223,17 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
     surroundings::read(&mut service)?;
     health::read(&mut service)?;
     deploy::read(&mut service)?;
+    public::read(&mut service)?;
     Ok(service)
+}
+
+/// Call this after the links have been set.
+///
+/// # Errors
+/// The cluster would refuse the declaration. The message names the file and line.
+pub fn finish(service: &mut Service) -> Result<(), String> {
+    own::read(service)?;
+    check::declaration(service)
 }
 
 impl<'a> Service<'a> {
@@ -214,7 +241,7 @@ impl<'a> Service<'a> {
         for Entry { name, place, value } in self.fields.0.iter().filter(|entry| !entry.name.starts_with("x-")) {
             match FIELDS.iter().find(|(known, _)| known == name) {
                 Some((_, Read | NoEffect)) => {}
-                Some(_) if value.is_null() => {}
+                Some(_) if is_empty(value) => {}
                 Some((_, Lost(why))) => self.shared.notes.warn(place, format!("`{name}` of `{}` has no effect: {why}", self.name)),
                 Some((_, Refused(why))) => return Err(place.error(format!("`{name}` of `{}` is not supported: {why}", self.name))),
                 None => {
@@ -227,9 +254,27 @@ impl<'a> Service<'a> {
         Ok(())
     }
 
-    /// Returns the field, unless it is missing or null.
+    /// Returns the field, unless it is missing, null or an empty text, as an unset variable leaves it.
     fn get(&self, name: &str) -> Option<&'a Node> {
-        self.fields.get(name).filter(|node| !node.is_null())
+        let is_set =
+            |node: &&Node| !node.is_null() && (["command", "entrypoint", "build"].contains(&name) || node.string() != Ok(String::new()));
+        self.fields.get(name).filter(is_set)
+    }
+
+    /// The place of a field, or else that of the service.
+    fn place_of(&self, field: &str) -> &'a Place {
+        self.fields.0.iter().find(|entry| entry.name == field).map_or(self.place, |entry| &entry.place)
+    }
+
+    /// Pays for work that the size of the file does not bound.
+    pub fn spend(&self, bytes: usize) -> Result<(), String> {
+        self.shared.files.budget.spend(bytes).map_err(|why| self.place.error(why))
+    }
+
+    /// The value of a variable that the service gets.
+    fn variable(&self, name: &str) -> Result<Option<&'a str>, String> {
+        let value = self.shared.variables.get(name);
+        self.spend(value.map_or(0, str::len)).map(|()| value)
     }
 
     fn set(&mut self, option: &str, value: impl Into<Json>) {
@@ -241,10 +286,23 @@ impl<'a> Service<'a> {
         self.options.entry(option).or_insert_with(|| Options::new().into())[field] = value.into();
     }
 
+    /// Lets this service start after another one of the stack, unless `depends_on` says more. Returns whether that is new.
+    fn start_after(&mut self, other: &str) -> bool {
+        let other = full_name(self.shared.stack, other);
+        let is_new = self.options.get("after").is_none_or(|after| after.get(&other).is_none());
+        if is_new {
+            self.set_in("after", &other, "started");
+        }
+        is_new
+    }
+
     /// Fails if the service `name` does not exist, or if none of its profiles is active.
     fn must_run(&self, name: &str, place: &Place) -> Result<(), String> {
-        if self.shared.active.iter().any(|active| active == name) {
+        if self.shared.active.contains(name) {
             return Ok(());
+        }
+        if self.shared.left_out.contains(name) {
+            return Err(place.error(format!("`{}` needs the service `{name}`, which cannot run: {NO_DOCKER}", self.name)));
         }
         self.defined("services", name, place)?;
         Err(place.error(format!("`{}` needs the service `{name}`, whose profile is not active (COMPOSE_PROFILES)", self.name)))
@@ -255,24 +313,37 @@ impl<'a> Service<'a> {
         let Some(Value::Map(all)) = self.shared.top.get(section).map(|node| &node.value) else {
             return Err(place.error(format!("`{name}` is not defined: the file has no `{section}`")));
         };
-        all.get(name).ok_or_else(|| place.error(format!("`{name}` is not defined in `{section}`")))
+        let node = all.get(name).ok_or_else(|| place.error(format!("`{name}` is not defined in `{section}`")))?;
+        self.spend(all.0.len() + node.weight()).map(|()| node)
+    }
+
+    /// Replaces a `~` at the start of a path.
+    fn at_home(&self, given: &str, place: &Place) -> Result<String, String> {
+        let Some(rest) = given.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) else {
+            return Ok(given.to_owned());
+        };
+        Ok(self.variable("HOME")?.ok_or_else(|| place.error("`~` needs the variable HOME"))?.to_owned() + rest)
     }
 
     /// Converts a path in the Compose file to the path for the declaration. In the result, `./data` is relative to the folder of
     /// cluster.js, and `/srv/data` is a path on the node.
     fn path(&self, given: &str, place: &Place) -> Result<String, String> {
-        let mut path = place.file.folder.join(given);
-        if let Some(rest) = given.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
-            path = PathBuf::from(
-                self.shared.variables.get("HOME").ok_or_else(|| place.error("`~` needs the variable HOME"))?.to_owned() + rest,
-            );
-        }
-        let path = plain_path(&path);
+        let path = plain_path(&place.file.folder.join(self.at_home(given, place)?));
         match path.strip_prefix(self.shared.project) {
             Ok(inside) => Ok(format!("./{}", inside.display())),
             Err(_) if given.starts_with(['/', '~']) => Ok(path.display().to_string()),
             Err(_) => Err(place.error(format!("`{given}` is outside of the project folder, and only files in it are sent to the cluster"))),
         }
+    }
+}
+
+/// Whether a field asks for nothing.
+fn is_empty(node: &Node) -> bool {
+    match &node.value {
+        Value::Null => true,
+        Value::Text(text) => text.text.is_empty() || text.text == "false",
+        Value::List(items) => items.is_empty(),
+        Value::Map(map) => map.0.is_empty(),
     }
 }
 
@@ -283,5 +354,13 @@ pub fn plain_name(name: &str) -> String {
 
 /// The name that a service of a stack has in its project.
 pub fn full_name(stack: &str, service: &str) -> String {
-    format!("{stack}-{}", plain_name(service))
+    fitting(format!("{stack}-{}", plain_name(service)))
+}
+
+/// Shortens the name of a service or volume if it is too long. A digest keeps it unique.
+fn fitting(name: String) -> String {
+    if name.len() <= NAME_BYTES_MAX {
+        return name;
+    }
+    format!("{}-{}", &name[..NAME_BYTES_MAX - 9], hex::encode(&sha256(name.as_bytes())[..4]))
 }

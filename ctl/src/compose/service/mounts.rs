@@ -1,9 +1,10 @@
 //! What a service mounts into its container: volumes, folders, files, and folders in memory.
 
-use super::{Service, full_name, plain_name};
+use super::{Service, fitting, full_name, plain_name};
 use crate::compose::yaml::{Node, Place, Value};
 use disco_model::surroundings::Tmpfs;
 use serde_json::{Map as Options, Value as Json, json};
+use std::{collections::BTreeMap, path::Path};
 
 pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";
 
@@ -30,8 +31,16 @@ enum Named {
 
 pub fn read(service: &mut Service) -> Result<(), String> {
     let (mut volumes, mut tmpfs) = (Vec::new(), Vec::new());
+    let mut mounts = Vec::new();
     for item in service.get("volumes").map_or(Ok(&[][..]), Node::items)? {
-        let mount = if let Value::Map(_) = item.value { long(service, item)? } else { short(service, &item.place, &item.string()?)? };
+        mounts.push((
+            item,
+            if let Value::Map(_) = item.value { long(service, item)? } else { short(service, &item.place, &item.string()?)? },
+        ));
+    }
+    // Of two mounts at one path, the last one counts.
+    let last: BTreeMap<&Path, usize> = mounts.iter().enumerate().map(|(at, (_, mount))| (Path::new(&mount.target), at)).collect();
+    for (_, (item, mount)) in mounts.iter().enumerate().filter(|(at, (_, mount))| last[Path::new(&mount.target)] == *at) {
         if !mount.target.starts_with('/') {
             return Err(item.place.error(format!("`{}` is not an absolute path in the container", mount.target)));
         }
@@ -42,19 +51,23 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         let is_path = mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
         let source = match &*mount.source {
-            path if path.ends_with("/docker.sock") || path.ends_with("/podman.sock") => {
+            path if is_socket(path) => {
                 return Err(item.place.error(format!("`{}` cannot mount {path}: {NO_DOCKER}", service.name)));
             }
             path if is_path => service.path(path, &item.place)?,
-            "" => format!("{}-{}{}", service.shared.stack, service.name, plain_name(&mount.target)),
+            "" => fitting(full_name(service.shared.stack, service.name) + &plain_name(&mount.target)),
             name => match volume(service, name, &item.place)? {
-                Named::Source(source) => source,
+                Named::Source(path) if path.starts_with(['.', '/']) => path,
+                Named::Source(name) => fitting(name),
                 Named::InMemory(options) => {
                     tmpfs.push(in_memory(&mount.target, &options, &item.place)?);
                     continue;
                 }
             },
         };
+        if source.starts_with('.') {
+            service.mounts.push((source.clone(), item.place.to_string()));
+        }
         let options = match (mount.read_only, mount.no_copy) {
             (true, true) => ":ro,nocopy",
             (true, false) => ":ro",
@@ -76,6 +89,10 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     service.get("volumes_from").map_or(Ok(()), |node| volumes_from(service, node))
 }
 
+pub fn is_socket(path: &str) -> bool {
+    path.ends_with("/docker.sock") || path.ends_with("/podman.sock")
+}
+
 fn volumes_from(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut sources = Vec::new();
     for (place, text) in node.texts()? {
@@ -85,6 +102,7 @@ fn volumes_from(service: &mut Service, node: &Node) -> Result<(), String> {
             _ => return Err(place.error(format!("`{}` is not a service of this file, like `app` or `app:ro`", text.text))),
         };
         service.must_run(name, place)?;
+        service.start_after(name);
         sources.push(format!("{}{mode}", full_name(service.shared.stack, name)));
     }
     service.set("volumes_from", sources);
@@ -176,7 +194,10 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Named, String>
         match field {
             _ if value.is_null() => {}
             "name" => named = Some(plain_name(&value.string()?)),
-            "external" => is_external = value.boolean()?,
+            "external" => {
+                let (external, name) = value.external()?;
+                (is_external, named) = (external, name.map(|name| plain_name(&name)).or(named));
+            }
             "driver" if value.string()? != "local" => {
                 return Err(value
                     .place

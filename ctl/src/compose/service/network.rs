@@ -1,6 +1,7 @@
 //! A service's networks, its host names, and the services that it waits for.
 
 use super::{Network, Service};
+use crate::compose::fields::Pair;
 use crate::compose::yaml::{Entry, Map, Node, Place, Value};
 use serde_json::{Map as Options, json};
 
@@ -23,23 +24,47 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         service.member.networks = networks(service, &names)?;
     }
-    if let Some(node) = service.get("links") {
-        for (place, text) in node.texts()? {
-            let (target, alias) = text.text.split_once(':').unwrap_or((&text.text, &text.text));
-            service.must_run(target, place)?;
-            service.member.calls.push((alias.to_owned(), target.to_owned()));
+    let mut with = after(service)?;
+    for (place, text) in service.get("links").map_or(Ok(Vec::new()), Node::texts)? {
+        let (target, alias) = text.text.split_once(':').unwrap_or((&text.text, &text.text));
+        service.must_run(target, place)?;
+        service.member.calls.push((alias.to_owned(), target.to_owned()));
+        // For Compose, a link is also `depends_on` with `restart: true`.
+        if target != service.name && service.start_after(target) {
+            with.push(super::full_name(service.shared.stack, target));
         }
     }
-    if let Some(node) = service.get("extra_hosts") {
-        let mut hosts = Options::new();
-        for pair in node.pairs(&['=', ':'])? {
-            let address = pair.value.ok_or_else(|| pair.place.error("this must be like \"name:10.0.0.9\""))?.text;
-            let address = if address == "host-gateway" { "node" } else { address.trim().trim_matches(['[', ']']) };
-            hosts.insert(pair.name, json!(address));
-        }
-        service.set("hosts", hosts);
+    if !with.is_empty() {
+        service.set_in("restart", "with", with);
     }
-    after(service)
+    service.get("extra_hosts").map_or(Ok(()), |node| hosts(service, node))
+}
+
+fn hosts(service: &mut Service, node: &Node) -> Result<(), String> {
+    let mut pairs = Vec::new();
+    if let Value::Map(names) = &node.value {
+        for Entry { name, value, .. } in &names.0 {
+            service.spend(name.len() * value.items().map_or(1, <[Node]>::len))?;
+            pairs.extend(value.texts()?.into_iter().map(|(place, text)| Pair {
+                name: name.clone(),
+                place: place.clone(),
+                value: Some(text.clone()),
+            }));
+        }
+    } else {
+        pairs = node.pairs(&['=', ':'])?;
+    }
+    let mut hosts = Options::new();
+    for Pair { name, place, value } in pairs {
+        let address = value.ok_or_else(|| place.error("this must be like \"name:10.0.0.9\""))?.text;
+        let address = if address == "host-gateway" { "node" } else { address.trim().trim_matches(['[', ']']) };
+        // Programs take the first address of a name.
+        if *hosts.entry(&name).or_insert(json!(address)) != address {
+            service.shared.notes.warn(&place, format!("{address} has no effect: `{name}` has an address already"));
+        }
+    }
+    service.set("hosts", hosts);
+    Ok(())
 }
 
 /// Whether the service uses the network of its node.
@@ -60,7 +85,7 @@ fn mode(service: &mut Service) -> Result<bool, String> {
 }
 
 fn networks(service: &Service, names: &[String]) -> Result<Vec<Network>, String> {
-    let Some(node) = service.get("networks") else {
+    let Some(node) = service.get("networks").filter(|node| !super::is_empty(node)) else {
         return Ok(vec![network(service, DEFAULT, service.place, names.to_vec())?]);
     };
     let Value::Map(Map(entries)) = &node.value else {
@@ -90,6 +115,7 @@ fn networks(service: &Service, names: &[String]) -> Result<Vec<Network>, String>
 }
 
 fn network(service: &Service, name: &str, place: &Place, names: Vec<String>) -> Result<Network, String> {
+    service.spend(names.iter().map(String::len).sum())?;
     let own = Network { name: format!("{}_{name}", service.shared.stack), is_shared: false, names };
     let node = match service.defined("networks", name, place) {
         Ok(node) => node,
@@ -101,7 +127,10 @@ fn network(service: &Service, name: &str, place: &Place, names: Vec<String>) -> 
     for Entry { name: option, place, value } in &options.0 {
         match option.as_str() {
             _ if value.is_null() => {}
-            "external" => is_external = value.boolean()?,
+            "external" => {
+                let (external, name) = value.external()?;
+                (is_external, named) = (external, name.or(named));
+            }
             "name" => named = Some(value.string()?),
             "driver" if ["macvlan", "ipvlan"].contains(&value.string()?.as_str()) => {
                 let why = format!("the network `{name}` is not supported: containers have no address in the network of their node");
@@ -130,18 +159,21 @@ fn network(service: &Service, name: &str, place: &Place, names: Vec<String>) -> 
     })
 }
 
-fn after(service: &mut Service) -> Result<(), String> {
-    let Some(node) = service.get("depends_on") else { return Ok(()) };
+/// Reads `depends_on`, and returns the services with which this one restarts.
+fn after(service: &mut Service) -> Result<Vec<String>, String> {
+    let Some(node) = service.get("depends_on") else { return Ok(Vec::new()) };
+    let is_kept = |name: &str| !service.shared.left_out.contains(name);
     let (mut after, mut with) = (Options::new(), Vec::new());
     let mut add = |name: &str, condition: &str| after.insert(super::full_name(service.shared.stack, name), json!(condition));
     if let Value::Map(entries) = &node.value {
-        for Entry { name, place, value } in &entries.0 {
+        for Entry { name, place, value } in entries.0.iter().filter(|entry| is_kept(&entry.name)) {
             let (mut condition, mut required, mut restarts) = ("started", true, false);
             for (field, value) in if value.is_null() { Vec::new() } else { value.fields(&["condition", "required", "restart"])? } {
                 match field {
                     "condition" => condition = self::condition(value)?,
                     "required" => required = value.boolean()?,
-                    _ => restarts = value.boolean()?,
+                    "restart" => restarts = value.boolean()?,
+                    _ => {}
                 }
             }
             match service.must_run(name, place) {
@@ -154,7 +186,7 @@ fn after(service: &mut Service) -> Result<(), String> {
             }
         }
     } else {
-        for (place, name) in node.texts()? {
+        for (place, name) in node.texts()?.into_iter().filter(|(_, name)| is_kept(&name.text)) {
             service.must_run(&name.text, place)?;
             add(&name.text, "started");
         }
@@ -162,10 +194,7 @@ fn after(service: &mut Service) -> Result<(), String> {
     if !after.is_empty() {
         service.set("after", after);
     }
-    if !with.is_empty() {
-        service.set_in("restart", "with", with);
-    }
-    Ok(())
+    Ok(with)
 }
 
 fn condition(node: &Node) -> Result<&'static str, String> {

@@ -2,9 +2,17 @@
 
 use super::Service;
 use crate::compose::yaml::{Node, Place, Value};
+use disco_model::limits::PORTS_PER_SERVICE_MAX;
 use serde_json::{Value as Json, json};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+
+/// What a port takes in a declaration.
+const PORT_BYTES: usize = 1024;
+
+/// With these for a port, the node chooses one.
+const ANY: [&str; 2] = ["", "0"];
 
 /// One entry of `ports`.
 struct Published<'a> {
@@ -19,12 +27,10 @@ struct Published<'a> {
 
 pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("ports") else { return Ok(()) };
-    let mut ports: Vec<Json> = Vec::new();
+    // The port in the container, the one on the node, and whether it is UDP.
+    let (mut ports, mut seen) = (Vec::new(), BTreeSet::new());
     for item in node.items()? {
-        let entry = match &item.value {
-            Value::Map(_) => long(item)?,
-            _ => short(&item.place, &item.string()?)?,
-        };
+        let entry = published(item)?;
         if service.options.contains_key("network") && entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside) {
             let why = format!("`ports` of `{}` has no effect: in the node's network, its own ports are the node's", service.name);
             service.shared.notes.warn(entry.place, why);
@@ -50,26 +56,44 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             _ => {}
         }
         let (inside, outside) = (entry.inside.clone(), entry.outside.clone());
-        if outside.as_ref().is_some_and(|outside| outside.len() != inside.len()) {
+        // For one port, Docker takes a free one of the range. We take the first.
+        if inside.len() > 1 && outside.as_ref().is_some_and(|outside| outside.len() != inside.len()) {
             return Err(entry.place.error("both ranges of ports must have the same length"));
         }
-        for (at, port) in inside.enumerate() {
-            let public = outside.as_ref().map(|range| range.start() + at as u16);
-            let port = match (public, entry.is_udp) {
-                (None, false) => json!(port),
-                (None, true) => json!({ "port": port, "protocol": "udp" }),
-                (Some(public), false) => json!({ "port": port, "public": public }),
-                (Some(public), true) => json!({ "port": port, "public": public, "protocol": "udp" }),
-            };
-            if !ports.contains(&port) {
-                ports.push(port);
-            }
+        if inside.len() > PORTS_PER_SERVICE_MAX {
+            return Err(entry
+                .place
+                .error(format!("`{}` has more than {PORTS_PER_SERVICE_MAX} ports: use `network_mode: host`", service.name)));
         }
+        service.spend(inside.len() * PORT_BYTES)?;
+        let all = inside.enumerate().map(|(at, port)| (port, outside.as_ref().map(|range| range.start() + at as u16), entry.is_udp));
+        ports.extend(all.filter(|port| seen.insert(*port)));
     }
+    // A port that is not published says only that the service has it, so it counts once.
+    let mut named: BTreeSet<u16> = ports.iter().filter(|(_, public, _)| public.is_some()).map(|(port, ..)| *port).collect();
+    ports.retain(|(port, public, _)| public.is_some() || named.insert(*port));
+    let option = |(port, public, is_udp): (u16, Option<u16>, bool)| match (public, is_udp) {
+        (None, false) => json!(port),
+        (None, true) => json!({ "port": port, "protocol": "udp" }),
+        (Some(public), false) => json!({ "port": port, "public": public }),
+        (Some(public), true) => json!({ "port": port, "public": public, "protocol": "udp" }),
+    };
     if !ports.is_empty() {
-        service.set("ports", ports);
+        service.set("ports", ports.into_iter().map(option).collect::<Json>());
     }
     Ok(())
+}
+
+/// The TCP port in the container, if `expose` and `ports` name exactly one.
+pub fn only(service: &Service) -> Option<u16> {
+    let items = ["expose", "ports"].into_iter().filter_map(|field| service.get(field)?.items().ok()).flatten();
+    let all = items.filter_map(|item| published(item).ok()).filter(|entry| !entry.is_udp);
+    let ends: BTreeSet<u16> = all.flat_map(|entry| [*entry.inside.start(), *entry.inside.end()]).collect();
+    ends.first().copied().filter(|_| ends.len() == 1)
+}
+
+fn published(item: &Node) -> Result<Published<'_>, String> {
+    if let Value::Map(_) = item.value { long(item) } else { short(&item.place, &item.string()?) }
 }
 
 /// `[[ADDRESS:][PORT]:]PORT[/PROTOCOL]`, where each port can be a range.
@@ -79,7 +103,7 @@ fn short<'a>(place: &'a Place, text: &str) -> Result<Published<'a>, String> {
     let (before, inside) = ports.rsplit_once(':').map_or((None, ports), |(before, inside)| (Some(before), inside));
     let (address, outside) =
         match before.map(|before| before.rsplit_once(':').map_or((None, before), |(address, port)| (Some(address), port))) {
-            Some((address, port)) => (address.map(str::to_owned), Some(port).filter(|port| !port.is_empty())),
+            Some((address, port)) => (address.map(str::to_owned), Some(port).filter(|port| !ANY.contains(port))),
             None => (None, None),
         };
     Ok(Published {
@@ -98,7 +122,7 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
         match field {
             _ if value.is_null() => {}
             "target" => port.inside = ports()?,
-            "published" if !value.string()?.is_empty() => port.outside = Some(ports()?),
+            "published" if !ANY.contains(&value.string()?.as_str()) => port.outside = Some(ports()?),
             "host_ip" => port.address = Some(value.string()?).filter(|address| !address.is_empty()),
             "protocol" => port.is_udp = is_udp(&value.place, &value.string()?)?,
             // `mode` is for Docker Swarm; `name` and `app_protocol` are only descriptions.
@@ -110,7 +134,7 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
 
 fn is_udp(place: &Place, protocol: &str) -> Result<bool, String> {
     match protocol.to_ascii_lowercase().as_str() {
-        "tcp" => Ok(false),
+        "tcp" | "" => Ok(false),
         "udp" => Ok(true),
         other => Err(place.error(format!("the protocol `{other}` is not supported: only tcp and udp are"))),
     }

@@ -1,29 +1,33 @@
 //! The program of a service: its command, environment, user and folder, and how it is stopped.
 
 use super::{Service, Shared};
-use crate::compose::env_file;
 use crate::compose::load::plain_path;
-use crate::compose::yaml::{Node, Place, Text, Value};
+use crate::compose::yaml::{Entry, Form, Node, Text, Value};
+use crate::compose::{budget::VALUE_BYTES, env_file::EnvFiles, fields::Pair, scalar};
 use serde_json::{Map as Options, Value as Json, json};
-use std::io::ErrorKind;
+use std::{collections::BTreeMap, io::ErrorKind};
 
 pub fn read(service: &mut Service) -> Result<(), String> {
     read_command(service)?;
     let mut environment = Options::new();
+    let pairs = service.get("environment").map_or(Ok(Vec::new()), |node| node.pairs(&['=']))?;
     if let Some(files) = service.get("env_file") {
-        read_files(service, files, &mut environment)?;
+        read_files(service, files, &pairs, &mut environment)?;
     }
-    if let Some(node) = service.get("environment") {
-        for pair in node.pairs(&['='])? {
-            match (pair.value, service.shared.variables.get(&pair.name)) {
-                (Some(text), _) => environment.insert(pair.name.clone(), service.shared.secrets.value(&text, service.name, &pair.name)),
-                (None, Some(value)) => environment.insert(pair.name.clone(), service.shared.secrets.keep(&pair.name, service.name, value)),
-                // An entry without a value takes its value from the variables that `disco` knows. Here `disco` knows no variable of that
-                // name, so the container does not get one.
-                (None, None) => environment.remove(&pair.name),
-            };
-        }
+    for pair in pairs {
+        let (secrets, name) = (service.shared.secrets, &pair.name);
+        let value = match pair.value {
+            Some(text) => Some(secrets.value(&text, service.name, name)),
+            // An entry without a value takes its value from the variables that `disco` knows. If there is no variable of that name, the
+            // container does not get one.
+            None => service.variable(name)?.map(|value| secrets.keep(name, service.name, value)),
+        };
+        match value {
+            Some(value) => environment.insert(pair.name, value),
+            None => environment.remove(name),
+        };
     }
+    warn_of_numbers(service);
     if !environment.is_empty() {
         service.set("env", environment);
     }
@@ -45,8 +49,30 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
+/// Few people expect that `PIN: 0123` gives `83`.
+fn warn_of_numbers(service: &Service) {
+    let Some(Value::Map(variables)) = service.get("environment").map(|node| &node.value) else { return };
+    for Entry { name, place, value } in &variables.0 {
+        let Some(text) = value.text().ok().filter(|text| text.form == Form::Plain) else { continue };
+        if let Some(number) = scalar::typed(&text.text).filter(Json::is_number).map(|number| scalar::printed(&number))
+            && number != text.text
+        {
+            service.shared.notes.warn(place, format!("{name} is `{number}`, as with Compose: for `{}`, put it in quotes", text.text));
+        }
+    }
+}
+
 fn read_command(service: &mut Service) -> Result<(), String> {
-    let words = |name: &str| service.get(name).map(|node| Ok::<_, String>((&node.place, node.words()?))).transpose();
+    let words = |name: &str| {
+        let Some(node) = service.get(name) else { return Ok(None) };
+        // Splitting makes a value of every other byte.
+        service.spend(node.text().map_or(0, |line| line.text.len() * VALUE_BYTES / 8))?;
+        let (words, operator) = node.words()?;
+        if let Some(operator) = operator {
+            service.shared.notes.warn(&node.place, format!("`{name}` ends before the `{operator}`, as with Compose: no shell reads it"));
+        }
+        Ok::<_, String>(Some((&node.place, words)))
+    };
     let (mut entrypoint, mut command) = (words("entrypoint")?, words("command")?);
     if let (None, Some((place, words))) = (&entrypoint, &command)
         && words.is_empty()
@@ -106,7 +132,12 @@ fn signal(node: &Node) -> Result<String, String> {
     })
 }
 
-fn read_files(service: &Service, node: &Node, environment: &mut Options<String, Json>) -> Result<(), String> {
+/// `own`: the service's `environment`, whose values the files can use.
+fn read_files(service: &Service, node: &Node, own: &[Pair], environment: &mut Options<String, Json>) -> Result<(), String> {
+    let Shared { variables, files, secrets, .. } = service.shared;
+    let own: BTreeMap<&str, &str> = own.iter().filter_map(|pair| Some((pair.name.as_str(), pair.value.as_ref()?.text.as_str()))).collect();
+    let known = |name: &str| variables.get(name).or_else(|| own.get(name).copied()).map(str::to_owned);
+    let mut env_files = EnvFiles::new(&known, files.budget);
     let items = match &node.value {
         Value::List(items) => items.as_slice(),
         _ => std::slice::from_ref(node),
@@ -126,33 +157,14 @@ fn read_files(service: &Service, node: &Node, environment: &mut Options<String, 
             }
         }
         let path = path.ok_or_else(|| item.place.error("an `env_file` needs a `path`"))?;
-        read_file(service, &item.place, &path, (required, raw), environment)?;
-    }
-    Ok(())
-}
-
-fn read_file(
-    service: &Service,
-    place: &Place,
-    path: &str,
-    (required, raw): (bool, bool),
-    environment: &mut Options<String, Json>,
-) -> Result<(), String> {
-    let text = match (service.shared.read)(&plain_path(&place.file.folder.join(path))) {
-        Err(e) if e.kind() == ErrorKind::NotFound && !required => return Ok(()),
-        text => text.map_err(|e| place.error(format!("cannot read {path}: {e}")))?,
-    };
-    let known = |name: &str| service.shared.variables.get(name).map(str::to_owned);
-    let lines = if raw {
-        env_file::parse_raw(&text, &known)
-    } else {
-        env_file::parse(&text, &known).map_err(|why| place.error(format!("{path}:{why}")))?
-    };
-    for line in lines {
-        match line.value {
-            Some(value) => environment.insert(line.name.clone(), service.shared.secrets.keep(&line.name, service.name, &value)),
-            None => environment.remove(&line.name),
+        let text = match files.text(&plain_path(&item.place.file.folder.join(service.at_home(&path, &item.place)?))) {
+            Err(e) if e.kind() == ErrorKind::NotFound && !required => continue,
+            text => text.map_err(|e| item.place.error(format!("cannot read {path}: {e}")))?,
         };
+        for (name, value) in env_files.read(&text, raw).map_err(|why| item.place.error(format!("{path}:{why}")))? {
+            let secret = secrets.keep(&name, service.name, &value);
+            environment.insert(name, secret);
+        }
     }
     Ok(())
 }

@@ -30,13 +30,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             service.set_in("limits", name, limit(name, value)?);
         }
     }
-    security(service)?;
-    if let Some(node) = service.get("x-disco") {
-        for (option, value) in node.fields(&["image_volumes"])? {
-            service.set(option, value.boolean()?);
-        }
-    }
-    Ok(())
+    security(service)
 }
 
 /// One number, or `soft` and `hard`. -1: no limit.

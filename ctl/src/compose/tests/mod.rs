@@ -7,18 +7,22 @@
 //! - `$$` a secret and its value
 //! - `??` a warning, `!?` a missing protection, and `!!` the error. They begin with a line number in the case, or with `FILE:LINE` for another file.
 //!
-//! A line `-- NAME` begins another file of the case. The file `environment` lists the environment variables of `disco`.
+//! A line `-- NAME` begins another file of the case. The file `environment` lists the environment variables of `disco`, and
+//! the file `attributes` those of the import in cluster.js.
 
+mod hostile;
 mod stacks;
 
 use super::script::one_line;
-use super::{Stack, read};
+use super::{Stack, read, reading::Reading};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-const TABLES: [(&str, &str); 7] = [
+const TABLES: [(&str, &str); 9] = [
+    ("forms.txt", include_str!("forms.txt")),
+    ("public.txt", include_str!("public.txt")),
     ("variables.txt", include_str!("variables.txt")),
     ("files.txt", include_str!("files.txt")),
     ("process.txt", include_str!("process.txt")),
@@ -55,28 +59,39 @@ impl<'a> Case<'a> {
         self.files[0].1.iter().any(|line| ["services:", "include:"].iter().any(|name| line.starts_with(name)))
     }
 
+    fn compose_file(&self) -> String {
+        if self.is_whole_file() {
+            return self.files[0].1.join("\n");
+        }
+        let fields: String = self.files[0].1.iter().map(|line| format!("    {line}\n")).collect();
+        let image = if ["image:", "build:"].iter().any(|field| fields.contains(field)) { "" } else { "    image: app\n" };
+        format!("services:\n  app:\n{fields}{image}volumes: {{ data: }}")
+    }
+
     fn read(&self) -> Result<Stack, String> {
         let mut files: BTreeMap<&str, String> = self.files.iter().map(|(name, lines)| (*name, lines.join("\n"))).collect();
-        if !self.is_whole_file() {
-            let fields: String = self.files[0].1.iter().map(|line| format!("    {line}\n")).collect();
-            let image = if ["image:", "build:"].iter().any(|field| fields.contains(field)) { "" } else { "    image: app\n" };
-            files.insert(FILE, format!("services:\n  app:\n{fields}{image}volumes: {{ data: }}"));
-        }
+        files.insert(FILE, self.compose_file());
         let environment = files.remove("environment").unwrap_or_default();
         let environment =
             environment.lines().filter_map(|line| line.split_once('=')).map(|(name, value)| (name.to_owned(), value.to_owned()));
         let text_of = |path: &Path| {
             let name = path.strip_prefix("/project").unwrap_or(path).to_string_lossy().into_owned();
-            files.get(name.as_str()).cloned().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "there is no such file"))
+            files
+                .get(name.as_str())
+                .map(|text| text.clone().into_bytes())
+                .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "there is no such file"))
         };
-        read(Path::new("/project"), FILE, environment.collect(), &text_of)
+        let attributes = files.get("attributes").into_iter().flat_map(|text| text.lines()).filter_map(|line| line.split_once('='));
+        let reading = Reading::of_attributes(&attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).collect::<Vec<_>>())?;
+        read(Path::new("/project"), FILE, &reading, environment.collect(), &text_of)
     }
 
     /// Replaces the prefix `s.yaml:LINE` of a message with the line number inside the case.
     fn message(&self, text: &str) -> String {
-        let Some((line, why)) = text.strip_prefix("s.yaml:").and_then(|rest| rest.split_once(':')) else { return text.to_owned() };
+        let place = text.strip_prefix("s.yaml:").and_then(|rest| rest.split_once(':'));
+        let Some((Ok(line), why)) = place.map(|(line, why)| (line.parse::<usize>(), why)) else { return text.to_owned() };
         let before = if self.is_whole_file() { 0 } else { 2 };
-        format!("{}:{why}", line.parse::<usize>().expect("a line number follows the file") - before)
+        format!("{}:{why}", line - before)
     }
 
     fn results(&self) -> Vec<String> {

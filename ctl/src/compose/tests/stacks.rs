@@ -1,6 +1,6 @@
 //! Tests the Compose files in `ctl/tests/stacks/`. A comment at the top of each file describes the expected result.
 
-use crate::compose::{Stack, read, script::one_line};
+use crate::compose::{Stack, read, reading::Reading, script::one_line};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stacks");
 
 fn stack(name: &str, environment: &[(&str, &str)]) -> Result<Stack, String> {
     let environment = environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    read(Path::new(FOLDER), name, environment, &|path| fs::read_to_string(path))
+    read(Path::new(FOLDER), name, &Reading::default(), environment, &|path| fs::read(path))
 }
 
 /// A service, the name of an option, and its value as JavaScript.

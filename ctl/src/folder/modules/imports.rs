@@ -6,7 +6,7 @@
 use super::syntax::{Unparsed, line_of, parse};
 use boa_ast::{
     Expression, Spanned,
-    declaration::{ExportDeclaration, ImportDeclaration, ImportKind, ReExportKind},
+    declaration::{ExportDeclaration, ImportAttribute, ImportDeclaration, ImportKind, ReExportKind},
     expression::ImportCall,
     visitor::{VisitWith, Visitor},
 };
@@ -21,6 +21,8 @@ pub struct Import {
     pub specifier: String,
     /// What is imported: `TAG` for `{ TAG as tag }`. `None`: the import does not list its names, like `import * as all`.
     pub names: Option<Vec<String>>,
+    /// The keys and values of `with { … }`.
+    pub attributes: Vec<(String, String)>,
 }
 
 /// All imports of these forms, in order: `import … from "x"`, `import "x"`, `import("x")` and `export … from "x"`.
@@ -48,13 +50,14 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    fn add(&mut self, specifier: Sym, names: Option<Vec<Sym>>, line: Option<usize>) {
+    fn add(&mut self, specifier: Sym, names: Option<Vec<Sym>>, attributes: &[ImportAttribute], line: Option<usize>) {
         let text = |symbol| self.interner.resolve_expect(symbol).to_string();
         let specifier = text(specifier);
         let quoted = [format!("\"{specifier}\""), format!("'{specifier}'")];
         let line = line.or_else(|| line_of(self.source, |line| quoted.iter().any(|quoted| line.contains(quoted)))).unwrap_or(1);
         let names = names.map(|names| names.into_iter().map(text).collect());
-        self.found.push(Import { line, specifier, names });
+        let attributes = attributes.iter().map(|attribute| (text(attribute.key()), text(attribute.value()))).collect();
+        self.found.push(Import { line, specifier, names, attributes });
     }
 }
 
@@ -67,17 +70,17 @@ impl<'ast> Visitor<'ast> for Search<'_> {
             (None, ImportKind::DefaultOrUnnamed) => Some(Vec::new()),
             _ => None,
         };
-        self.add(import.specifier().sym(), names, None);
+        self.add(import.specifier().sym(), names, import.attributes(), None);
         ControlFlow::Continue(())
     }
 
     fn visit_export_declaration(&mut self, export: &'ast ExportDeclaration) -> ControlFlow<Infallible> {
-        if let ExportDeclaration::ReExport { kind, specifier, .. } = export {
+        if let ExportDeclaration::ReExport { kind, specifier, attributes } = export {
             let names = match kind {
                 ReExportKind::Named { names } => Some(names.iter().map(|name| name.private_name()).collect()),
                 ReExportKind::Namespaced { .. } => None,
             };
-            self.add(specifier.sym(), names, None);
+            self.add(specifier.sym(), names, attributes, None);
         }
         export.visit_with(self)
     }
@@ -86,7 +89,7 @@ impl<'ast> Visitor<'ast> for Search<'_> {
         if let Expression::Literal(literal) = call.specifier().flatten()
             && let Some(specifier) = literal.as_string()
         {
-            self.add(specifier, None, Some(literal.span().start().line_number() as usize));
+            self.add(specifier, None, &[], Some(literal.span().start().line_number() as usize));
         }
         call.visit_with(self)
     }

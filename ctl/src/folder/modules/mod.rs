@@ -9,8 +9,8 @@ mod project;
 mod syntax;
 
 use crate::{
-    compose::{self, Stack, is_compose},
-    folder::{context::Context, files::read_whole, guard::outside},
+    compose::{self, Stack, is_compose, reading::Reading},
+    folder::{context::Context, guard},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::{
@@ -25,7 +25,6 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     env,
     ffi::OsString,
-    io,
     path::{Path, PathBuf},
 };
 
@@ -51,6 +50,8 @@ pub struct Modules {
     pub shell_variables: BTreeSet<String>,
     /// See `Stack::build_values`.
     pub build_values: BTreeMap<String, String>,
+    /// See `Stack::mounts`.
+    pub mounts: BTreeMap<String, String>,
     /// See `Stack::outside_files`.
     pub outside_files: BTreeSet<PathBuf>,
     /// Warnings about the parts of the Compose files that have no effect.
@@ -73,9 +74,9 @@ impl Modules {
             return Err(Failure::negative(format!("there is no {ENTRY} in {}", context.folder.display()))
                 .hint("`disco init` writes the files of a new project; use `--dir` for another folder"));
         }
-        let text = read_file(&context.folder, ENTRY).map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
+        let text = module(context, ENTRY).map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
-        let (mut found, mut volumes) = (Modules::default(), BTreeMap::new());
+        let (mut found, mut volumes, mut readings) = (Modules::default(), BTreeMap::new(), BTreeMap::new());
         let mut open = VecDeque::from([ENTRY.to_owned()]);
         while let Some(importer) = open.pop_front() {
             check(&modules)?;
@@ -95,19 +96,24 @@ impl Modules {
                     found.shell_variables.extend(import.names.into_iter().flatten());
                     continue;
                 }
-                if modules.contains_key(&name) {
-                    continue;
-                }
-                if Path::new(&name).components().any(|part| part.as_os_str().to_string_lossy().starts_with('.')) {
-                    return Err(refuse(format!("{name} is hidden, and hidden files are not sent")));
-                }
-                let text = read_file(&context.folder, &name).map_err(|why| refuse(why.into()))?;
                 if is_compose(&name) {
-                    let stack = stack(context, &name)?;
+                    let reading = Reading::of_attributes(&import.attributes).map_err(refuse)?;
+                    match readings.insert(name.clone(), reading.clone()) {
+                        Some(earlier) if earlier == reading => continue,
+                        Some(_) => return Err(refuse(format!("another import of {name} has other attributes, and a file is one stack"))),
+                        None => {}
+                    }
+                    if !context.folder.join(&name).exists() {
+                        return Err(refuse(format!("cannot read {name}: there is no such file")));
+                    }
+                    let stack = stack(context, &name, &reading)?;
                     claim(&mut volumes, &stack)?;
                     modules.insert(name, found.add_stack(stack));
-                } else {
-                    modules.insert(name.clone(), text);
+                } else if !modules.contains_key(&name) {
+                    if Path::new(&name).components().any(|part| part.as_os_str().to_string_lossy().starts_with('.')) {
+                        return Err(refuse(format!("{name} is hidden, and hidden files are not sent")));
+                    }
+                    modules.insert(name.clone(), module(context, &name).map_err(refuse)?);
                     open.push_back(name);
                 }
                 check(&modules)?;
@@ -124,6 +130,7 @@ impl Modules {
         self.secret_owners.extend(stack.secrets.keys().map(|secret| (secret.clone(), stack.name.clone())));
         self.secrets.extend(stack.secrets);
         self.build_values.extend(stack.build_values);
+        self.mounts.extend(stack.mounts);
         self.shell_variables.extend(stack.shell_variables);
         self.outside_files.extend(stack.outside_files);
         self.warnings.extend(stack.warnings);
@@ -198,6 +205,13 @@ impl Modules {
     }
 }
 
+/// Reads a JavaScript module.
+fn module(context: &Context, name: &str) -> Result<String, String> {
+    let text = read_file(&context.folder, name)?;
+    guard::outside(&context.folder, &context.folder.join(name)).map_err(|error| format!("cannot read {name}: {error}"))?;
+    Ok(text)
+}
+
 /// Records the volumes that this stack owns. `volumes` maps each volume name seen so far to the Compose file that owns the volume.
 ///
 /// # Errors
@@ -219,21 +233,27 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 ///
 /// # Errors
 /// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
-pub fn stack(context: &Context, name: &str) -> Result<Stack, Failure> {
+pub fn stack(context: &Context, name: &str, reading: &Reading) -> Result<Stack, Failure> {
     let others = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
-        others.borrow_mut().extend(outside(&context.folder, path)?);
-        let bytes = read_whole(path, COMPOSE_BYTES_MAX)?;
-        String::from_utf8(bytes).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text"))
+        let (bytes, outside) = guard::read(&context.folder, path, COMPOSE_BYTES_MAX)?;
+        others.borrow_mut().extend(outside);
+        Ok(bytes)
     };
     let variable = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
     let environment = env::vars_os().filter_map(variable).collect();
-    let stack = compose::read(&context.folder, name, environment, &read);
+    let stack = compose::read(&context.folder, name, reading, environment, &read);
     let mut stack = stack.map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))?;
     stack.outside_files = others.into_inner();
     let named = |path: &PathBuf| format!("{name} reads {}, which is outside of the project folder", path.display());
     stack.warnings.extend(stack.outside_files.iter().map(named));
     Ok(stack)
+}
+
+/// Whether the text of cluster.js imports this file of the project folder.
+pub fn is_imported(text: &str, name: &str) -> bool {
+    let is_it = |import: &imports::Import| resolve(&import.specifier, Some(Path::new(ENTRY))).is_ok_and(|found| found == name);
+    imports::imports(text).is_ok_and(|all| all.iter().any(is_it))
 }
 
 /// Returns the project that a command applies to. This is the value of `--project` if given, and otherwise the project of this folder's
@@ -341,6 +361,38 @@ mod tests {
         assert_eq!([secret("shop-api-URL"), secret("shop.api-URL")], [("other", "shop-api"), ("db:own", "shop")]);
         assert!(modules.texts["shop.yaml"].contains("URL: secret(\"shop.api-URL\")"), "{}", modules.texts["shop.yaml"]);
         assert_eq!(Vec::from_iter(modules.shell_variables), ["CARGO_MANIFEST_DIR", "PATH"]);
+    }
+
+    #[test]
+    fn no_field_reads_the_keys_and_each_names_a_file_outside() {
+        let (dir, _) = folder(&[("app/keys/admin.key", "A=1"), ("shared", "{}"), ("shared.env", "A=1"), ("app/.env/python", "")]);
+        let app = dir.path().join("app");
+        let context = Context::new(&Global { dir: Some(app.clone()), ..Global::default() }).unwrap();
+        for (link, target) in [(".disco", "keys"), ("key.js", "keys/admin.key")] {
+            std::os::unix::fs::symlink(target, app.join(link)).unwrap();
+        }
+        let table = [
+            ("env_file: PATH", "", "", "shared.env"),
+            ("secrets: [s]", "secrets: { s: { file: PATH } }", "", "shared"),
+            ("configs: [c]", "configs: { c: { file: PATH } }", "", "shared"),
+            ("", "include: [PATH]", "", "shared"),
+            ("", "", "with { merge: 'PATH' }", "shared"),
+            ("", "", "with { env_file: 'PATH' }", "shared.env"),
+        ];
+        for (field, top, attributes, outside) in table {
+            let collect = |path: &str| {
+                fs::write(app.join("s.yaml"), format!("services: {{ a: {{ image: a, {field} }} }}\n{top}").replace("PATH", path)).unwrap();
+                fs::write(app.join(ENTRY), format!("import s from './s.yaml' {attributes};").replace("PATH", path)).unwrap();
+                Modules::collect(&context).map_err(|failure| failure.in_one_line())
+            };
+            let named = collect(&format!("../{outside}")).unwrap().outside_files;
+            assert_eq!(Vec::from_iter(named), [dir.path().canonicalize().unwrap().join(outside)]);
+            for (path, why) in [(".disco/admin.key", "holds the keys"), ("keys/admin.key", "holds the keys"), ("/dev/zero", "not a file")] {
+                assert!(collect(path).is_err_and(|error| error.contains(why)), "{field}{top}{attributes}: {path}");
+            }
+        }
+        fs::write(app.join(ENTRY), "import './key.js'").unwrap();
+        assert!(Modules::collect(&context).is_err_and(|failure| failure.in_one_line().contains("holds the keys")));
     }
 
     #[test]

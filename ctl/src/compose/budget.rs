@@ -1,0 +1,32 @@
+//! Bounds the memory and the time that one stack can take.
+//!
+//! A few lines can stand for gigabytes: aliases, variables and `include` all multiply. A limit for each would still multiply with the
+//! others, so they all draw on one budget, before they do the work.
+
+use std::cell::Cell;
+
+const BYTES_MAX: usize = 32 << 20;
+/// The most entries of a list or a map, and the most variables of a file.
+pub const ENTRIES_MAX: usize = 4_096;
+/// What a value costs besides its text.
+pub const VALUE_BYTES: usize = 128;
+
+#[derive(Debug, Default)]
+pub struct Budget {
+    spent: Cell<usize>,
+}
+
+impl Budget {
+    /// # Errors
+    /// The budget is used up. The caller adds the place.
+    pub fn spend(&self, bytes: usize) -> Result<(), String> {
+        self.spent.set(self.spent.get().saturating_add(bytes));
+        if self.spent.get() <= BYTES_MAX {
+            return Ok(());
+        }
+        let mib = BYTES_MAX >> 20;
+        Err(format!(
+            "the stack grows to more than {mib} MiB with its aliases, variables, files, ports and links; make several stacks of it"
+        ))
+    }
+}

@@ -1,0 +1,70 @@
+//! How a stack is read: what `docker compose` gets as flags. `disco init` and `disco add` write it into cluster.js as attributes of the
+//! import, like `import blog from "./compose.yaml" with { name: "blog" }`, so that each later command reads the same.
+
+use serde_json::Value as Json;
+
+/// Separates the paths in an attribute, as in `COMPOSE_FILE`.
+pub const SEPARATOR: char = ':';
+
+/// All paths are relative to the project folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reading {
+    pub name: Naming,
+    /// The files to merge into the imported one. `None`: those of `COMPOSE_FILE`, or else the override file.
+    pub merge: Option<Vec<String>>,
+    /// The files with variables. If there is none, `.env` beside the Compose file is read.
+    pub env_files: Vec<String>,
+    /// Whether Traefik's labels make services public.
+    pub traefik: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Naming {
+    /// cluster.js does not name the stack. It may have been applied by an earlier release: see `compat.rs`.
+    #[default]
+    Earlier,
+    /// The stack is new, and gets the name that Compose would give it.
+    New,
+    Given(String),
+}
+
+impl Reading {
+    /// # Errors
+    /// An attribute is unknown, or its value is not allowed.
+    pub fn of_attributes(attributes: &[(String, String)]) -> Result<Reading, String> {
+        let mut reading = Reading::default();
+        for (key, value) in attributes {
+            let paths = || value.split(SEPARATOR).filter(|path| !path.is_empty()).map(str::to_owned).collect();
+            match key.as_str() {
+                "name" if !value.is_empty() && stack_name(value) == *value => reading.name = Naming::Given(value.clone()),
+                "name" => return Err(format!("`{value}` cannot be the name of a stack, which has small letters, digits, `-` and `_`")),
+                "merge" => reading.merge = Some(paths()),
+                "env_file" => reading.env_files = paths(),
+                "labels" if value == "traefik" => reading.traefik = true,
+                "labels" => return Err(format!("`labels` can only be \"traefik\", not `{value}`")),
+                _ => return Err(format!("the import of a Compose file has no attribute `{key}`, only name, merge, env_file, labels")),
+            }
+        }
+        Ok(reading)
+    }
+
+    /// The end of an import, like `with { name: "blog" }`.
+    pub fn attributes(&self, name: &str) -> String {
+        let joined = |paths: &Vec<String>| paths.join(&SEPARATOR.to_string());
+        let attributes = [
+            ("name", Some(name.to_owned())),
+            ("merge", self.merge.as_ref().map(joined)),
+            ("env_file", (!self.env_files.is_empty()).then(|| joined(&self.env_files))),
+            ("labels", self.traefik.then(|| "traefik".to_owned())),
+        ];
+        let attributes = attributes.into_iter().filter_map(|(key, value)| Some(format!("{key}: {}", Json::from(value?))));
+        format!("with {{ {} }}", attributes.collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// Applies Compose's rule for project names: keeps letters (converted to lowercase), digits, `-` and `_`. Other characters are left out.
+pub fn stack_name(name: &str) -> String {
+    let plain = |c: &char| c.is_ascii_lowercase() || c.is_ascii_digit() || ['-', '_'].contains(c);
+    let name: String = name.to_ascii_lowercase().chars().filter(plain).collect();
+    name.trim_start_matches(['-', '_']).to_owned()
+}

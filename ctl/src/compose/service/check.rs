@@ -1,0 +1,60 @@
+//! Checks a declaration with the cluster's own code, so that the error names the line in the Compose file and not one in cluster.js.
+
+use super::{Service, full_name};
+use crate::compose::yaml::{Place, Value};
+use disco_model::limits::SECRET_BYTES_MAX;
+use disco_script::read_service;
+use serde_json::{Value as Json, json};
+
+/// The fields from which an option comes, unless the field has the option's name.
+const SOURCES: [(&str, &[&str]); 16] = [
+    ("after", &["depends_on"]),
+    ("capabilities", &["cap_add", "cap_drop"]),
+    ("cwd", &["working_dir"]),
+    ("env", &["environment", "env_file"]),
+    ("files", &["configs", "secrets"]),
+    ("groups", &["group_add"]),
+    ("health", &["healthcheck"]),
+    ("hosts", &["extra_hosts"]),
+    ("limits", &["ulimits"]),
+    ("links", &["networks"]),
+    ("memory", &["mem_limit", "deploy"]),
+    ("public", &["labels"]),
+    ("replicas", &["scale", "deploy"]),
+    ("shm", &["shm_size"]),
+    ("stop", &["stop_signal", "stop_grace_period"]),
+    ("update", &["deploy"]),
+];
+
+pub fn declaration(service: &Service) -> Result<(), String> {
+    for (option, value) in &service.options {
+        if let Some(name) = service.shared.secrets.longer_than(SECRET_BYTES_MAX, value) {
+            let why = format!("the secret `{name}` has more than {SECRET_BYTES_MAX} bytes: mount it as a file");
+            return Err(place(service, option).error(why));
+        }
+    }
+    let name = full_name(service.shared.stack, service.name);
+    let Err(error) = read_service(&name, &service.options.clone().into()) else { return Ok(()) };
+    // The option to blame is the one without which this error goes away.
+    let is_cause = |option: &&String| {
+        let mut others = service.options.clone();
+        others.remove(*option);
+        if !others.contains_key("build") {
+            others.entry("image").or_insert(json!("any"));
+        }
+        read_service(&name, &Json::Object(others)).err().as_ref() != Some(&error)
+    };
+    // Each try copies all options, and there can be thousands of unknown ones.
+    let cause = service.options.keys().take(64).find(is_cause);
+    Err(cause.map_or(service.place, |option| place(service, option)).error(error))
+}
+
+fn place<'a>(service: &Service<'a>, option: &str) -> &'a Place {
+    if let Some(Value::Map(own)) = service.get("x-disco").map(|node| &node.value)
+        && let Some(entry) = own.0.iter().find(|entry| entry.name == option)
+    {
+        return &entry.place;
+    }
+    let fields = SOURCES.iter().filter(|(known, _)| *known == option).flat_map(|(_, fields)| *fields);
+    service.place_of(fields.copied().find(|field| service.get(field).is_some()).unwrap_or(option))
+}

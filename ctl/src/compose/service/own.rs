@@ -1,0 +1,96 @@
+//! `x-disco`: options of `cluster.service()` inside the Compose file. They are merged as the second argument of `cluster.stack()` is.
+
+use super::{Service, full_name, ports, public};
+use crate::compose::{
+    scalar,
+    yaml::{Form, Node, Value},
+};
+use serde_json::{Map as Options, Value as Json, json};
+
+/// The options in which a number is text, too.
+const TEXTS: [&str; 8] = ["command", "entrypoint", "env", "user", "groups", "sysctls", "hostname", "labels"];
+/// The options that can hold secrets.
+const PRIVATE: [&str; 3] = ["command", "env", "files"];
+
+/// Call this last: it changes what all other fields have set.
+pub fn read(service: &mut Service) -> Result<(), String> {
+    let Some(node) = service.get("x-disco") else { return Ok(()) };
+    let Value::Map(options) = &node.value else { return Err(node.place.error("`x-disco` must have options, like `public: example.org`")) };
+    for entry in &options.0 {
+        let option = entry.name.as_str();
+        let mut value = json_of(service, &entry.value, option, option, false);
+        name_services(service, option, &mut value);
+        match (option, &value) {
+            ("image", Json::String(_)) => _ = service.options.remove("build"),
+            ("build", Json::String(_) | Json::Object(_)) => _ = service.options.remove("image"),
+            ("restart", Json::String(policy)) => value = json!({ "policy": policy }),
+            ("health", _) if ["http", "tcp"].iter().any(|check| value.get(check).is_some()) => {
+                service.options.get_mut("health").and_then(Json::as_object_mut).map(|health| health.remove("command"));
+            }
+            _ => {}
+        }
+        merge(&mut service.options, option, value);
+    }
+    if service.options.contains_key("public")
+        && !service.options.contains_key("ports")
+        && let Some(port) = ports::only(service)
+    {
+        public::put_first(service, port);
+    }
+    Ok(())
+}
+
+/// `name` is the path to the value, for the name of a secret.
+fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bool) -> Json {
+    let inner = |node: &Node, key: &str| {
+        let is_text = is_text || TEXTS.contains(&option) || option != "files" && TEXTS.contains(&key) || key == "mode";
+        json_of(service, node, option, &format!("{name}-{key}"), is_text)
+    };
+    match &node.value {
+        Value::Null => Json::Null,
+        Value::List(items) => items.iter().enumerate().map(|(at, item)| inner(item, &at.to_string())).collect(),
+        Value::Map(map) => map.0.iter().map(|entry| (entry.name.clone(), inner(&entry.value, &entry.name))).collect(),
+        Value::Text(text) if PRIVATE.contains(&option) && text.is_private() => service.shared.secrets.value(text, service.name, name),
+        Value::Text(text) if is_text || TEXTS.contains(&option) || text.form == Form::Quoted => json!(text.text),
+        Value::Text(text) => scalar::typed(&text.text).unwrap_or_else(|| json!(text.text)),
+    }
+}
+
+/// Replaces the short names of the stack's services with their names in the project.
+fn name_services(service: &Service, option: &str, value: &mut Json) {
+    let full = |name: &str| if service.shared.active.contains(name) { full_name(service.shared.stack, name) } else { name.to_owned() };
+    if let ("links", Json::Array(names)) = (option, &*value) {
+        let short = |name: &Json| name.as_str().and_then(|name| name.rsplit('/').next()).unwrap_or_default().to_owned();
+        *value = names.iter().map(|name| (short(name), name.clone())).collect();
+    }
+    let names: Vec<&mut Json> = match (option, value) {
+        ("after", Json::Object(all)) => {
+            *all = std::mem::take(all).into_iter().map(|(name, state)| (full(&name), state)).collect();
+            return;
+        }
+        ("links", Json::Object(all)) => all.values_mut().collect(),
+        ("volumes_from", Json::Array(all)) => all.iter_mut().collect(),
+        ("restart" | "place", Json::Object(all)) => all.values_mut().filter_map(Json::as_array_mut).flatten().collect(),
+        _ => return,
+    };
+    for name in names {
+        if let Json::String(text) = name {
+            let (name, mode) = text.split_at(text.find(':').unwrap_or(text.len()));
+            *text = full(name) + mode;
+        }
+    }
+}
+
+/// Objects are merged, null removes an entry, and all else replaces what was there.
+fn merge(options: &mut Options<String, Json>, name: &str, new: Json) {
+    let is_secret = |fields: &Options<String, Json>| name != "env" && fields.len() == 1 && fields.contains_key("secret");
+    match (options.remove(name), new) {
+        (_, Json::Null) => {}
+        (known, Json::Object(more)) if !is_secret(&more) => {
+            let mut fields = known.as_ref().and_then(Json::as_object).filter(|known| !is_secret(known)).cloned().unwrap_or_default();
+            more.into_iter().for_each(|(name, value)| merge(&mut fields, &name, value));
+            options.insert(name.to_owned(), fields.into());
+        }
+        (_, new) => _ = options.insert(name.to_owned(), new),
+    }
+}
