@@ -74,6 +74,11 @@ pub enum Scope {
     Read,
 }
 
+impl Scope {
+    /// The kind of command from which on certificates have a scope, and modules have rights.
+    pub const KIND: u32 = 8;
+}
+
 /// A public key: raw ed25519, 32 bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]

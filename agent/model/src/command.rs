@@ -483,7 +483,7 @@ impl Command {
         match self {
             Configure(change) => change.kind(),
             Launch { parameters, .. } if !parameters.is_empty() => 4,
-            AdminIssue { scope: Some(_), .. } => 8,
+            AdminIssue { scope: Some(_), .. } => super::admin::Scope::KIND,
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,
             Scale(_) | KvSet { .. } | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) => 1,
             InstanceSet { .. } | Destroy | Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) => 1,

@@ -80,7 +80,8 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: Sco
     let cluster = ClusterFile { id: reply.cluster_id, name: reply.cluster, provider };
     session.out.say(format!("everybody who has this line {rights}: keep it as secret as a password; use it with `disco connect FILE`"));
     if !reply.name.is_empty() {
-        session.out.say(format!("`disco ca revoke {}` revokes it", plain(&reply.name)));
+        let quote = if reply.name.contains(' ') { "'" } else { "" };
+        session.out.say(format!("`disco ca revoke {quote}{}{quote}` revokes it", plain(&reply.name)));
     }
     session.out.data(Access::new(cluster, addresses, identity).line() + "\n").map(|()| Exit::Done)
 }

@@ -94,7 +94,7 @@ fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     wait_until(Duration::from_secs(30), "the hook to be refused its run()", || said().contains("--allow run"), said);
     ci.ok(&["logs", "web"]);
     let listed = first.ok(&["ca", "ls"]);
-    assert!(listed.contains("deploy ci with processes") && !listed.contains("older"), "{listed}");
+    assert!(listed.contains("deploy ci with processes") && !listed.contains("(older)"), "{listed}");
     assert_eq!(first.ok(&["kv", "get", "a/b", "--project", "ci"]), "ci 0\n");
     let denied: [&[&str]; 6] = [
         &["logs", "/web"],

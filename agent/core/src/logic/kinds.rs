@@ -47,8 +47,6 @@ pub(crate) const COPIES_TAKEN_BACK: u32 = 8;
 pub(crate) const HAND_OVER: u32 = 8;
 /// The tasks of removed services end after the tasks that depend on them.
 pub(crate) const ORDERED_REMOVAL: u32 = 8;
-/// The list of administrators says what each certificate allows, and modules are stored with the rights of their certificate.
-pub const RIGHTS: u32 = 8;
 /// Declarations may have the options into which Compose files are turned.
 pub const COMPOSE: u32 = 8;
 /// Refusals and notes of tasks are stored with their codes, and the digest of the state leaves out sentences.

@@ -2,7 +2,6 @@
 //! signs the certificate.
 
 use crate::drivers::api::{Api, signing_error};
-use disco_core::logic::kinds;
 use disco_model::{
     admin::{Issuer, Scope},
     codec,
@@ -41,7 +40,7 @@ impl Api {
         }
         // Only a finished upgrade ensures that every manager enforces rights. Until then, a deploy certificate is one of the earlier
         // release, and `disco` says so.
-        let has_rights = self.kinds_allowed().await? >= kinds::RIGHTS;
+        let has_rights = self.kinds_allowed().await? >= Scope::KIND;
         let unfinished = || refuse("too_old", "finish the upgrade first with `disco upgrade --finish`");
         let (name, stamp_ms) = match self.authorizer.admins() {
             _ if scope == Scope::Read && !has_rights => return Err(unfinished()),
