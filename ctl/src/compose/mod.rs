@@ -27,8 +27,8 @@ mod yaml;
 #[cfg(test)]
 mod tests;
 
-use budget::Budget;
-use disco_model::limits::{NAME_BYTES_MAX, SERVICES_MAX};
+use budget::{Budget, VALUE_BYTES};
+use disco_model::limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX, SERVICES_MAX};
 use files::{Files, ReadFile};
 use load::{Loader, PROJECT_NAME, plain_path};
 use names::Names;
@@ -157,6 +157,8 @@ fn declare<'a>(shared: &'a Shared<'a>, entries: &[&'a Entry]) -> Result<(Vec<Ser
         if entry.name.len() > 4 * NAME_BYTES_MAX {
             return Err(entry.place.error(format!("the name of a service may have at most {} bytes", 4 * NAME_BYTES_MAX)));
         }
+        // Some fields look at all other services.
+        shared.files.budget.spend(entries.len() * VALUE_BYTES).map_err(|why| entry.place.error(why))?;
         if let Some(other) = taken.insert(name.clone(), &entry.name) {
             return Err(entry.place.error(format!("`{other}` and `{}` would both be called `{name}`: rename one", entry.name)));
         }
@@ -168,11 +170,16 @@ fn declare<'a>(shared: &'a Shared<'a>, entries: &[&'a Entry]) -> Result<(Vec<Ser
     for (service, (name, member)) in declared.iter_mut().zip(&members) {
         service.spend(weight)?;
         let links = links::of(name, member, &members, &full);
+        if links.len() > LINKS_PER_SERVICE_MAX {
+            let why = format!("`{name}` reaches {} names in its networks, but at most {LINKS_PER_SERVICE_MAX} are allowed", links.len());
+            return Err(service.place.error(format!("{why}: put the services into smaller `networks`")));
+        }
         if !links.is_empty() {
             service.options.insert("links".to_owned(), json!(links));
         }
         service::finish(service)?;
     }
+    service::check_order(&declared)?;
     Ok((declared, links::shared(&members, &full)))
 }
 

@@ -6,9 +6,10 @@
 use super::{
     budget::Budget,
     notes::Notes,
-    service::{NO_DOCKER, is_socket},
     yaml::{Entry, Node, Value},
 };
+
+pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";
 
 const TRAEFIK: &str = "traefik";
 const UPDATES: &str = "`disco service update --all` gets newer images";
@@ -48,6 +49,10 @@ pub fn split<'a>(services: &[&'a Entry], budget: &Budget, notes: &Notes) -> Resu
         notes.warn(&side.place, format!("`{}` is left out, because it needs Docker's socket; instead, {instead}", side.name));
     }
     Ok((kept, left_out))
+}
+
+pub fn is_socket(path: &str) -> bool {
+    path.ends_with("/docker.sock") || path.ends_with("/podman.sock")
 }
 
 pub fn is_traefik(service: &Entry) -> bool {

@@ -215,6 +215,9 @@ pub fn parse(text: &str, file: &Rc<File>, budget: &Budget) -> Result<Vec<Node>, 
     let reader =
         |text| Reader { parser: Parser::new_from_str(text), file: file.clone(), anchors: BTreeMap::new(), budget, is_invalid: false };
     let mut strict = reader(text);
+    // The parser keeps all of a `[…]` in memory before it gives us the first value.
+    let signs = text.bytes().filter(|byte| b",[{".contains(byte)).count();
+    budget.spend(signs * VALUE_BYTES).map_err(|why| strict.place(1).error(why))?;
     let documents = strict.documents();
     let indented = strict.is_invalid.then(|| indent::continuations(text)).flatten();
     let Some(indented) = &indented else { return documents };

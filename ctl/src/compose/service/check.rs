@@ -5,10 +5,11 @@ use crate::compose::yaml::{Place, Value};
 use disco_model::limits::SECRET_BYTES_MAX;
 use disco_script::read_service;
 use serde_json::{Value as Json, json};
+use std::{collections::BTreeMap, iter::successors};
 
 /// The fields from which an option comes, unless the field has the option's name.
 const SOURCES: [(&str, &[&str]); 16] = [
-    ("after", &["depends_on"]),
+    ("after", &["depends_on", "links", "volumes_from"]),
     ("capabilities", &["cap_add", "cap_drop"]),
     ("cwd", &["working_dir"]),
     ("env", &["environment", "env_file"]),
@@ -47,6 +48,29 @@ pub fn declaration(service: &Service) -> Result<(), String> {
     // Each try copies all options, and there can be thousands of unknown ones.
     let cause = service.options.keys().take(64).find(is_cause);
     Err(cause.map_or(service.place, |option| place(service, option)).error(error))
+}
+
+/// Refuses services that wait for each other.
+pub fn order(services: &[Service]) -> Result<(), String> {
+    let mut waiting: BTreeMap<String, &Service> =
+        services.iter().map(|service| (full_name(service.shared.stack, service.name), service)).collect();
+    let awaited = |service: &Service, waiting: &BTreeMap<String, &Service>| {
+        service.options.get("after")?.as_object()?.keys().find(|name| waiting.contains_key(*name)).cloned()
+    };
+    loop {
+        let free: Vec<String> =
+            waiting.iter().filter(|(_, service)| awaited(service, &waiting).is_none()).map(|(name, _)| name.clone()).collect();
+        if free.is_empty() {
+            break;
+        }
+        free.iter().for_each(|name| _ = waiting.remove(name));
+    }
+    // Each one that is left waits for another one, so this way ends in a circle.
+    let way = successors(waiting.values().next().copied(), |service| waiting.get(&awaited(service, &waiting)?).copied());
+    let mut way = way.skip(waiting.len());
+    let Some(first) = way.next() else { return Ok(()) };
+    let others: String = way.take_while(|other| other.name != first.name).flat_map(|other| [other.name, " -> "]).collect();
+    Err(place(first, "after").error(format!("these services would wait for each other for ever: {0} -> {others}{0}", first.name)))
 }
 
 fn place<'a>(service: &Service<'a>, option: &str) -> &'a Place {

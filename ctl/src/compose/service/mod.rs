@@ -22,6 +22,7 @@ use super::{
     load::plain_path,
     notes::Notes,
     secrets::Secrets,
+    sides::NO_DOCKER,
     traefik::Traefik,
     variables::Variables,
     yaml::{Entry, Map, Node, Place, Value},
@@ -34,7 +35,7 @@ use std::{
     path::Path,
 };
 
-pub use mounts::{NO_DOCKER, is_socket};
+pub use check::order as check_order;
 
 /// How Disco treats a field of a Compose service.
 enum Effect {

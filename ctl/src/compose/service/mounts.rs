@@ -1,12 +1,11 @@
 //! What a service mounts into its container: volumes, folders, files, and folders in memory.
 
 use super::{Service, fitting, full_name, plain_name};
+use crate::compose::sides::{NO_DOCKER, is_socket};
 use crate::compose::yaml::{Node, Place, Value};
 use disco_model::surroundings::Tmpfs;
 use serde_json::{Map as Options, Value as Json, json};
 use std::{collections::BTreeMap, path::Path};
-
-pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";
 
 /// One entry of `volumes`.
 #[derive(Default)]
@@ -87,10 +86,6 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         service.set("tmpfs", tmpfs);
     }
     service.get("volumes_from").map_or(Ok(()), |node| volumes_from(service, node))
-}
-
-pub fn is_socket(path: &str) -> bool {
-    path.ends_with("/docker.sock") || path.ends_with("/podman.sock")
 }
 
 fn volumes_from(service: &mut Service, node: &Node) -> Result<(), String> {
