@@ -98,6 +98,19 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     }
     declare(&project, "");
     project.ok(&["apply", "--yes"]);
+    // An OCI layout may be a folder.
+    let (layout, image) = (folder.path().join("layout"), folder.path().join("one/image"));
+    fs::create_dir_all(layout.join("blobs/sha256")).expect("this test made the folder");
+    let blob = |bytes: Vec<u8>| {
+        let digest = hex::encode(sha256(&bytes));
+        fs::write(layout.join("blobs/sha256").join(&digest), &bytes).expect("this test made the folder");
+        json!({ "digest": format!("sha256:{digest}"), "size": bytes.len() })
+    };
+    let [config, layer] = ["config.json", "layer.tar"].map(|name| blob(fs::read(image.join(name)).expect("the image has it")));
+    let manifest = blob(json!({ "config": config, "layers": [layer] }).to_string().into_bytes());
+    fs::write(layout.join("index.json"), json!({ "manifests": [manifest] }).to_string()).expect("this test made the folder");
+    let pushed = project.ok(&["image", "push", "app", &layout.display().to_string(), "--json"]);
+    assert!(pushed.contains(manifest["digest"].as_str().expect("a string")), "{pushed}");
     project.ok(&["image", "rm", "app"]);
     assert_eq!(project.ok(&["image", "ls", "--json"]).trim(), "[]");
     project.ok(&["destroy", "--yes"]);

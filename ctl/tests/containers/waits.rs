@@ -7,13 +7,14 @@ use std::{
     net::TcpListener,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU16, Ordering},
     },
 };
 use testkit::project::{Project, text};
 
 /// Starts a registry that wants a login, and has an image without layers under the name of each processor. Returns its address.
-fn registry(is_expired: Arc<AtomicBool>) -> String {
+/// `answer`: the status for requests with a login.
+fn registry(answer: Arc<AtomicU16>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
     let address = listener.local_addr().expect("it is bound").to_string();
     let digest = |text: &str| format!("sha256:{}", hex::encode(sha256(text.as_bytes())));
@@ -30,8 +31,7 @@ fn registry(is_expired: Arc<AtomicBool>) -> String {
             let manifest = json!({ "config": blob(&config), "layers": [blob("")] }).to_string();
             let body = if path.contains(&"blobs") { config } else { manifest };
             let status = match head.iter().any(|line| line.to_lowercase().starts_with("authorization:")) {
-                true if is_expired.load(Ordering::Relaxed) => 403,
-                true => 200,
+                true => answer.load(Ordering::Relaxed),
                 false => 401,
             };
             let headers = format!("WWW-Authenticate: Basic realm=r\r\nConnection: close\r\nContent-Length: {}", body.len());
@@ -56,8 +56,8 @@ fn apply_names_a_refused_login_another_processor_and_the_output_of_a_crashed_tas
     };
     declare("{ command: ['true'], replicas: 0 }");
     project.ok(&["bootstrap", "--yes"]);
-    let is_expired = Arc::new(AtomicBool::new(false));
-    let registry = registry(is_expired.clone());
+    let answer = Arc::new(AtomicU16::new(200));
+    let registry = registry(answer.clone());
     project.write("login", "me:password");
     let login = std::fs::File::open(project.path().join("login")).expect("this test wrote it");
     assert!(project.command(&["secret", "set", &format!("registry/{registry}")]).stdin(login).status().expect("disco starts").success());
@@ -67,7 +67,10 @@ fn apply_names_a_refused_login_another_processor_and_the_output_of_a_crashed_tas
     let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     declare(&format!("{{ image: '{registry}/{own}', replicas: 0 }}"));
     project.ok(&["apply", "--yes"]);
-    is_expired.store(true, Ordering::Relaxed);
+    answer.store(404, Ordering::Relaxed);
+    let planned = project.disco(&["plan"]);
+    assert!(planned.status.success() && text(&planned.stderr).contains("keeps its image"), "{}", text(&planned.stderr));
+    answer.store(403, Ordering::Relaxed);
     fails(&["apply", "--yes"], "login refused");
 
     declare("{ command: ['sh', '-c', 'echo no table $((6 * 7)); exit 3'], restart: { backoff: '10ms' } }");

@@ -57,7 +57,7 @@ impl Registries<'_> {
 
 /// Fills in the digests of the services' images and local files (files from the folder that contains cluster.js), and adds
 /// the volumes that follow from them. If a registry does not
-/// answer, an image that was resolved before keeps its previous digest.
+/// answer, an image that was resolved before keeps its previous digest. Returns a warning for each such image.
 ///
 /// # Errors
 /// The cluster does not have a file or an image, or a registry does not know the image. The error is a message for the user.
@@ -67,8 +67,8 @@ pub(super) async fn resolve<'a>(
     files: &FileList,
     backups: Option<&Backups>,
     services: impl Iterator<Item = (&'a String, &'a mut ServiceSpec)>,
-) -> Result<(), String> {
-    let mut services: Vec<_> = services.collect();
+) -> Result<Vec<String>, String> {
+    let (mut services, mut warnings): (Vec<_>, _) = (services.collect(), Vec::new());
     let mut found: BTreeMap<String, Digest> = BTreeMap::new();
     let mut volumes: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for (service, spec) in &mut services {
@@ -97,6 +97,7 @@ pub(super) async fn resolve<'a>(
                 }
                 (Err(Unresolved::Other(why)), Some(before)) => {
                     log::warn!("service {service} keeps its image {name}: {why}");
+                    warnings.push(format!("service `{service}` keeps its image, because the registry names none for {name}: {why}"));
                     before
                 }
                 // A name without a registry may refer to an image that exists only on the user's machine. Tell the user how to push it.
@@ -130,5 +131,5 @@ pub(super) async fn resolve<'a>(
             return Err(format!("service `{service}`: the cluster does not have the files of {path} yet; `disco apply` sends them"));
         }
     }
-    Ok(())
+    Ok(warnings)
 }

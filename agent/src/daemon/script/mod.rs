@@ -294,11 +294,11 @@ impl Runner {
                     return Ok(Err(why));
                 }
                 let registries = Registries { images: &self.node_facts.images, replica: &self.replica, project: &call.project, is_plan };
-                if let Err(why) =
-                    images::resolve(&registries, &call.images, &files, declaration.backups.as_deref(), declaration.services.iter_mut())
-                        .await
+                match images::resolve(&registries, &call.images, &files, declaration.backups.as_deref(), declaration.services.iter_mut())
+                    .await
                 {
-                    return Ok(Err(why));
+                    Ok(warnings) => report.warnings.extend(warnings),
+                    Err(why) => return Ok(Err(why)),
                 }
                 report.declared = Some(declaration);
             }

@@ -268,6 +268,7 @@ mod tests {
             (format!(r#"{{"config":{{{one}}},"layers":[{many}]}}"#), "128 layers"),
             (r#"{"config":{"digest":"sha512:00","size":1},"layers":[]}"#.to_owned(), "not a SHA-256 digest"),
             (format!(r#"{{"config":{{{one}}},"layers":[{{{}}}]}}"#, blob(1, u64::MAX).1), "too much"),
+            (format!(r#"{{"config":{{{}}},"layers":[]}}"#, blob(1, 5 << 20).1), "its configuration has 5242880 bytes"),
         ];
         for (json, words) in table {
             let why = parse(json.as_bytes()).expect_err(&json);
