@@ -291,6 +291,8 @@ pub struct Plan {
     pub warnings: Vec<String>,
     /// See `Declaration::local_images`.
     pub local_images: Vec<String>,
+    /// See `ScriptReport::builds`.
+    pub builds: BTreeMap<String, String>,
     /// See `Declaration::missing_files`.
     pub local_files: Vec<WantedFiles>,
     /// The ports that the services of all projects need open after the change.

@@ -324,7 +324,7 @@ fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v
 
 /// The caller has turned `users` into `changes`.
 pub fn plan_reply(plan: Plan) -> v1::PlanReply {
-    let Plan { changes, users: _, error, warnings, local_images, local_files, open_ports: open, disks, images } = plan;
+    let Plan { changes, users: _, error, warnings, local_images, builds, local_files, open_ports: open, disks, images } = plan;
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
     let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
@@ -339,7 +339,8 @@ pub fn plan_reply(plan: Plan) -> v1::PlanReply {
         local_files,
         open_ports,
         disks,
-        ..Default::default()
+        builds: builds.into_iter().collect(),
+        architecture: std::env::consts::ARCH.into(),
     }
 }
 

@@ -3,10 +3,7 @@
 //! The cluster stores only the name of the image. With options, that name ends with a digest of them, as in `./web#3fa85f641c2b`, so one
 //! folder can give several images. The options go back to `disco` with the plan.
 
-use super::{
-    container::plain_path,
-    fields::{Fields, boolean, cut, map, one_of, shown, text, texts},
-};
+use super::fields::{Fields, boolean, cut, map, one_of, plain_path, shown, text, texts};
 use disco_os::digest::digest_of;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

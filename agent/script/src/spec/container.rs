@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     build::Build,
-    fields::{Fields, boolean, cut, inside, integer, map, one_of, shown, text, texts},
+    fields::{Fields, boolean, cut, inside, integer, map, one_of, plain_path, shown, text, texts},
     resources::size,
     surroundings,
 };
@@ -156,14 +156,6 @@ fn image(at: &str, value: &Value) -> Result<String, String> {
 fn beside(at: &str, value: &Value) -> Result<String, String> {
     let path = plain_path(&text(at, value)?);
     path.ok_or_else(|| format!("`{at}` must be a file or folder beside cluster.js, like \"./web\", not {}", shown(value)))
-}
-
-/// Normalizes a path: both `web/` and `./web` become `./web`. `None`: it is not a valid path inside the folder of cluster.js.
-pub(super) fn plain_path(path: &str) -> Option<String> {
-    let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
-    let good =
-        !path.is_empty() && !path.starts_with('/') && !parts.contains(&"..") && path.len() <= 256 && !path.contains(char::is_control);
-    good.then(|| format!("./{}", parts.join("/")))
 }
 
 fn mounts(at: &str, value: &Value) -> Result<Vec<Mount>, String> {

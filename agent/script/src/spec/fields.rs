@@ -88,6 +88,14 @@ pub(super) fn inside(at: &str, path: &str) -> Result<String, String> {
     }
 }
 
+/// Normalizes a path: both `web/` and `./web` become `./web`. `None`: it is not a valid path inside the folder of cluster.js.
+pub(super) fn plain_path(path: &str) -> Option<String> {
+    let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+    let good =
+        !path.is_empty() && !path.starts_with('/') && !parts.contains(&"..") && path.len() <= 256 && !path.contains(char::is_control);
+    good.then(|| format!("./{}", parts.join("/")))
+}
+
 pub(super) fn boolean(at: &str, value: &Value) -> Result<bool, String> {
     value.as_bool().ok_or_else(|| format!("`{at}` must be true or false, not {}", shown(value)))
 }

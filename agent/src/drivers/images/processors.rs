@@ -11,7 +11,7 @@ use disco_model::{
     query::{Answer, Principal, Query, Request, View},
 };
 use disco_os::helpers;
-use proto::{v1, with_timeout};
+use proto::with_timeout;
 use std::time::Duration;
 
 /// How long a node may take to name its processor.
@@ -56,14 +56,11 @@ impl Neighbours {
         let mut asked = Vec::new();
         for node in status.nodes.iter().filter(|node| node.id != status.answered_by && node.state != NodeState::Lost) {
             let (peers, id, address) = (self.peers.clone(), node.id, node.address.clone());
-            let look = v1::ProgramRequest { node: id.to_string(), step: "look".into(), ..Default::default() };
-            asked.push(
-                self.peers.spawner().0.spawn(async move { with_timeout(ASKED_WITHIN, peers.program(id, &address, look)).await?.ok() }),
-            );
+            asked.push(self.peers.spawner().0.spawn(async move { with_timeout(ASKED_WITHIN, peers.architecture(id, &address)).await? }));
         }
         let mut platforms = Vec::new();
         for reply in asked {
-            platforms.push(Platform::of(&reply.await?.arch).to_string());
+            platforms.push(Platform::of(&reply.await?).to_string());
         }
         Some(platforms)
     }

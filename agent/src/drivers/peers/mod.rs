@@ -187,6 +187,12 @@ impl Peers {
         Ok(self.request_client(node, address).program(request).await?.into_inner())
     }
 
+    /// The processor of a node, as Rust names it. `None`: the node does not answer.
+    pub(crate) async fn architecture(&self, node: NodeId, address: &str) -> Option<String> {
+        let look = v1::ProgramRequest { node: node.to_string(), step: "look".into(), ..Default::default() };
+        Some(self.program(node, address, look).await.ok()?.arch)
+    }
+
     /// Sends a program to a node.
     ///
     /// # Errors

@@ -166,6 +166,7 @@ impl Replica {
             error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
             warnings: [report.warnings, plan::dead_links(state, project, &declared), of_return].concat(),
             local_images,
+            builds: report.builds,
             local_files,
             open_ports: open_ports(others.chain(declared.services.values())),
             disks: WantedDisks { largest_gib, grows: largest_gib > before },
