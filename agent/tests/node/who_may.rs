@@ -244,6 +244,12 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
         wrong
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    let deployer = &callers.iter().find(|(name, _)| *name == "deploy").expect("the table has it").1;
+    let refused = testkit::daemon::block_on(async |spawner: Spawner| {
+        let logs = v1::LogsRequest { service: "shop/web".into(), removed: true, ..Default::default() };
+        deployer.channel(&spawner, &leader.address).admin_client().logs(logs).await.err()
+    });
+    assert_eq!(refused.as_ref().map(proto::wire::refusal::code_of), Some("denied"), "the logs of another project");
     assert_eq!(leader.picture(), before, "the calls must not change anything");
 }
 

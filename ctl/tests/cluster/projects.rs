@@ -93,11 +93,11 @@ fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     let said = || text(&first.disco(&["kv", "get", "hook", "--project", "ci"]).stdout);
     wait_until(Duration::from_secs(30), "the hook to be refused its run()", || said().contains("--allow run"), said);
     ci.ok(&["logs", "web"]);
+    refused(&["logs", "/web"], "there is no service `web`");
     let listed = first.ok(&["ca", "ls"]);
     assert!(listed.contains("deploy ci with processes") && !listed.contains("(older)"), "{listed}");
     assert_eq!(first.ok(&["kv", "get", "a/b", "--project", "ci"]), "ci 0\n");
-    let denied: [&[&str]; 6] = [
-        &["logs", "/web"],
+    let denied: [&[&str]; 5] = [
         &["kv", "get", "a/b"],
         &["eval", "1"],
         &["service", "scale", "web", "2"],
