@@ -2,7 +2,7 @@
 
 use super::{held_files, history, plan, session::ClusterSession};
 use crate::{
-    cluster::{local_files::LocalFiles, local_images::send_changed, rollout, version},
+    cluster::{client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, version},
     folder::modules::Modules,
     provider,
     render::{json, plan as difference},
@@ -58,7 +58,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
         provider::permit_disks(&session.context, session.out, disks);
     }
     files.send(&mut session.client, session.out, &project).await?;
-    let index = version::send(&mut session.client, &project, &modules, &planned).await.map_err(|e| e.failure(CANNOT))?;
+    let index = version::send(&mut session.client, &project, &modules, &planned).await.map_err(not_stored)?;
     session.note_pushed(&modules);
     let document = serde_json::json!({ "index": index, "changes": shown.iter().map(json::planned).collect::<Vec<_>>() });
     if !wait {
@@ -91,6 +91,12 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
         session.out.say(format!("warning: other services do not run as declared: {names}; see `disco status`"));
     }
     done(&session, &document, "applied")
+}
+
+fn not_stored(error: CallError) -> Failure {
+    let is_open = error.is_unanswered();
+    let failure = error.failure(CANNOT);
+    if is_open { failure.because("the cluster may have got this version nevertheless; `disco history` shows that") } else { failure }
 }
 
 /// The services to wait for: those that change now, and those whose volume is resized. If nothing changes, returns the services that an

@@ -2,10 +2,11 @@
 //!
 //! Each method returns an error if the request is refused, or if no node answers in time.
 
-use super::{ATTEMPT_MAX, CallError, Client, ErrorCode, mismatched, worth_another_try};
+use super::{ATTEMPT_MAX, CallError, Client, ErrorCode, TimeLimits, mismatched, worth_another_try};
 use disco_model::admin::Scope;
 use disco_model::limits::BACKUP_PIECE_BYTES;
 use futures_lite::{StreamExt as _, stream};
+use proto::Message as _;
 use proto::{
     TransportError,
     v1::{self, read_reply, read_request, write_request},
@@ -21,14 +22,19 @@ const PROGRAM_MAX: Duration = Duration::from_secs(300);
 /// Limit for a request that makes a node query an image registry.
 const REGISTRY_MAX: Duration = Duration::from_secs(30);
 const EVAL_MAX: Duration = Duration::from_secs(310);
+/// A write that is smaller than this gets no extra time.
+const WRITE_BYTES_PER_SECOND: usize = 96 * 1024;
 
 impl Client {
     /// Sends a write request. The cluster applies the change only once, even if the client repeats the request.
     pub async fn write(&mut self, op: write_request::Op) -> Result<v1::WriteReply, CallError> {
         self.sequence += 1;
         let request = v1::WriteRequest { client: self.client, sequence: self.sequence, op: Some(op) };
-        self.call(|mut grpc| {
-            let request = request.clone();
+        // A large version needs time on a slow line, and the cluster stores it in many pieces.
+        let seconds = (request.encoded_len() / WRITE_BYTES_PER_SECOND) as u64;
+        let limit = if seconds == 0 { ATTEMPT_MAX } else { TimeLimits::default().answered + Duration::from_secs(seconds) };
+        self.call_for(limit, worth_another_try, |mut grpc| {
+            let request = if seconds == 0 { tonic::Request::new(request.clone()) } else { slow(request.clone(), limit) };
             async move { grpc.write(request).await }
         })
         .await
