@@ -51,12 +51,16 @@ impl State {
         self.script_mut(project).into_iter().for_each(|script| script.backups.clone_from(&declaration.backups));
         let merged = if self.allows(kinds::LOCAL_VOLUMES) { self.begin_merges(project, &declaration) } else { Vec::new() };
         self.remove_services(&removed);
+        let has_versions = self.allows(kinds::VERSIONS);
         for (name, mut spec) in declaration.services {
             // A declaration overrides any number of copies that a user has set by hand.
             if let Some(service) = self.services.get_mut(&name) {
                 service.replicas_by_hand = None;
                 if !new_modules {
                     keep_image(&mut spec, service.spec());
+                } else if has_versions {
+                    // What the service went back to is declared now, or a new version follows.
+                    service.went_back = None;
                 }
             }
             self.set_spec(name, spec);

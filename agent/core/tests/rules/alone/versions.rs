@@ -125,6 +125,20 @@ fn secrets_take_effect_with_the_declaration_or_not_at_all() {
 }
 
 #[test]
+fn a_service_that_went_back_is_in_order_once_that_is_declared() {
+    let mut world = World::new();
+    world.broken = Some(("b", 1));
+    apply(&mut world, draft("a", &[("shop-KEY", "1")]), web("a"));
+    let mut broken = web("b");
+    broken[0].1.update.rollback = true;
+    apply(&mut world, draft("b", &[("shop-KEY", "1")]), broken);
+    world.advance(400_000);
+    assert!(world.service("shop-web").record.went_back.is_some());
+    apply(&mut world, draft("a", &[("shop-KEY", "1")]), web("a"));
+    assert_eq!(world.service("shop-web").record.went_back, None);
+}
+
+#[test]
 fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
     let mut world = World::new();
     let with = |byte: u8| {
