@@ -136,9 +136,11 @@ pub const LARGE_MESSAGE_BYTES_MAX: usize = 12 * 1024 * 1024;
 pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum size of all modules of one script together.
 pub const SCRIPT_SOURCE_BYTES_MAX: usize = 4 * 1024 * 1024;
-pub const SCRIPT_MODULES_MAX: usize = 4096;
-/// Maximum size of one message between a script executor and the process that started it.
-pub const SCRIPT_FRAME_BYTES_MAX: usize = 2 * SCRIPT_SOURCE_BYTES_MAX;
+pub const SCRIPT_MODULES_MAX: usize = 1024;
+/// Maximum size of one message from a script executor to the process that started it, and of one to the executor. The latter has the
+/// modules, or the state of the cluster.
+pub const SCRIPT_FRAME_BYTES_MAX: usize = 1024 * 1024;
+pub const SCRIPT_INPUT_BYTES_MAX: usize = 2 * SCRIPT_SOURCE_BYTES_MAX;
 /// How deep a value in such a message may be nested.
 pub const SCRIPT_VALUE_DEPTH_MAX: usize = 64;
 /// Maximum time that a script may run without yielding. A longer run counts as an endless loop.

@@ -2,7 +2,7 @@
 //! length (u32, little endian) followed by JSON.
 //!
 //! We use JSON because JavaScript values convert to it directly, and because the frames are readable when debugging. The
-//! size of a frame is limited, so neither side can make the other buffer more than [`SCRIPT_FRAME_BYTES_MAX`].
+//! size of a frame is limited, so a script cannot make its host buffer more than [`SCRIPT_FRAME_BYTES_MAX`].
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use std::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use disco_model::limits::SCRIPT_FRAME_BYTES_MAX;
+use disco_model::limits::{SCRIPT_FRAME_BYTES_MAX, SCRIPT_INPUT_BYTES_MAX};
 use disco_os::frame;
 
 /// Where a script's modules come from.
@@ -127,26 +127,23 @@ pub(crate) enum ToHost {
 
 /// # Errors
 /// `InvalidData`: the frame is too large (the text says how large it is).
-pub(crate) fn encode(frame: &impl Serialize) -> io::Result<Vec<u8>> {
+pub(crate) fn encode(frame: &impl Serialize, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; 4];
     serde_json::to_writer(&mut bytes, frame).map_err(io::Error::other)?;
     let size = bytes.len() - 4;
-    if size > SCRIPT_FRAME_BYTES_MAX {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("a message may have at most {SCRIPT_FRAME_BYTES_MAX} bytes, not {size}"),
-        ));
+    if size > bytes_max {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a message may have at most {bytes_max} bytes, not {size}")));
     }
     bytes[..4].copy_from_slice(&frame::head(size)?);
     Ok(bytes)
 }
 
-/// Waits for one frame and reads it. `None`: the other side has closed the socket.
+/// Waits for one frame from the host and reads it. `None`: the other side has closed the socket.
 ///
 /// # Errors
 /// An error of the socket; `InvalidData` if the frame is too long or its text is not valid.
 pub(crate) fn read<F: DeserializeOwned>(mut from: impl Read) -> io::Result<Option<F>> {
-    frame::blocking::receive_bytes(&mut from, SCRIPT_FRAME_BYTES_MAX)?.as_deref().map(decode).transpose()
+    frame::blocking::receive_bytes(&mut from, SCRIPT_INPUT_BYTES_MAX)?.as_deref().map(decode).transpose()
 }
 
 /// Collects bytes as they arrive, and decodes each complete frame. So a reader may be interrupted after any byte without losing data.
@@ -187,7 +184,7 @@ mod tests {
     #[test]
     fn frames_arrive_whole_however_the_bytes_are_cut() {
         let frames = [ToHost::Ready, ToHost::Console { level: "log".into(), text: "é\n".repeat(50) }, ToHost::Done { value: Value::Null }];
-        let bytes: Vec<u8> = frames.iter().flat_map(|f| encode(f).expect("the frame is small enough")).collect();
+        let bytes: Vec<u8> = frames.iter().flat_map(|f| encode(f, SCRIPT_FRAME_BYTES_MAX).expect("the frame is small enough")).collect();
         for cut in [1, 3, 7, bytes.len()] {
             let (mut decoder, mut seen) = (Decoder::default(), Vec::new());
             for piece in bytes.chunks(cut) {
@@ -203,7 +200,9 @@ mod tests {
     #[test]
     fn a_frame_that_is_too_long_is_refused_on_both_sides() {
         let long = ToHost::Console { level: "log".into(), text: "x".repeat(SCRIPT_FRAME_BYTES_MAX) };
-        assert!(encode(&long).expect_err("a long value is refused").to_string().contains("a message may have at most"));
+        assert!(
+            encode(&long, SCRIPT_FRAME_BYTES_MAX).expect_err("a long value is refused").to_string().contains("a message may have at most")
+        );
         let mut decoder = Decoder::default();
         decoder.handle_bytes(&[0xff; 8]);
         assert!(decoder.poll_frame::<ToHost>().is_err());

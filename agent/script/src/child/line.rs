@@ -43,7 +43,7 @@ impl Line {
     /// # Errors
     /// The frame is too large.
     pub(super) fn try_send(&self, frame: &ToHost) -> io::Result<()> {
-        let bytes = frame::encode(frame)?;
+        let bytes = frame::encode(frame, disco_model::limits::SCRIPT_FRAME_BYTES_MAX)?;
         if io::Write::write_all(&mut &self.socket, &bytes).is_err() {
             end_all();
         }

@@ -202,7 +202,7 @@ impl Executor {
     }
 
     async fn send(&mut self, frame: &ToChild) -> io::Result<()> {
-        self.socket.write_all(&frame::encode(frame)?).await
+        self.socket.write_all(&frame::encode(frame, disco_model::limits::SCRIPT_INPUT_BYTES_MAX)?).await
     }
 
     /// The next frame; `None` when the executor is gone. Dropping this future at any time loses no bytes.

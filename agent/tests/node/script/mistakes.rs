@@ -141,8 +141,8 @@ fn files_of_a_folder_are_bounded_and_stay_inside_it() {
     write("large.js", &format!("export const x = 1; //{}", "x".repeat(4100 * 1024)));
     write("binary.js", "");
     std::fs::write(folder.path().join("binary.js"), [0xff, 0xfe]).expect("the file can be written");
-    // The limit of 4096 modules includes client.js and the importing module itself. That leaves `modules - 2` imports.
-    for modules in [4096, 4097] {
+    // The limit of 1024 modules includes client.js and the importing module itself. That leaves `modules - 2` imports.
+    for modules in [1024, 1025] {
         let imports: String = (2..modules).map(|n| format!("import './m{n}.js';\n")).collect();
         (2..modules).for_each(|n| write(&format!("m{n}.js"), ""));
         let body = "import { Cluster } from 'disco';\nimport * as provider from '@disco/provider';\n";
@@ -155,8 +155,8 @@ fn files_of_a_folder_are_bounded_and_stay_inside_it() {
         ("import './none.js';", Err("cannot read none.js: there is no such file")),
         ("import './sub.js';", Err("cannot read sub.js: it is not a file")),
         ("import './binary.js';", Err("cannot read binary.js: it is not UTF-8 text")),
-        ("import './many4096.js'; export const bootstrap = () => 'as many';", Ok("as many")),
-        ("import './many4097.js';", Err("a script has at most 4096 modules")),
+        ("import './many1024.js'; export const bootstrap = () => 'as many';", Ok("as many")),
+        ("import './many1025.js';", Err("a script has at most 1024 modules")),
         ("import './large.js';", Err("cannot load large.js: all modules of a script together may have at most 4096 KiB")),
         ("export async function bootstrap() { return (await import('./inside.js')).x }", Ok("inside")),
         ("export async function bootstrap() { return (await run('ls', ['alias.js'])).stdout }", Ok("alias.js\n")),

@@ -431,7 +431,7 @@ mod tests {
         files.push(("cluster.js", &many));
         let (_dir, context) = folder(&files);
         let failure = Modules::collect(&context).expect_err("too many files are refused");
-        assert_eq!(failure.in_one_line(), "cluster.js imports too much: with its imports, it has more than 4096 modules");
+        assert_eq!(failure.in_one_line(), "cluster.js imports too much: with its imports, it has more than 1024 modules");
     }
 
     #[test]

@@ -18,7 +18,8 @@ pub(super) fn gained(project: &Project, old: Option<&ServiceSpec>, new: &Service
 
 fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
     let ports = spec.ports.iter().filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
-    let names = spec.public.iter().flat_map(|public| &public.names).map(ToString::to_string);
+    let names = spec.public.iter().flat_map(|public| &public.names);
+    let names = names.map(|name| if name.host.is_empty() { "the nodes' addresses".to_owned() } else { name.to_string() });
     let foreign = spec.links.iter().flatten().filter(|(_, target)| !project.owns(target));
     let secrets = spec.secrets().filter(|name| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
     let lists = [
