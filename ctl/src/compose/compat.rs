@@ -7,7 +7,10 @@ use super::{
     load::{Loader, PROJECT_NAME, name_in},
     variables::Variables,
 };
-use std::path::Path;
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 /// Returns the `name` of the files, and the value of `${COMPOSE_PROJECT_NAME}`. `fallback`: the name of the folder or file.
 pub fn names(loader: &Loader, path: &Path, variables: &Variables, fallback: &str) -> Result<(Option<String>, String), String> {
@@ -20,4 +23,17 @@ pub fn names(loader: &Loader, path: &Path, variables: &Variables, fallback: &str
     let variables = variables.with(PROJECT_NAME, &variable);
     let name = name_in(&loader.documents(&paths, folder)?, &variables, loader.files.budget)?;
     Ok((name, variable))
+}
+
+/// Warns if the stack now gets other files than that release read. Its volumes and ports may then be others, too.
+pub fn warn_of_other_files(loader: &Loader, path: &Path, paths: &[PathBuf]) {
+    let before: BTreeSet<PathBuf> = [path.to_owned()].into_iter().chain(loader.overrides(path)).collect();
+    if before != paths.iter().cloned().collect() {
+        let names = |paths: Vec<&PathBuf>| paths.into_iter().map(|path| loader.files.name_of(path)).collect::<Vec<_>>().join(", ");
+        let (now, before) = (names(paths.iter().collect()), names(before.iter().collect()));
+        let words = format!(
+            "like Compose, Disco reads {now}; earlier releases read {before}. Check the plan; `merge` in the import chooses the files"
+        );
+        loader.files.notes.warn(&loader.files.name_of(path), words);
+    }
 }

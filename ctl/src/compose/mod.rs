@@ -102,6 +102,9 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
         Some(more) => [vec![path.clone()], in_project(more)].concat(),
         None => loader.paths(&path, &variables),
     };
+    if reading.merge.is_none() && matches!(reading.name, reading::Naming::Earlier) {
+        compat::warn_of_other_files(&loader, &path, &paths);
+    }
     let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;
     let names = Names::of(&loader, &path, &documents, &reading.name, &variables)?;
     let variables = variables.with(PROJECT_NAME, &names.variable);

@@ -40,7 +40,7 @@ const OUT_OF_MEMORY: &str = "the node has too little memory left, so it ended th
 enum LaneMessage {
     Call {
         id: u64,
-        call: ScriptCall,
+        call: Box<ScriptCall>,
     },
     /// End the executor and cancel the running call.
     End,
@@ -62,7 +62,7 @@ impl Script {
     pub(super) fn call(&self, id: u64, call: ScriptCall) {
         let asked = is_plan(&call) || matches!(call.hook, Hook::Eval { .. });
         // A closed channel means that the daemon is stopping.
-        let _ = self.0.try_send((Some((call.project.clone(), asked)), LaneMessage::Call { id, call }));
+        let _ = self.0.try_send((Some((call.project.clone(), asked)), LaneMessage::Call { id, call: Box::new(call) }));
     }
 
     /// Cancels the running calls and ends the executors, either of one project or of all projects.

@@ -55,8 +55,10 @@ fn signed(mut archive: Vec<u8>) -> Vec<u8> {
     archive
 }
 
-/// The name, owner and content of each file.
-fn files(archive: impl Read) -> io::Result<Vec<(Vec<u8>, u64, Vec<u8>)>> {
+/// The name, owner and content of a file.
+type Archived = (Vec<u8>, u64, Vec<u8>);
+
+fn files(archive: impl Read) -> io::Result<Vec<Archived>> {
     let (mut tar, mut files) = (Tar::new(archive), Vec::new());
     while let Some(entry) = tar.next_entry()? {
         let mut content = Vec::new();

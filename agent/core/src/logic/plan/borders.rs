@@ -121,11 +121,13 @@ pub(crate) fn not_restored(
     if set.secrets.is_none() && state.secrets_of(project).any(|(_, secret)| secret.stack().is_some()) {
         warnings.push("an earlier release has stored this version without its secrets, so they keep their present values".into());
     }
-    let unknown =
-        declaration.images().map(|(name, _)| name).filter(|name| set.images.as_ref().is_none_or(|known| !known.contains_key(*name)));
+    let names = declaration.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
+    let unknown = names.filter(|name| set.images.as_ref().is_none_or(|known| !known.contains_key(*name)));
     let unknown: BTreeSet<&String> = unknown.collect();
     warnings.extend(
-        unknown.into_iter().map(|name| format!("the cluster does not know which image {name} was in this version, and takes the newest")),
+        unknown
+            .into_iter()
+            .map(|name| format!("the cluster no longer has the image {name} of this version, and takes the newest of that name")),
     );
     warnings
 }

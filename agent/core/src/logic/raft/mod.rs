@@ -175,8 +175,8 @@ impl Consensus {
             check_quorum: true,
             max_size_per_msg: 64 * 1024,
             max_inflight_msgs: 16,
-            // `propose` has the limit, because it must not stop between the pieces of a command.
-            max_uncommitted_size: raft::NO_LIMIT,
+            // `propose` has the limit, because it must not stop between the pieces of a command. Without any, raft-rs does not count.
+            max_uncommitted_size: raft::NO_LIMIT / 2,
             max_committed_size_per_ready: 64 * 1024,
             ..Config::default()
         };

@@ -182,10 +182,11 @@ fn keys_view(project: &Project, prefix: &str, after: &str, limit: u32, state: &S
 
 fn secrets_view(project: &Project, state: &State) -> Vec<SecretView> {
     let mut users = state.users_of_secrets(project);
+    let volume = |name: &String| format!("volume:{}", if name.starts_with('/') { name.into() } else { project.short_name(name) });
     let view = |(name, record): (&str, &SecretRecord)| SecretView {
         name: name.into(),
         changed_ms: record.changed_ms,
-        used_by: users.remove(name).unwrap_or_default(),
+        used_by: users.remove(name).unwrap_or_else(|| state.volumes_keeping(project, record).map(volume).collect()),
     };
     state.secrets_of(project).map(view).collect()
 }

@@ -52,6 +52,7 @@ impl State {
         let removed = self.images.as_mut().and_then(|images| images.remove(name));
         self.images.take_if(|images| images.is_empty());
         if removed.is_some() {
+            self.forget_images_of_versions(|other| other == name);
             self.event("image.removed", name, "");
         }
         Outcome::Existed(removed.is_some())

@@ -12,7 +12,6 @@ use disco_model::{
     container::{LocalFiles, MountSource, Packed, image_name},
     copies::{CopyRecord, EarlierCopy, LATEST, Repository},
     ids::{ClusterId, MemberId, NodeId},
-    image::{PushedImage, full_name},
     local_files::{FileList, Found},
     node::NodeState,
     project::Project,
@@ -182,7 +181,8 @@ impl State {
         self.kinds_in_use = self.kinds_in_use.max(kinds_in_use);
         self.origin = Some(Origin { cluster, index: backup.index, awaited_nodes: nodes });
         self.count_awaited_nodes(nodes);
-        self.restore_services(&images.unwrap_or_default());
+        self.restore_services();
+        self.forget_images_of_versions(|name| images.iter().any(|images| images.contains_key(name)));
         self.restore_volumes(cluster);
         self.event("cluster.recovered", "", &format!("restored from the backup of cluster {name} ({cluster}) of {}", utc(backup.at_ms)));
         let member = MemberId(self.next_member);
@@ -191,8 +191,7 @@ impl State {
         member
     }
 
-    /// `pushed`: the images that the old cluster had.
-    fn restore_services(&mut self, pushed: &BTreeMap<String, PushedImage>) {
+    fn restore_services(&mut self) {
         self.services.retain(|name, _| single_of(name).is_none());
         self.services.values_mut().for_each(|service| service.healthy = false);
         // Finished tasks stay, so that jobs do not run again.
@@ -201,12 +200,8 @@ impl State {
             self.give_up_run(&task.service, number, task.node);
         }
         let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
-        for script in others.chain([&mut self.script]) {
-            // The Raft terms of the old cluster mean nothing in this one, and no version can bring back its pushed images.
-            script.led_term = 0;
-            let images = script.sets.iter_mut().flat_map(|set| &mut set.images);
-            images.for_each(|images| images.retain(|name, _| !pushed.contains_key(&full_name(name))));
-        }
+        // The Raft terms of the old cluster mean nothing in this one.
+        others.chain([&mut self.script]).for_each(|script| script.led_term = 0);
     }
 
     /// Keeps each volume assigned to its old node, although that node is not in this cluster. This makes the volume's services wait until

@@ -15,9 +15,19 @@ impl State {
         self.script_of(project)?.rights()
     }
 
-    pub(super) fn check_rights(&self, project: &Project, declaration: &Declaration, rights: Rights) -> Result<(), String> {
+    pub(super) fn check_rights(
+        &self,
+        project: &Project,
+        declaration: &Declaration,
+        rights: Rights,
+        is_admins_return: bool,
+    ) -> Result<(), String> {
         for (name, spec) in &declaration.services {
             self.check_rights_of_service(project, name, spec, rights)?;
+            // An administrator may take back what an administrator gave.
+            if !is_admins_return {
+                self.check_may_replace(project, name, rights)?;
+            }
         }
         if self.with_settings(&declaration.settings)? != self.settings {
             rights.need(Permission::Cluster, || "init() changes options of the cluster".into())?;
@@ -44,7 +54,9 @@ impl State {
     /// A hook sets a service.
     pub(super) fn service_set_by_script(&mut self, project: &Project, name: String, spec: ServiceSpec) -> Outcome {
         let Some(rights) = self.rights_of(project) else { return self.service_set(project, name, spec) };
-        if let Err(why) = self.check_rights_of_service(project, &name, &spec, rights) {
+        if let Err(why) =
+            self.check_rights_of_service(project, &name, &spec, rights).and_then(|()| self.check_may_replace(project, &name, rights))
+        {
             return Outcome::refused("denied", why);
         }
         let outcome = self.service_set(project, name, spec);
@@ -55,18 +67,23 @@ impl State {
     fn check_rights_of_service(&self, project: &Project, name: &str, spec: &ServiceSpec, rights: Rights) -> Result<(), String> {
         let (known, short) = (self.services.get(name), project.short_name(name));
         rights.check_service(name, spec, known.and_then(|known| known.spec().external.as_deref()))?;
-        // Old tasks stay if the update stops, and start again with the new secrets.
-        let mut in_use =
-            known.into_iter().flat_map(|known| self.tasks_of(name).filter_map(|task| known.specs.get(&task.version)).chain([known.spec()]));
-        if let Some((permission, right)) = in_use.find_map(|spec| rights.lacks(spec)) {
-            return Err(permission.missing(&format!("this changes service `{short}`, which at present {right}")));
-        }
         let is_new = |new: &&PublicName| !known.is_some_and(|known| public_names(known.spec()).any(|old| old == *new));
         for new in public_names(spec).filter(is_new) {
             let mut others = self.services.values().filter(|other| !project.owns(&other.name));
             if others.any(|other| public_names(other.spec()).any(|taken| taken.host == new.host)) {
                 rights.need(Permission::Projects, || format!("service `{short}` is public at {new}, on a host of another project"))?;
             }
+        }
+        Ok(())
+    }
+
+    fn check_may_replace(&self, project: &Project, name: &str, rights: Rights) -> Result<(), String> {
+        let (known, short) = (self.services.get(name), project.short_name(name));
+        // Old tasks stay if the update stops, and start again with the new secrets.
+        let mut in_use =
+            known.into_iter().flat_map(|known| self.tasks_of(name).filter_map(|task| known.specs.get(&task.version)).chain([known.spec()]));
+        if let Some((permission, right)) = in_use.find_map(|spec| rights.lacks(spec)) {
+            return Err(permission.missing(&format!("this changes service `{short}`, which at present {right}")));
         }
         Ok(())
     }

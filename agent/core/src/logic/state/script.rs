@@ -27,7 +27,8 @@ impl State {
         let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
         let set = ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
         let secrets = if new_modules { self.secret_changes(project, &set, script.is_return.is_some()) } else { SecretChanges::default() };
-        if !repeated && let Err(why) = self.check_declaration(project, &declaration, &set, &secrets) {
+        let is_admins_return = script.is_return.is_some() && script.return_rights.is_none();
+        if !repeated && let Err(why) = self.check_declaration(project, &declaration, &set, &secrets, is_admins_return) {
             return Outcome::refused("invalid", why);
         }
         if let Some(script) = self.script_mut(project) {
@@ -92,12 +93,14 @@ impl State {
     }
 
     /// Checks the whole declaration of the version `set` before any part of it changes the state. `disco plan` makes the same call.
+    /// `is_admins_return`: an administrator rolls back to this version.
     pub(crate) fn check_declaration(
         &self,
         project: &Project,
         declaration: &Declaration,
         set: &ModuleSet,
         secrets: &SecretChanges,
+        is_admins_return: bool,
     ) -> Result<(), String> {
         let services_max = self.capacity().services;
         let declaration_bytes_max = self.capacity().declaration_bytes;
@@ -124,7 +127,7 @@ impl State {
         for (name, spec) in &declaration.services {
             self.check_service(project, name, spec)?;
         }
-        set.rights.into_iter().try_for_each(|rights| self.check_rights(project, declaration, rights))?;
+        set.rights.into_iter().try_for_each(|rights| self.check_rights(project, declaration, rights, is_admins_return))?;
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
         self.check_disks(project, declaration)?;
@@ -148,8 +151,7 @@ impl State {
                 "with the script's keys there would be {count} keys of {bytes} bytes, the most is {KEYS_MAX} of {KV_BYTES_MAX}"
             ));
         }
-        self.check_secrets_fit(project, secrets)?;
-        self.with_settings(&declaration.settings).map(drop)
+        self.check_secrets_fit(project, secrets)
     }
 
     pub(super) fn script_error(&mut self, project: &Project, error: &str) -> Outcome {

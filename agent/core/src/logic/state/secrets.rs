@@ -82,7 +82,7 @@ impl State {
         if bytes <= most {
             return Ok(());
         }
-        Err(format!("the cluster's secrets would take {bytes} bytes, the most is {most}; remove those that `disco secret ls` shows unused"))
+        Err(format!("the cluster's secrets would take {bytes} bytes, the most is {most}; remove some with `disco secret rm`"))
     }
 
     /// Returns whether the value has changed.

@@ -68,7 +68,7 @@ impl State {
             let services = self.services.range(prefix.clone()..).take_while(|(name, _)| name.starts_with(&prefix));
             let known = volumes.entry(stack).or_default();
             known.retain(|volume| self.has_data(volume));
-            known.extend(services.flat_map(|(_, service)| service.spec().data()).filter(|data| !data.starts_with('/')).map(str::to_owned));
+            known.extend(services.flat_map(|(_, service)| service.spec().data()).map(str::to_owned));
         }
         self.script_mut(project).into_iter().for_each(|script| script.stack_volumes = Some(volumes.clone()).filter(|all| !all.is_empty()));
     }
@@ -95,13 +95,14 @@ impl State {
         let Some(script) = self.script_of(project) else { return BTreeSet::new() };
         let Some(wanted) = script.in_force().and_then(|set| set.secrets.as_ref()) else { return BTreeSet::new() };
         let own = self.secrets_of(project).filter(|(name, _)| !wanted.contains_key(*name));
-        let mut left: BTreeMap<&str, &String> = own.filter_map(|(name, record)| Some((name, record.stack()?))).collect();
+        let mut left: BTreeMap<&str, &SecretRecord> = own.filter(|(_, record)| record.stack().is_some()).collect();
         if left.is_empty() {
             return BTreeSet::new();
         }
         let present: BTreeSet<&String> = wanted.values().map(|secret| &secret.stack).collect();
-        let volumes = |stack: &String| script.stack_volumes.as_ref().and_then(|all| all.get(stack)).into_iter().flatten();
-        left.retain(|_, stack| present.contains(stack) || !volumes(stack).any(|volume| self.has_data(volume)));
+        left.retain(|_, record| {
+            record.stack().is_some_and(|stack| present.contains(stack)) || self.volumes_keeping(project, record).next().is_none()
+        });
         // A service that goes back to its earlier version needs the secrets of that version.
         let specs = self.services.values().filter(|service| project.owns(&service.name)).flat_map(|service| service.specs.values());
         let bucket = script.backups.iter().flat_map(|backups| &backups.bucket).map(|bucket| bucket.key.as_str());
@@ -109,6 +110,12 @@ impl State {
             left.remove(name);
         }
         left.into_keys().map(str::to_owned).collect()
+    }
+
+    /// The volumes for which a secret stays that no version in force sets.
+    pub(crate) fn volumes_keeping<'a>(&'a self, project: &Project, secret: &SecretRecord) -> impl Iterator<Item = &'a String> {
+        let volumes = secret.stack().and_then(|stack| self.script_of(project)?.stack_volumes.as_ref()?.get(stack));
+        volumes.into_iter().flatten().filter(|volume| self.has_data(volume))
     }
 
     /// Whether the volume exists, or can still be taken back.

@@ -6,7 +6,7 @@ use disco_model::{
     codec,
     digest::Digest,
     image::full_name,
-    limits::{NAME_BYTES_MAX, VERSIONS_BYTES_KEPT, VERSIONS_KEPT},
+    limits::{IMAGE_NAME_BYTES_MAX, NAME_BYTES_MAX, VERSIONS_BYTES_KEPT, VERSIONS_KEPT},
     local_files::{FileList, LIST},
     project::Project,
     refusal::Reason,
@@ -68,9 +68,15 @@ impl State {
         if bytes > most.source_bytes {
             return refused("limit", format!("the modules take {bytes} bytes, the most is {}{way_out}", most.source_bytes));
         }
+        self.check_secret_bytes(version.secrets.iter().flatten().map(|(_, secret)| secret.value.len()).sum())
+            .or_else(|why| refused("limit", why))?;
+        let images = || version.images.iter().flatten();
+        if images().count() > most.services || images().any(|(name, _)| name.len() > IMAGE_NAME_BYTES_MAX) {
+            return refused("limit", format!("a version has at most {} images, with names of {IMAGE_NAME_BYTES_MAX} bytes", most.services));
+        }
         // The managers keep a pushed image only while its name or a version refers to it.
         let pushed = |name: &str| self.images.as_ref()?.get(&full_name(name)).map(|image| image.digest);
-        if let Some((name, _)) = version.images.iter().flatten().find(|(name, digest)| pushed(name).is_some_and(|now| now != **digest)) {
+        if let Some((name, _)) = images().find(|(name, digest)| pushed(name).is_some_and(|now| now != **digest)) {
             let name = bounded(name, NAME_BYTES_MAX);
             return refused("stale", format!("the image {name} was pushed again since the plan was made; run `disco apply` again"));
         }
@@ -129,6 +135,13 @@ impl State {
         if let Some(set) = script.sets.iter_mut().find(|set| set.version == version && set.number.is_some()) {
             (set.was_in_force, set.images, script.number_in_force) = (Some(true), Some(images), set.number);
         }
+    }
+
+    /// Call it when the cluster no longer has these pushed images, so that the plan of a rollback can warn.
+    pub(super) fn forget_images_of_versions(&mut self, is_gone: impl Fn(&str) -> bool) {
+        let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
+        let images = others.chain([&mut self.script]).flat_map(|script| &mut script.sets).flat_map(|set| &mut set.images);
+        images.for_each(|images| images.retain(|name, _| !is_gone(&full_name(name))));
     }
 
     /// The name and digest of each image that a stored version of a project names.
@@ -203,7 +216,9 @@ fn give_numbers(script: &mut ScriptRecord) {
 
 fn is_same(known: &ModuleSet, new: &ModuleSet) -> bool {
     let has_secrets = known.secrets.iter().flatten().eq(new.secrets.iter().flatten());
-    has_secrets && (new.images.is_none() || known.images == new.images) && changed_files(known, new).is_empty()
+    // An earlier `disco` names no images. They are looked up again, and may be others.
+    let has_images = known.images.iter().flatten().eq(new.images.iter().flatten());
+    has_secrets && has_images && changed_files(known, new).is_empty()
 }
 
 /// The files, images and secrets that differ.

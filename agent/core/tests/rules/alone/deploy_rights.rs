@@ -213,6 +213,17 @@ fn a_rollback_gains_no_rights_and_takes_none_from_the_stored_version() {
 }
 
 #[test]
+fn an_administrator_can_return_from_more_rights_to_the_version_of_a_deploy_certificate() {
+    let (mut world, project) = (World::new(), blog());
+    assert_eq!(apply(&mut world, &deployer(&project, ""), &project, &web(ordinary())), "");
+    assert_eq!(apply(&mut world, &Principal::Admin, &project, &web(privileged())), "");
+    assert_eq!(plan(&mut world, &Principal::Admin, &project, PlanOf::Rollback(None), &web(ordinary())), "");
+    world.ask(Principal::Admin, Op::Command(Command::Project { project: blog(), change: ProjectChange::ReturnTo(1) }));
+    run_scripts(&mut world, &web(ordinary()));
+    assert_eq!((error_of(&mut world, &project).as_str(), world.service("blog/web").record.spec().node_rights()), ("", vec![]));
+}
+
+#[test]
 fn a_service_cannot_be_brought_back_to_rights_that_an_administrator_gave_it() {
     let (mut world, project) = (World::new(), blog());
     let (limited, back) = (deployer(&project, ""), || Command::ServiceRollback("blog/web".into()));

@@ -179,7 +179,7 @@ fn secrets_are_limited_and_removed_with_their_project() {
     let most = &long[1..];
     let refused =
         (0..20).map(|n| set_in(&mut world, &Project::FIRST, &format!("s{n}"), most)).find(|a| matches!(a, Answer::Refused { .. }));
-    assert!(refusal(refused.expect("one of them exceeds the limit")).contains("bytes, the most is 2097152; remove those"));
+    assert!(refusal(refused.expect("one of them exceeds the limit")).contains("bytes, the most is 2097152; remove some"));
     let before = world.replica.state().secrets.clone();
     let blog = Project::parse("blog").expect("a valid name");
     set_in(&mut world, &blog, "db", PLAIN);

@@ -162,6 +162,14 @@ fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
     assert!(matches!(late, Answer::Refused { code: "stale", .. }), "{late:?}");
     return_to(&mut world, 1);
     assert_eq!(world.calls[0].1.images.pinned["./app"], Digest::new([1; 32]));
+
+    // An earlier `disco` sends only the modules, and means the newest image.
+    write(&mut world, Op::Command(Command::ModulesPut(draft("a", &[]).files)));
+    assert_eq!(world.calls[0].1.images.pinned, [].into());
+    configure(&mut world, vec![]);
+    write(&mut world, Op::Command(Command::ImageRemove("./app".into())));
+    let warnings = plan(&mut world, PlanOf::Rollback(Some(1)), with(1).2).warnings;
+    assert!(warnings[0].contains("no longer has the image ./app"), "{warnings:?}");
 }
 
 #[test]
@@ -195,6 +203,8 @@ fn the_secrets_of_a_stack_go_when_it_and_its_volumes_are_gone() {
     assert_eq!(secrets(&world), ["mine", "shop-KEY"]);
     apply(&mut world, draft("nothing", &[]), vec![]);
     assert_eq!(secrets(&world), ["mine", "shop-KEY"], "the data needs its password");
+    let View::Secrets(listed) = world.read(Query::Secrets(Project::FIRST)) else { panic!("expected the secrets") };
+    assert_eq!(listed[1].used_by, ["volume:data"]);
     let number = world.replica.state().volume("data").expect("the volume stays").number;
     write(&mut world, Op::Command(Command::Volume(VolumeChange::Remove { name: "data".into(), used: false })));
     assert_eq!(secrets(&world), ["mine", "shop-KEY"], "the data can still be taken back");
@@ -221,16 +231,17 @@ fn a_plan_names_what_crosses_a_border() {
 fn a_plan_refuses_what_the_state_refuses_with_the_same_words() {
     let many = (0..=SERVICES_MAX).map(|n| (format!("s{n}"), spec("a", 0))).collect();
     let large = "x".repeat(SECRET_BYTES_MAX - PLAIN.len());
-    let names: Vec<String> = (0..17).map(|n| format!("shop-{n}")).collect();
+    let names: Vec<String> = (0..15).map(|n| format!("shop-{n}")).collect();
     let heavy: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), large.as_str())).collect();
     for (draft, services, words) in [(draft("a", &[]), many, "services, the most is"), (draft("a", &heavy), web("a"), "secrets would take")]
     {
         let mut world = World::new();
+        write(&mut world, Op::SecretSet { project: Project::FIRST, name: "mine".into(), value: value(&large) });
         let error = plan(&mut world, PlanOf::Draft(draft.clone()), services.clone()).error;
         assert!(error.contains(words), "{error}");
         apply(&mut world, draft, services);
         let state = world.replica.state();
-        assert_eq!((&state.script.error, state.services.len(), &state.secrets), (&error, 0, &None));
+        assert_eq!((&state.script.error, state.services.len(), secrets(&world).len()), (&error, 0, 1));
     }
 }
 

@@ -93,25 +93,26 @@ impl Replica {
                 set.rights = Rights::common(set.rights, rights);
                 self.ask_script(Question { ticket, project, hook: Hook::Configure, modules: Some(Arc::new(set)), is_return, is_admin })
             }
-            Err(answer) => self.outbox.reply(ticket, answer),
+            Err(Outcome::Refused { code, why, reason }) => self.outbox.reply(ticket, Answer::Refused { code, why, reason }),
+            Err(other) => unreachable!("only refusals are errors, not {other:?}"),
         }
     }
 
     /// The modules of a plan have the version 0.
-    fn version_to_plan(&self, project: &Project, of: PlanOf) -> Result<ModuleSet, Answer> {
-        let refusal = |outcome| match outcome {
-            Outcome::Refused { code, why, reason } => Answer::Refused { code, why, reason },
-            _ => Answer::Busy,
-        };
+    fn version_to_plan(&self, project: &Project, of: PlanOf) -> Result<ModuleSet, Outcome> {
         let draft = match of {
             PlanOf::Draft(draft) => draft,
             PlanOf::Rollback(number) => {
-                return Ok(ModuleSet { version: 0, ..self.state.rollback_target(project, number).map_err(refusal)?.clone() });
+                return Ok(ModuleSet { version: 0, ..self.state.rollback_target(project, number)?.clone() });
             }
         };
-        let keyring = self.config.keyring.as_ref().ok_or(Answer::Busy)?;
-        let version = seal_version(keyring, project, draft).map_err(|why| Answer::Refused { code: "invalid", why, reason: None })?;
-        self.state.check_version(project, &version).map_err(refusal)?;
+        let keyring = self.config.keyring.as_ref().ok_or_else(|| Outcome::Refused {
+            code: "unavailable",
+            why: "the leader has no keys yet".into(),
+            reason: None,
+        })?;
+        let version = seal_version(keyring, project, draft).map_err(|why| Outcome::Refused { code: "invalid", why, reason: None })?;
+        self.state.check_version(project, &version)?;
         let Version { files, secrets, images, rights } = version;
         Ok(ModuleSet { pushed_ms: self.state.stamp_ms, files, secrets, images, rights, ..ModuleSet::default() })
     }
@@ -153,13 +154,14 @@ impl Replica {
         let mut declared = declared.with_full_names(project);
         state.complete(project, &mut declared, true);
         let secrets = state.secret_changes(project, set, question.is_return);
-        let checked = state.check_declaration(project, &declared, set, &secrets).and_then(|()| check_room(state, &self.seat));
+        let checked = state.check_declaration(project, &declared, set, &secrets, question.is_return && question.is_admin);
+        let checked = checked.and_then(|()| state.with_settings(&declared.settings)).and_then(|_| check_room(state, &self.seat));
         let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { state.check_adds_no_disk(&declared) });
         let is_early = declared.kind() == kinds::COMPOSE && !state.allows(kinds::COMPOSE);
         let others = state.services.iter().filter(|(name, _)| !project.owns(name)).map(|(_, service)| service.spec());
         let before = state.largest_disk();
         let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
-        let of_return = question.is_return.then(|| plan::not_restored(state, project, &declared, set, &secrets)).unwrap_or_default();
+        let of_return = if question.is_return { plan::not_restored(state, project, &declared, set, &secrets) } else { Vec::new() };
         Plan {
             changes: plan::changes(state, project, &declared, set, question.is_return),
             users: self.with_plan_input(|input| plan::user_changes(input, project, &declared)).unwrap_or_default(),
