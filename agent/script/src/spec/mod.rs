@@ -221,7 +221,7 @@ mod tests {
             (with(&json!({ "update": { "rollback": "yes" } })), "`update.rollback` must be true or false, not \"yes\""),
         ];
         let long = with(&json!({ "env": { "A": "x".repeat(SERVICE_SPEC_BYTES_MAX) } }));
-        assert!(parse("web", &long).expect_err("a long value is refused").starts_with("service `web`: it has 164"));
+        assert!(parse("web", &long).expect_err("a long value is refused").starts_with("service `web`: it has 1311"));
         assert!(
             parse("w b", &with(&json!({})))
                 .expect_err("a name with a space is refused")

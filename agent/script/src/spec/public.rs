@@ -104,7 +104,7 @@ mod tests {
         assert_eq!(full.certificate.as_deref(), Some("site"));
         for (value, expected) in [
             (json!(false), "`public` must be a name like \"example.org\""),
-            (json!([]), "`public` must have 1 to 256 names"),
+            (json!([]), "`public` must have 1 to 4096 names"),
             (json!(["a.org", "A.org"]), "`public` has a.org twice"),
             (json!(["*.a.org", "a.org"]), "`public` cannot begin with *.a.org"),
             (json!(["a.org", "b c"]), "`public[1]` cannot be \"b c\": a host name has letters"),
