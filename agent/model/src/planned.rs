@@ -118,7 +118,7 @@ impl PlannedChange {
                     ("new:", added),
                     ("another value:", changed),
                     ("this undoes `disco secret set` of", by_hand),
-                    ("no longer set:", removed),
+                    ("kept only while a service or the stack's data needs them:", removed),
                     ("restarts", restarts),
                 ];
                 let lists = lists.iter().filter(|(_, names)| !names.is_empty());

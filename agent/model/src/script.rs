@@ -26,7 +26,7 @@ pub struct ModuleSet {
     /// The number that people see: 1, 2, 3. It stays if the same version is applied again. See [`ScriptRecord::numbered`].
     #[n(3)]
     pub number: Option<u32>,
-    /// The number of the version that was in force when this one came; if none was, of the last one before it.
+    /// The number of the version that was in force when this one came; if none was, of one that had not failed yet.
     #[n(4)]
     pub previous: Option<u32>,
     /// Set when its declaration first takes effect.
@@ -117,7 +117,8 @@ impl ScriptRecord {
     /// The number of the version that a rollback from `set` returns to.
     pub fn previous_of(&self, set: &ModuleSet) -> Option<u32> {
         let earlier = || self.numbered().take_while(|(_, other)| other.version != set.version).last().map(|(number, _)| number);
-        if set.number.is_some() { set.previous } else { earlier() }
+        let has_failed = set.version == self.version && set.number != self.number_in_force && !self.error.is_empty();
+        if set.number.is_some() { self.number_in_force.filter(|_| has_failed).or(set.previous) } else { earlier() }
     }
 
     /// The version that a rollback returns to.

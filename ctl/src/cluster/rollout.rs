@@ -315,10 +315,10 @@ fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Fai
         );
     }
     (service.roll == "stopped").then(|| {
-        let goes_on = if progress.old > 0 { "tasks of older versions keep running; " } else { "" };
+        let goes_on = if progress.old > 0 && service.running > 0 { "tasks of older versions keep running; " } else { "" };
         Failure::negative(format!("the update of service `{name}` to version {} stopped", service.version))
             .because(service.roll_problem.clone())
-            .hint(format!("{goes_on}`disco logs {name}` shows the output of the new task, `disco service restart {name}` tries again"))
+            .hint(format!("{goes_on}`disco logs {name}` shows the output of the new task, `disco service restart {name}` tries again, `disco apply --rollback` takes an apply back"))
     })
 }
 

@@ -30,7 +30,10 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
     let mut table = Table::new(&["VERSION", "APPLIED", "STATE", "CHANGES"]);
     for version in &versions {
         let applied = format!("{} ago", age(now_ms(), version.applied_ms));
-        table.row(&[&version.number.to_string(), &applied, &version.state.replace('_', " "), &changes(version)]);
+        let is_gone = |previous: &u32| versions.iter().all(|other| other.number != *previous);
+        let changes =
+            version.previous.filter(is_gone).map_or_else(|| changes(version), |gone| format!("(version {gone} is no longer kept)"));
+        table.row(&[&version.number.to_string(), &applied, &version.state.replace('_', " "), &changes]);
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
     Ok(Exit::Done)

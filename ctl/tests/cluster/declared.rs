@@ -317,7 +317,15 @@ fn a_secret_reaches_the_service_that_names_it_and_no_screen() {
     declare(&project, "cluster.service('app', { command: ['sleep', '1000000'], env: { PASSWORD: secret('db') } })");
     let waits = "the secret `db` is not set: `disco secret set db`";
     let (code, plan, _) = run(&project, &["plan"]);
-    assert_eq!((code, plan), (2, format!("+ service app  1 of `sleep 1000000`; it waits, because {waits}\n")));
+    assert_eq!(
+        (code, plan),
+        (
+            2,
+            format!(
+                "+ service app  1 of `sleep 1000000`; it runs outside a container; it reads the secret `db`; it waits, because {waits}\n"
+            )
+        )
+    );
     project.ok(&["apply", "--yes", "--no-wait"]);
     let waiting = || text(&project.disco(&["status"]).stdout).contains(waits);
     wait_until(SOON, "the status to name the command", waiting, || project.tell());

@@ -43,10 +43,11 @@ fn a_rollback_brings_back_the_image_the_files_and_the_secrets_of_an_apply() {
     project.write("compose.yaml", COMPOSE);
     edit("one");
     project.ok(&["bootstrap", "--yes"]);
-    for word in ["two", "three", "three"] {
+    for word in ["two", "three"] {
         edit(word);
         project.ok(&["apply", "--yes"]);
     }
+    project.ok(&["apply", "--yes"]);
     runs("three");
     let history: Value = serde_json::from_str(&project.ok(&["history", "--json"])).expect("the output is JSON");
     let newest = &history[2];
@@ -64,6 +65,7 @@ fn a_rollback_brings_back_the_image_the_files_and_the_secrets_of_an_apply() {
 
     project.ok(&["apply", "--rollback", "1", "--yes"]);
     runs("one");
+    assert!(!project.ok(&["service", "update", "--all", "--json"]).contains("true"), "what was rolled back is no update");
     assert!(text(&project.disco(&["apply", "--rollback", "9", "--yes"]).stderr).contains("there is no version 9"));
     project.ok(&["apply", "--rollback", "2", "--yes"]);
     runs("two");

@@ -30,9 +30,9 @@ pub(super) async fn newest_image(api: &Api, principal: Principal, service: &str)
     }
     let pushed = status.images.iter().find(|image| image.name == full_name(name));
     let digest = match pushed {
+        // Only `disco apply` makes this image. A newer one is from an apply that was declined or rolled back.
+        _ if owner(name).is_some() => known.image_digest.clone(),
         Some(image) => image.digest.clone(),
-        // `disco apply` makes this image from local files, so no registry has a newer one.
-        None if owner(name).is_some() => known.image_digest.clone(),
         None => {
             let image = Image { name: name.clone(), digest: None };
             let login = api.replica.registry_login(&Project::of(service), image.registry()).await.ok().flatten();

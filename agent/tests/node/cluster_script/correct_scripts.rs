@@ -30,7 +30,7 @@ fn declared_services_run_and_registered_functions_are_called() {
         "#,
     );
     let changes: Vec<_> = plan(&node, &source).changes.into_iter().map(|c| format!("{} {}: {}", c.sign, c.subject, c.detail)).collect();
-    assert_eq!(changes, ["+ service sleeper: 2 of `sleep 1000`", "+ key greeting: hello"]);
+    assert_eq!(changes, ["+ service sleeper: 2 of `sleep 1000`; it runs outside a container", "+ key greeting: hello"]);
     load(&node, &source);
     until_runs(&node, "sleeper", 2);
     until_key(&node, "greeting", "hello");

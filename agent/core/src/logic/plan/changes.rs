@@ -125,6 +125,10 @@ fn empty_volumes(state: &State, project: &Project, service: &str, spec: &Service
     let new = spec.data().filter(|name| !name.starts_with('/') && state.volume(name).is_none() && !filled.contains(name));
     let list = |names: Vec<&str>| names.into_iter().map(|name| format!("`{}`", project.short_name(name))).collect::<Vec<_>>().join(", ");
     let new: Vec<&str> = new.collect();
+    if let Some(name) = new.iter().find(|name| state.given_up_volumes().any(|old| old.name == **name && !old.is_over)) {
+        let name = project.short_name(name);
+        return Some(format!("new, empty volume `{name}`; its earlier data was removed, and `disco volume restore {name}` brings it back"));
+    }
     let is = if unused.len() == 1 { "is" } else { "are" };
     (!new.is_empty() && !unused.is_empty())
         .then(|| format!("new, empty volume {}; {} {is} no longer used", list(new), list(unused.to_vec())))

@@ -180,7 +180,7 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         return false;
     }
     set.number = Some(script.sets.back().and_then(|last| last.number).unwrap_or(0) + 1);
-    set.previous = script.number_in_force.or(script.current().and_then(|current| current.number));
+    set.previous = script.number_in_force.or(script.current().filter(|_| script.error.is_empty()).and_then(|current| current.number));
     let needed = [set.number, set.previous];
     script.sets.push_back(set);
     while script.sets.len() > VERSIONS_KEPT || codec::encoded_len(&script.sets) > VERSIONS_BYTES_KEPT {

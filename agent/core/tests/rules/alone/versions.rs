@@ -122,6 +122,9 @@ fn secrets_take_effect_with_the_declaration_or_not_at_all() {
     assert_eq!(running(&world), ["a 1"]);
     apply(&mut world, draft("c", &[("shop-KEY", "4")]), web("c"));
     assert_eq!(world.replica.state().script.before().and_then(|set| set.number), Some(1), "and what was rolled back");
+    return_to(&mut world, 2);
+    world.answer(Err("SyntaxError"));
+    assert_eq!(world.replica.state().script.before().and_then(|set| set.number), Some(4), "a failed rollback is taken back first");
 }
 
 #[test]
@@ -199,7 +202,7 @@ fn the_secrets_of_a_stack_go_when_it_and_its_volumes_are_gone() {
     let container = ContainerSpec { mounts, ..ContainerSpec::new(Image { name: "db".into(), digest: None }) };
     services.push(("shop-db".into(), ServiceSpec { container: Some(container.into()), ..spec("db", 1) }));
     apply(&mut world, draft("a", &[("shop-KEY", "1"), ("shop-OLD", "1")]), services.clone());
-    apply(&mut world, draft("a", &[("shop-KEY", "1")]), services);
+    apply(&mut world, draft("a", &[("shop-KEY", "1")]), services.clone());
     assert_eq!(secrets(&world), ["mine", "shop-KEY"]);
     apply(&mut world, draft("nothing", &[]), vec![]);
     assert_eq!(secrets(&world), ["mine", "shop-KEY"], "the data needs its password");
@@ -208,6 +211,8 @@ fn the_secrets_of_a_stack_go_when_it_and_its_volumes_are_gone() {
     let number = world.replica.state().volume("data").expect("the volume stays").number;
     write(&mut world, Op::Command(Command::Volume(VolumeChange::Remove { name: "data".into(), used: false })));
     assert_eq!(secrets(&world), ["mine", "shop-KEY"], "the data can still be taken back");
+    let planned = plan(&mut world, PlanOf::Rollback(None), services);
+    assert!(lines(&planned)[0].contains("new, empty volume `data`; its earlier data was removed"), "{planned:?}");
     write(&mut world, Op::Command(Command::Volume(VolumeChange::Delete { number, early: true })));
     world.advance(5_000);
     assert_eq!(secrets(&world), ["mine"]);

@@ -157,6 +157,10 @@ impl Replica {
         let checked = state.check_declaration(project, &declared, set, &secrets, question.is_return && question.is_admin);
         let checked = checked.and_then(|()| state.with_settings(&declared.settings)).and_then(|_| check_room(state, &self.seat));
         let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { state.check_adds_no_disk(&declared) });
+        // No `disco` sends anything for a stored version.
+        let unsent =
+            local_files.first().filter(|_| question.is_return).map(|files| format!("this version lacks the files of {}", files.path));
+        let checked = checked.and_then(|()| unsent.map_or(Ok(()), Err));
         let is_early = declared.kind() == kinds::COMPOSE && !state.allows(kinds::COMPOSE);
         let others = state.services.iter().filter(|(name, _)| !project.owns(name)).map(|(_, service)| service.spec());
         let before = state.largest_disk();
