@@ -1,4 +1,4 @@
-//! Reads the routes in Traefik's labels (https://doc.traefik.io/traefik/providers/docker/).
+//! Reads the routes in Traefik's labels (<https://doc.traefik.io/traefik/providers/docker/>).
 //!
 //! This fails closed. A middleware may be a login, and an entry point may be internal, so what we do not fully understand is not published.
 //! Neither is another route that would let visitors past it.
