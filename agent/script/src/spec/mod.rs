@@ -217,7 +217,7 @@ mod tests {
                 "`restart.policy` must be one of \"always\", \"on-failure\", \"never\"",
             ),
             (with(&json!({ "restart": "no" })), "`restart` must be one of \"always\", \"on-failure\", \"never\", not \"no\""),
-            (with(&json!({ "update": { "parallel": 0 } })), "`update.parallel` must be a whole number from 1 to 1024, not 0"),
+            (with(&json!({ "update": { "parallel": 0 } })), "`update.parallel` must be a whole number from 1 to 4096, not 0"),
             (with(&json!({ "update": { "rollback": "yes" } })), "`update.rollback` must be true or false, not \"yes\""),
         ];
         let long = with(&json!({ "env": { "A": "x".repeat(SERVICE_SPEC_BYTES_MAX) } }));
