@@ -71,8 +71,10 @@ impl State {
     /// The services whose newest version uses the volume, or that still have tasks of an older version that uses it.
     pub fn users_of_volume<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = &'a str> {
         let uses = move |spec: &ServiceSpec| spec.data().any(|name| name == volume);
-        let still_uses =
-            move |service: &ServiceRecord| self.tasks_of(&service.name).filter_map(|task| service.specs.get(&task.version)).any(uses);
+        // `tasks_of` looks at all tasks, so ask it only for the few services that have ever had the volume.
+        let still_uses = move |service: &ServiceRecord| {
+            service.specs.values().any(uses) && self.tasks_of(&service.name).filter_map(|task| service.specs.get(&task.version)).any(uses)
+        };
         self.services.values().filter(move |service| uses(service.spec()) || still_uses(service)).map(|service| service.name.as_str())
     }
 
