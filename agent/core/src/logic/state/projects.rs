@@ -53,6 +53,12 @@ impl State {
         }
     }
 
+    /// The scripts of all projects.
+    pub(super) fn scripts_mut(&mut self) -> impl Iterator<Item = &mut ScriptRecord> {
+        let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
+        others.chain([&mut self.script])
+    }
+
     pub(super) fn keys_mut(&mut self, project: &Project) -> Option<&mut BTreeMap<String, KvRecord>> {
         match project.is_first() {
             true => Some(&mut self.kv),

@@ -199,9 +199,8 @@ impl State {
         for (number, task) in unfinished {
             self.give_up_run(&task.service, number, task.node);
         }
-        let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
         // The Raft terms of the old cluster mean nothing in this one.
-        others.chain([&mut self.script]).for_each(|script| script.led_term = 0);
+        self.scripts_mut().for_each(|script| script.led_term = 0);
     }
 
     /// Keeps each volume assigned to its old node, although that node is not in this cluster. This makes the volume's services wait until

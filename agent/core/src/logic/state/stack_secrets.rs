@@ -70,7 +70,9 @@ impl State {
             known.retain(|volume| self.has_data(volume));
             known.extend(services.flat_map(|(_, service)| service.spec().data()).map(str::to_owned));
         }
-        self.script_mut(project).into_iter().for_each(|script| script.stack_volumes = Some(volumes.clone()).filter(|all| !all.is_empty()));
+        if let Some(script) = self.script_mut(project) {
+            script.stack_volumes = Some(volumes).filter(|all| !all.is_empty());
+        }
     }
 
     /// Removes the secrets that their stack no longer sets, once no service can start with them.

@@ -139,8 +139,7 @@ impl State {
 
     /// Call it when the cluster no longer has these pushed images, so that the plan of a rollback can warn.
     pub(super) fn forget_images_of_versions(&mut self, is_gone: impl Fn(&str) -> bool) {
-        let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
-        let images = others.chain([&mut self.script]).flat_map(|script| &mut script.sets).flat_map(|set| &mut set.images);
+        let images = self.scripts_mut().flat_map(|script| &mut script.sets).flat_map(|set| &mut set.images);
         images.for_each(|images| images.retain(|name, _| !is_gone(&full_name(name))));
     }
 
