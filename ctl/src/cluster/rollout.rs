@@ -29,9 +29,9 @@ const UNPLACED_MAX: Duration = Duration::from_secs(5);
 const LOADED_MAX: Duration = Duration::from_secs(90);
 /// A service that is quicker than this needs no reason for the wait. After a reason, the next one comes no sooner than this either.
 const REASON_AFTER: Duration = Duration::from_secs(2);
-/// How many lines of a crashed task are shown, and how long its node may take to send them.
+/// How many lines of a crashed task are shown, and how long the nodes may take to send them.
 const LAST_LINES: u32 = 10;
-const LAST_LINES_WITHIN: Duration = Duration::from_secs(3);
+const LAST_LINES_WITHIN: Duration = Duration::from_secs(15);
 /// An error names at most this many services, one per line.
 const TOLD_MAX: usize = 10;
 const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the progress";
@@ -89,10 +89,12 @@ pub async fn until_rolled(client: &mut Client, names: &[String], mut tell: impl 
         let seen = reported.compare(status, names, Instant::now());
         seen.lines.iter().for_each(|line| tell(line));
         if let Some(failure) = seen.failure {
-            for (service, task) in seen.crashed.iter().take(TOLD_MAX) {
-                let lines = with_timeout(LAST_LINES_WITHIN, last_lines(client, service, task)).await.flatten().unwrap_or_default();
-                lines.iter().for_each(|line| tell(&format!("{task} | {line}")));
-            }
+            let show = async {
+                for (service, task) in seen.crashed.iter().take(TOLD_MAX) {
+                    last_lines(client, service, task).await.iter().flatten().for_each(|line| tell(line));
+                }
+            };
+            with_timeout(LAST_LINES_WITHIN, show).await;
             return Err(failure);
         }
         if seen.settled {
@@ -101,12 +103,12 @@ pub async fn until_rolled(client: &mut Client, names: &[String], mut tell: impl 
     }
 }
 
-/// The end of a task's log. `None`: it cannot be read, for example with a deploy certificate.
+/// The end of a task's log, or of the service's if `task` is empty. `None`: it cannot be read, for example with a deploy certificate.
 async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
     let request = v1::LogsRequest { service: service.into(), task: task.into(), tail: LAST_LINES, ..Default::default() };
     let (mut stream, mut lines) = (client.logs(&request).await.ok()?, Vec::new());
     while let Ok(Some(line)) = stream.message().await {
-        lines.push(plain(&format!("{:.300}", String::from_utf8_lossy(&line.text).trim_end())));
+        lines.push(plain(&format!("{} | {:.300}", line.task, String::from_utf8_lossy(&line.text).trim_end())));
     }
     // A task that starts again and again often says the same each time.
     lines.dedup();
@@ -174,7 +176,7 @@ struct Awaited {
     has_settled: bool,
     /// The last reason for the wait that was reported, and when.
     reason: (String, Instant),
-    /// A task of `version` that has ended by mistake. After a rollback, the status no longer has it.
+    /// A task of `version` that has ended by mistake. After a rollback, the status no longer has it. Empty: no status had it.
     crashed: Option<String>,
 }
 
@@ -205,6 +207,10 @@ impl Reported {
                     awaited.crashed = crashed.map(|task| task.id.clone()).or(awaited.crashed.take());
                     if let Some(failure) = stopped(service, &progress, awaited.version) {
                         awaited.tell(&mut seen, failure.what().to_owned());
+                        // A task can crash and be forgotten between two statuses.
+                        if !service.roll_problem.is_empty() {
+                            awaited.crashed.get_or_insert_default();
+                        }
                         failed.push((name, failure));
                     } else {
                         awaited.tell(&mut seen, progress.line(service));
@@ -281,7 +287,7 @@ impl Awaited {
 }
 
 fn has_crashed(task: &v1::Task) -> bool {
-    task.wanted && (task.restarts > 0 || task.state == "failed")
+    task.restarts > 0 || task.wanted && task.state == "failed"
 }
 
 /// Combines several failures into one error. A single failure is returned unchanged.

@@ -166,16 +166,19 @@ async fn nodes_of(api: &Api, principal: &Principal, request: &v1::LogsRequest) -
     let status = api.leaders_status(principal.clone()).await?;
     let service = &request.service;
     let found = status.services.into_iter().find(|known| known.name == *service);
+    // The cluster soon forgets the tasks of a failed update, and any node may still have their logs.
+    let has_failed = found.as_ref().is_some_and(|found| !found.roll_problem.is_empty());
     let tasks = match found {
         Some(found) => found.tasks,
         None if request.removed => Vec::new(),
         None => return Err(refuse("not_found", format!("there is no service `{service}`"))),
     };
+    let asks_for_forgotten = has_failed || !request.task.is_empty() && tasks.iter().all(|task| task.id != request.task);
     let is_labelled = |node: &v1::Node| node.labels.contains_key(INGRESS_LABEL);
     let any_labelled = status.nodes.iter().any(is_labelled);
     let has_lines = |node: &v1::Node| match request.requests {
         true => is_labelled(node) || !any_labelled,
-        false => request.removed || tasks.iter().any(|task| task.node == node.id),
+        false => request.removed || (asks_for_forgotten && node.state != "lost") || tasks.iter().any(|task| task.node == node.id),
     };
     let place = |node: v1::Node| Ok((from_proto::node_id(&node.id)?, node.address, node.name));
     status.nodes.into_iter().filter(has_lines).map(place).collect()
