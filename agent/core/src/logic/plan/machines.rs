@@ -42,9 +42,9 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 
 /// Explains why the plan cannot bring the number of machines to the wanted number.
 pub(super) fn problem(input: &PlanInput) -> Option<Problem> {
-    let (desired, keeping) = (input.state.desired_nodes, input.state.machines_with_data().collect::<Vec<_>>());
-    if keeping.len() > desired as usize {
-        return Some(Problem::MachinesKeepData { wanted: desired, reasons: keeping });
+    let desired = input.state.desired_nodes;
+    if input.state.machines().filter(|machine| has_data(input, machine)).count() > desired as usize {
+        return Some(Problem::MachinesKeepData { wanted: desired, reasons: input.state.machines_with_data().collect() });
     }
     let mut may_end = input.state.machines().filter(|i| !has_data(input, i)).peekable();
     if too_many(input) > 0 && may_end.peek().is_some() && may_end.all(|i| disks::is_last_in_zone(input.state, i, &[])) {
@@ -166,7 +166,7 @@ pub(super) fn seats_block_replacement(input: &PlanInput) -> bool {
 }
 
 fn has_data(input: &PlanInput, instance: &InstanceRecord) -> bool {
-    instance.node.is_some_and(|node| input.state.keeps_data(node).is_some())
+    instance.node.is_some_and(|node| input.state.holds_data(node))
 }
 
 /// How valuable a machine is. If there are too many machines, the least valuable ones end first.

@@ -269,7 +269,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
             match node.member {
                 Some(_) => decisions.push(Decision::Propose(Command::MemberClear(node.id))),
                 // The machine has ended, but the node still has volumes. The node's record stays until a user removes the volumes.
-                None if input.state.keeps_data(node.id).is_some() => {}
+                None if input.state.holds_data(node.id) => {}
                 // The node might be the only manager that some worker knows, so it must stay until it has told that worker who leads.
                 None if input.is_alive(node) && waits_for_a_worker(input) => {}
                 None if input.is_alive(node) && super::disks::delays_removal(input, node.id) => {}

@@ -445,6 +445,8 @@ impl Observed {
         let rolls =
             |name: &String| state.services.get(name).filter(|service| service.roll == Rollout::InProgress).map(|service| service.version);
         self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
+        // The search for the members of a quorum takes a look at all services.
+        let is_any_out = state.services.values().any(|service| service.roll == Rollout::InProgress && state.is_out(service));
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
                 let rolling = self.rolling.entry(name.clone()).or_insert(Rolling { version, since: now, fetched: 0 });
@@ -457,7 +459,7 @@ impl Observed {
                     }
                 }
                 // Nor does it include the updates of the other members of a quorum.
-                if state.awaits_its_turn(&state.services[name]) {
+                if is_any_out && state.awaits_its_turn(&state.services[name]) {
                     rolling.since = now;
                 }
             }

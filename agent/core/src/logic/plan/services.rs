@@ -76,7 +76,9 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
             continue;
         }
         let mut look = ServicePlan::new(input, service, &room);
-        look.member_out = member_out(input.state, service, &taken_out);
+        if !look.leaves.is_empty() {
+            look.member_out = member_out(input.state, service, &taken_out);
+        }
         let waits = input.state.waits_for_others(service);
         look.unplaced.extend(waits.clone());
         match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
@@ -243,6 +245,10 @@ impl<'a> ServicePlan<'a> {
     ///
     /// `slots`: how many tasks may be replaced now. `idle`: whether one more task may be replaced, provided that it is not up.
     fn make_room(&mut self, tasks: &[&'a TaskRecord], slots: usize, idle: bool, room: &FreeCapacity<'a>) {
+        // Most services have nothing to replace, and a copy of `room` is as large as the cluster.
+        if tasks.is_empty() {
+            return;
+        }
         let (mut room, mut stopped) = (room.clone(), 0);
         for task in tasks {
             if stopped >= slots + usize::from(idle && !task.is_up()) {

@@ -15,8 +15,8 @@ use disco_model::{
 
 impl State {
     /// The task that has files which belong in volumes of `next`, and the mounts of those volumes.
-    pub(crate) fn donor<'a>(&self, service: &str, next: &'a ServiceSpec) -> Option<(&TaskRecord, Vec<&'a Mount>)> {
-        let tasks = self.tasks.values().filter(|task| task.service == service);
+    pub(crate) fn donor<'s, 'a>(&'s self, service: &'s str, next: &'a ServiceSpec) -> Option<(&'s TaskRecord, Vec<&'a Mount>)> {
+        let tasks = self.tasks_of(service);
         let mut tasks = tasks.filter(|task| (task.wanted || task.hands_over.is_some()) && self.nodes.contains_key(&task.node));
         tasks.find_map(|task| {
             let before = self.spec_of(task)?.container.as_ref()?;
@@ -105,9 +105,9 @@ impl State {
     pub(super) fn finish_hand_over(&mut self, number: TaskNumber) {
         let Some(task) = self.tasks.get(&number) else { return };
         for (before, _) in self.line_of(task) {
-            self.tasks.entry(before).and_modify(|task| task.hands_over = None);
+            self.tasks.get_mut(&before).into_iter().for_each(|task| task.hands_over = None);
         }
-        self.tasks.entry(number).and_modify(|task| task.follows = None);
+        self.tasks.get_mut(&number).into_iter().for_each(|task| task.follows = None);
     }
 
     /// `TaskRecord::follows` and `TaskRecord::host` of a task that is placed now.

@@ -177,7 +177,9 @@ impl State {
     /// Gives up the volumes whose files this task has copied, which it does before its program runs.
     pub(super) fn finish_merges(&mut self, number: TaskNumber) {
         let done = self.tasks.get(&number).map(|task| self.merges_of(task)).unwrap_or_default();
-        self.tasks.entry(number).and_modify(|task| task.merges = None);
+        if let Some(task) = self.tasks.get_mut(&number) {
+            task.merges = None;
+        }
         for Merge { from, into, .. } in done {
             // If this is refused, the volume stays. The node knows that it has copied it.
             let _ = self.give_up_volume(&from);

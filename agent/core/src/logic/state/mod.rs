@@ -41,6 +41,7 @@ mod services;
 mod shared_folders;
 mod sizes;
 mod stack_secrets;
+mod task_table;
 mod tasks;
 mod time;
 mod users;
@@ -61,6 +62,7 @@ pub use script::digest;
 pub use secrets::{SecretRecord, SetBy};
 pub(crate) use services::has_labels;
 pub(crate) use stack_secrets::SecretChanges;
+pub use task_table::TaskTable;
 pub use time::SetBack;
 pub use users::ServiceUsers;
 pub use versions::ENTRY;
@@ -86,7 +88,6 @@ use disco_model::{
     secret::SecretName,
     service::ServiceRecord,
     settings::Settings,
-    task::{TaskNumber, TaskRecord},
     token::TokenRecord,
 };
 use minicbor::{Decode, Encode};
@@ -151,7 +152,7 @@ pub struct State {
     pub services: BTreeMap<String, ServiceRecord>,
     #[n(23)]
     #[cbor(default)]
-    pub tasks: BTreeMap<TaskNumber, TaskRecord>,
+    pub tasks: TaskTable,
     /// The number of the newest task; the first one is 1.
     #[n(24)]
     #[cbor(default)]

@@ -195,10 +195,9 @@ impl State {
         self.services.retain(|name, _| single_of(name).is_none());
         self.services.values_mut().for_each(|service| service.healthy = false);
         // Finished tasks stay, so that jobs do not run again.
-        let unfinished: Vec<_> = self.tasks.extract_if(.., |_, task| !task.wanted || !task.seen.state.ended()).collect();
-        for (number, task) in unfinished {
-            self.give_up_run(&task.service, number, task.node);
-        }
+        let unfinished: Vec<_> = self.tasks.values().filter(|task| !task.wanted || !task.seen.state.ended()).cloned().collect();
+        unfinished.iter().for_each(|task| self.tasks.remove(task.number));
+        unfinished.iter().for_each(|task| self.give_up_run(&task.service, task.number, task.node));
         // The Raft terms of the old cluster mean nothing in this one.
         self.scripts_mut().for_each(|script| script.led_term = 0);
     }

@@ -51,7 +51,7 @@ impl State {
     }
 
     pub fn tasks_of<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a TaskRecord> {
-        self.tasks.values().filter(move |t| t.service == service)
+        self.tasks.of(service)
     }
 
     /// The newest spec of each service, and the older specs of wanted tasks. A spec may come several times.

@@ -167,7 +167,7 @@ impl State {
             removed,
             merges,
         };
-        self.tasks.insert(number, record);
+        self.tasks.insert(record);
         Outcome::Done
     }
 
@@ -193,7 +193,7 @@ impl State {
         let (service, node) = (task.service.clone(), task.node);
         self.give_up_run(&service, number, node);
         self.fix_host(&service);
-        self.tasks.remove(&number);
+        self.tasks.remove(number);
         self.drop_unused_specs(&service);
         self.update_service_health();
         Outcome::Done

@@ -71,7 +71,6 @@ impl State {
     /// The services whose newest version uses the volume, or that still have tasks of an older version that uses it.
     pub fn users_of_volume<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = &'a str> {
         let uses = move |spec: &ServiceSpec| spec.data().any(|name| name == volume);
-        // `tasks_of` looks at all tasks, so ask it only for the few services that have ever had the volume.
         let still_uses = move |service: &ServiceRecord| {
             service.specs.values().any(uses) && self.tasks_of(&service.name).filter_map(|task| service.specs.get(&task.version)).any(uses)
         };
@@ -83,13 +82,31 @@ impl State {
         spec.data().map(|name| self.volume(name).map_or(0, |volume| volume.number)).collect()
     }
 
-    /// Returns the reason why this node and its machine must not be removed, or `None` if the node holds no needed data. Needed data is a
-    /// volume, an old volume that was replaced by a restored copy, or the newest copy of a volume that is on a lost node.
+    /// The volumes on this node that restored copies have replaced, and that may be newer than those copies.
+    fn kept_aside_on(&self, node: NodeId) -> impl Iterator<Item = &GivenUpVolume> {
+        let aside = self.given_up_volumes().filter(move |old| old.record.node == node && old.stays && !old.is_over);
+        aside.filter(|old| self.disk(old.record.number).is_none())
+    }
+
+    /// Whether this node and its machine must not be removed, because they hold needed data. Needed data is a volume, an old volume that
+    /// was replaced by a restored copy, or the newest copy of a volume that is on a lost node.
+    pub(crate) fn holds_data(&self, node: NodeId) -> bool {
+        self.volumes_on(node).next().is_some() || self.kept_aside_on(node).next().is_some() || self.last_copies_on(node).next().is_some()
+    }
+
+    /// Names the data of a node for which `holds_data` is true.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
-        let aside = self.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
-        let aside = aside.filter(|old| self.disk(old.record.number).is_none());
-        let aside = aside.map(|old| format!("{}.{} (may be newer than its copy)", old.name, old.record.number));
-        let volumes: Vec<String> = self.volumes_on(node).map(|name| self.volume_text(name)).chain(aside).collect();
+        let aside = self.kept_aside_on(node).map(|old| format!("{}.{} (may be newer than its copy)", old.name, old.record.number));
+        let (mut volumes, mut bytes) = (Vec::new(), 0);
+        for text in self.volumes_on(node).map(|name| self.volume_text(name)).chain(aside) {
+            // The rest would be cut off, and each text takes a look at all services.
+            let is_last = bytes > EVENT_TEXT_BYTES_MAX;
+            bytes += text.len();
+            volumes.push(text);
+            if is_last {
+                break;
+            }
+        }
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let are = if volumes.len() == 1 { "the volume" } else { "the volumes" };
         if volumes.is_empty() {
