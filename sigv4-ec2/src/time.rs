@@ -65,6 +65,11 @@ pub(crate) fn parse_rfc3339(text: &str) -> Option<SystemTime> {
     parse(text, Format::DateTime)
 }
 
+/// Like `parse_rfc3339`, for any time zone: `2026-01-31T14:00:00+02:00`. The `aws` command writes times in this way.
+pub(crate) fn parse_with_offset(text: &str) -> Option<SystemTime> {
+    parse(text, Format::DateTimeWithOffset)
+}
+
 /// Formats a time as RFC 3339 in UTC, to the second.
 pub(crate) fn rfc3339(time: SystemTime) -> String {
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());

@@ -3,47 +3,92 @@
 //! The chain uses the first place that has credentials. If these credentials are unusable, the chain returns an error. It does not try the
 //! next place, because that place may have the credentials of a different user.
 
-use super::{Credentials, CredentialsError, Source, environment::Environment, imds::Imds, profile::Profile};
+use super::{
+    Credentials, CredentialsError, Source, command,
+    environment::Environment,
+    imds::Imds,
+    profile::{Profile, Way, boto_file},
+};
 use crate::{Clock, unreachable::is_unreachable};
-use std::sync::Arc;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
-/// Looks in the environment, then in a profile, then at the machine's role.
+/// What the `aws` command gave to another chain is used only if it stays valid for this long.
+const REUSED_FOR: Duration = Duration::from_secs(5 * 60);
+/// Variables that count only if the profile has no credentials. CloudShell and ECS set one of the last two.
+const AFTER_PROFILE: [&str; 3] = ["AWS_CREDENTIAL_FILE", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI"];
+
+/// Looks in the environment, then in a profile, then at the machine's role. For roles, single sign-on, `aws login`, `credential_process`,
+/// web identities and CloudShell, it runs `aws configure export-credentials`.
 #[derive(Debug)]
 pub struct Chain {
     environment: Environment,
     profile: Option<String>,
     imds: Imds,
+    clock: Arc<dyn Clock>,
+    /// A client asks a second time only if it needs new credentials.
+    was_asked: AtomicBool,
 }
 
 impl Chain {
-    /// If `profile` is given, the chain uses only that profile, like `aws --profile`.
+    /// If `profile` is given, the chain ignores the credentials in the environment, like `aws --profile`.
     pub fn new(environment: Environment, profile: Option<String>, clock: Arc<dyn Clock>) -> Chain {
-        let imds = Imds::new(&environment, clock);
-        Chain { environment, profile, imds }
+        let imds = Imds::new(&environment, Arc::clone(&clock));
+        Chain { environment, profile, imds, clock, was_asked: AtomicBool::new(false) }
     }
 
-    /// The region that is set in the environment or in the profile.
+    /// The region that is set in the environment, or else in the profile.
     ///
     /// # Errors
-    /// [`CredentialsError::File`] if a file cannot be read.
+    /// A file cannot be read, or the named profile does not exist.
     pub fn region(&self) -> Result<Option<String>, CredentialsError> {
-        let variable = || self.environment.value("AWS_REGION").or_else(|| self.environment.value("AWS_DEFAULT_REGION"));
-        if let (None, Some(region)) = (&self.profile, variable()) {
-            return Ok(Some(region.to_owned()));
+        match self.environment.value("AWS_REGION").or_else(|| self.environment.value("AWS_DEFAULT_REGION")) {
+            Some(region) => Ok(Some(region.to_owned())),
+            None => Ok(self.read_profile()?.value("region").map(str::to_owned)),
         }
-        let profile = Profile::read(&self.environment, self.profile_name())?;
-        Ok(profile.and_then(|profile| profile.value("region").map(str::to_owned)))
+    }
+
+    fn named_profile(&self) -> Option<&str> {
+        self.profile.as_deref().or_else(|| self.environment.value("AWS_PROFILE")).or_else(|| self.environment.value("AWS_DEFAULT_PROFILE"))
     }
 
     fn profile_name(&self) -> &str {
-        self.profile.as_deref().or_else(|| self.environment.value("AWS_PROFILE")).unwrap_or("default")
+        self.named_profile().unwrap_or("default")
+    }
+
+    fn read_profile(&self) -> Result<Profile, CredentialsError> {
+        match (Profile::read(&self.environment, self.profile_name())?, self.named_profile()) {
+            (None, Some(name)) => Err(CredentialsError::NoProfile { profile: name.to_owned() }),
+            (profile, _) => Ok(profile.unwrap_or_default()),
+        }
+    }
+
+    /// The order is that of botocore's `create_credential_resolver`. `None`: only the machine's role is left.
+    fn way(&self) -> Result<Option<Way>, CredentialsError> {
+        let is_set = |name: &&str| self.environment.value(name).is_some();
+        if self.profile.is_none() {
+            if let Some(found) = self.variables()? {
+                return Ok(Some(Way::Keys(found)));
+            }
+            if let Some(name) = Some("AWS_WEB_IDENTITY_TOKEN_FILE").filter(is_set) {
+                return Ok(Some(Way::Command(name.to_owned())));
+            }
+        }
+        let later = || AFTER_PROFILE.into_iter().find(is_set).or_else(|| boto_file(&self.environment));
+        Ok(self.read_profile()?.way(self.profile_name())?.or_else(|| Some(Way::Command(later()?.to_owned()))))
     }
 
     fn variables(&self) -> Result<Option<Credentials>, CredentialsError> {
         let half = |set: &str, missing: &str| CredentialsError::Half { set: set.to_owned(), missing: missing.to_owned() };
         match (self.environment.value("AWS_ACCESS_KEY_ID"), self.environment.value("AWS_SECRET_ACCESS_KEY")) {
             (Some(key), Some(secret)) => {
-                Ok(Some(Credentials::new(key, secret, self.environment.value("AWS_SESSION_TOKEN").map(str::to_owned))))
+                let token = self.environment.value("AWS_SECURITY_TOKEN").or_else(|| self.environment.value("AWS_SESSION_TOKEN"));
+                Ok(Some(Credentials::new(key, secret, token.map(str::to_owned))))
             }
             (Some(_), None) => Err(half("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")),
             (None, Some(_)) => Err(half("AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID")),
@@ -54,27 +99,18 @@ impl Chain {
 
 impl Source for Chain {
     fn credentials(&self) -> Result<Credentials, CredentialsError> {
-        let mut looked = Vec::new();
-        if self.profile.is_none() {
-            if let Some(found) = self.variables()? {
-                return Ok(found);
+        match self.way()? {
+            Some(Way::Keys(found)) => return Ok(found),
+            Some(Way::Command(setting)) => {
+                let reuse_until = (!self.was_asked.swap(true, Ordering::Relaxed)).then(|| self.clock.now() + REUSED_FOR);
+                return command::credentials(&self.environment, self.profile.as_deref(), &setting, reuse_until);
             }
-            looked.push("the environment (AWS_ACCESS_KEY_ID)".to_owned());
-        }
-        let name = self.profile_name();
-        let is_named = self.profile.is_some() || self.environment.value("AWS_PROFILE").is_some();
-        match Profile::read(&self.environment, name)? {
-            Some(profile) => {
-                if let Some(found) = profile.credentials(name)? {
-                    return Ok(found);
-                }
-            }
-            None if is_named => return Err(CredentialsError::NoProfile { profile: name.to_owned() }),
             None => {}
         }
-        looked.push(format!("profile `{name}` of ~/.aws"));
+        let mut looked: Vec<String> = self.profile.is_none().then(|| "the environment (AWS_ACCESS_KEY_ID)".into()).into_iter().collect();
+        looked.push(format!("profile `{}` of ~/.aws", self.profile_name()));
         let off = self.environment.value("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-        if self.profile.is_some() || off {
+        if off {
             return Err(CredentialsError::Nowhere { looked });
         }
         looked.push("this machine's role".to_owned());
@@ -107,7 +143,7 @@ mod tests {
         let write = |file: &str, text: &str| std::fs::write(home.path().join(".aws").join(file), text).expect("this test made the file");
         write(
             "config",
-            "[default]\nregion = eu-west-1\n[profile work]\nregion = eu-west-2\n[profile sso]\nsso_session = x\n[work2]\nregion=no\n",
+            "[default]\nregion = eu-west-1\n[profile work]\nregion = eu-west-2\n[profile sso]\nsso_role_name = x\n[work2]\nregion=no\n",
         );
         write(
             "credentials",
@@ -122,7 +158,9 @@ mod tests {
         assert_eq!(found(&keys, Some("work")).ok().as_deref(), Some("B"));
         assert_eq!(found(&[home, ("AWS_PROFILE", "work")], None).ok().as_deref(), Some("B"));
         assert_eq!(chain(&[home], None).region().ok().flatten().as_deref(), Some("eu-west-1"));
-        assert_eq!(chain(&[home, ("AWS_REGION", "eu-north-1")], Some("work")).region().ok().flatten().as_deref(), Some("eu-west-2"));
+        assert_eq!(chain(&[home, ("AWS_REGION", "eu-north-1")], Some("work")).region().ok().flatten().as_deref(), Some("eu-north-1"));
+        assert_eq!(chain(&[home, ("AWS_DEFAULT_REGION", "eu-south-1")], None).region().ok().flatten().as_deref(), Some("eu-south-1"));
+        assert_eq!(chain(&[home], Some("work")).region().ok().flatten().as_deref(), Some("eu-west-2"));
         assert_eq!(chain(&[home, ("AWS_REGION", "eu-north-1")], None).region().ok().flatten().as_deref(), Some("eu-north-1"));
 
         let refused = |variables: &[(&str, &str)], profile| found(variables, profile).expect_err("there is none").to_string();
@@ -130,12 +168,89 @@ mod tests {
             (refused(&[home], Some("none")), "there is no profile `none`"),
             (refused(&[home], Some("work2")), "there is no profile `work2`"),
             (refused(&[home], Some("half")), "aws_secret_access_key of profile `half` is not"),
-            (refused(&[home], Some("sso")), "aws configure export-credentials --profile sso"),
+            (refused(&[home, ("PATH", "/nowhere")], Some("sso")), "sso_role_name of profile `sso` needs the `aws` command"),
             (refused(&[("AWS_ACCESS_KEY_ID", "E"), home], None), "AWS_SECRET_ACCESS_KEY is not"),
             (refused(&[], None), "found none in the environment (AWS_ACCESS_KEY_ID), nor in profile `default` of ~/.aws"),
         ];
         for (text, part) in texts {
             assert!(text.contains(part), "{text}");
+        }
+    }
+
+    /// A home folder with these files in `.aws`, and with an `aws` command that is this script.
+    fn home(config: &str, credentials: &str, script: &str) -> tempfile::TempDir {
+        let home = tempfile::tempdir().expect("a folder");
+        std::fs::create_dir(home.path().join(".aws")).expect("a folder");
+        for (file, text) in [(".aws/config", config), (".aws/credentials", credentials), ("configure", script)] {
+            std::fs::write(home.path().join(file), text).expect("the disk works");
+        }
+        // A shell writes the program: a file that this process has open while another test forks cannot be executed.
+        let write = "printf '#!/bin/sh\\n. \"$HOME/configure\"\\n' >aws && chmod +x aws";
+        assert!(std::process::Command::new("sh").args(["-c", write]).current_dir(&home).status().expect("sh runs").success());
+        home
+    }
+
+    /// The expected values are what `aws configure export-credentials` 2.36 chose.
+    #[test]
+    fn keys_are_used_only_where_the_aws_command_uses_them() {
+        let (keys, role) = ("aws_access_key_id=FILE\naws_secret_access_key=s\n", "role_arn=arn:aws:iam::1:role/r\nsource_profile=w\n");
+        let (shell, identity) = (("AWS_CONTAINER_CREDENTIALS_FULL_URI", "u"), ("AWS_WEB_IDENTITY_TOKEN_FILE", "f"));
+        let with_keys = format!("[w]\n{keys}");
+        let cases: [(_, &str, &[_], _); 16] = [
+            (format!("[profile w]\n{role}"), &with_keys, &[], "COMMAND"),
+            (format!("[profile w]\n{role}"), &with_keys, &[("AWS_ACCESS_KEY_ID", "ENV"), ("AWS_SECRET_ACCESS_KEY", "s")], "ENV"),
+            (format!("[profile \"w\"]\n{role}"), &with_keys, &[], "COMMAND"),
+            (format!("[DEFAULT]\n{role}[profile w]\n"), &with_keys, &[], "COMMAND"),
+            ("[profile w]\n  role_arn: arn:aws:iam::1:role/r\n  source_profile: w\n".into(), &with_keys, &[], "COMMAND"),
+            (format!("[profile w]\n{role}"), &with_keys, &[("AWS_CONFIG_FILE", "~/.aws/config")], "COMMAND"),
+            ("[profile w]\nsso_session=s\nsso_account_id=1\nsso_role_name=r\n".into(), &with_keys, &[], "COMMAND"),
+            ("[profile w]\ncredential_process=p\n".into(), &with_keys, &[], "FILE"),
+            (format!("[profile w]\ncredential_process=p\n{keys}"), "", &[], "COMMAND"),
+            ("[profile w]\nlogin_session=l\n".into(), &with_keys, &[], "FILE"),
+            (format!("[profile w]\nlogin_session=l\n{keys}"), "", &[], "COMMAND"),
+            (format!("[profile w]\n{keys}"), "", &[], "FILE"),
+            (String::new(), &with_keys, &[identity], "COMMAND"),
+            (String::new(), &with_keys, &[shell], "FILE"),
+            ("[profile w]\n".into(), "", &[shell], "COMMAND"),
+            (format!("[profile w]\n[Credentials]\n{keys}"), "", &[("BOTO_CONFIG", "~/.aws/config")], "COMMAND"),
+        ];
+        for (config, credentials, variables, expected) in cases {
+            let home = home(&config, credentials, r#"echo '{"AccessKeyId": "COMMAND", "SecretAccessKey": "s"}'"#);
+            let path = home.path().to_str().expect("the text is ASCII");
+            for naming in ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"] {
+                let found = chain(&[&[("HOME", path), ("PATH", path), (naming, "w")], variables].concat(), None).credentials();
+                assert_eq!(found.expect("there are some").key(), expected, "{config} {credentials} {variables:?}");
+            }
+        }
+
+        // These are in the same test, because the process remembers only the command's newest answer.
+        let script = r#"echo "$*" >>"$HOME/calls"; echo '{"AccessKeyId": "'$$'", "SecretAccessKey": "s", "Expiration": "'$(/bin/cat "$HOME/end")'"}'"#;
+        let home = home(&format!("[profile w]\n{role}"), "", script);
+        let path = home.path().to_str().expect("the text is ASCII");
+        let new = || chain(&[("HOME", path), ("PATH", path)], Some("w"));
+        let key = |chain: &Chain| chain.credentials().expect("there are some").key().to_owned();
+        std::fs::write(home.path().join("end"), "2001-01-01T00:00:00+00:00").expect("the disk works");
+        assert_ne!(key(&new()), key(&new()), "expired credentials must not be used again");
+        std::fs::write(home.path().join("end"), "2999-01-01T02:00:00.123456+02:00").expect("the disk works");
+        let (one, other) = (new(), new());
+        assert_eq!(key(&one), key(&other), "two clients must share one answer");
+        assert_ne!(key(&one), key(&other), "a client that asks again must get new credentials");
+        assert_eq!(new().credentials().expect("there are some").expires(), crate::time::parse_rfc3339("2999-01-01T00:00:00.123456Z"));
+        let calls = std::fs::read_to_string(home.path().join("calls")).expect("the command has run");
+        assert_eq!(calls, "configure export-credentials --format process --profile=w\n".repeat(5));
+    }
+
+    #[test]
+    fn a_failing_command_is_an_error_although_the_profile_has_keys() {
+        for (script, part) in [
+            ("echo 'Token has expired' >&2; exit 253", "fails for role_arn of profile `default`: Token has expired"),
+            ("echo 'invalid choice' >&2; exit 252", "needs the `aws` command, version 2.9 or later"),
+            (r#"echo '{"SecretAccessKey": "hush"}'"#, "its output has no valid credentials"),
+        ] {
+            let home = home("[default]\nrole_arn=r\n", "[default]\naws_access_key_id=A\naws_secret_access_key=a\n", script);
+            let path = home.path().to_str().expect("the text is ASCII");
+            let text = chain(&[("HOME", path), ("PATH", path)], None).credentials().expect_err("the command fails").to_string();
+            assert!(text.contains(part) && !text.contains("hush"), "{text}");
         }
     }
 

@@ -1,20 +1,28 @@
 //! The environment variables that Amazon's own tools read ("AWS SDKs and Tools Reference Guide", environment variables).
 
-use std::{collections::BTreeMap, env, fmt};
+use std::{collections::BTreeMap, env, fmt, process::Command};
 
 /// All variables that this crate reads.
 const NAMES: &[&str] = &[
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",
+    "AWS_SECURITY_TOKEN",
     "AWS_REGION",
     "AWS_DEFAULT_REGION",
     "AWS_PROFILE",
+    "AWS_DEFAULT_PROFILE",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_CREDENTIAL_FILE",
+    "BOTO_CONFIG",
     "AWS_CONFIG_FILE",
     "AWS_SHARED_CREDENTIALS_FILE",
     "AWS_ENDPOINT_URL",
     "AWS_ENDPOINT_URL_EC2",
     "AWS_ENDPOINT_URL_EC2_INSTANCE_CONNECT",
+    "AWS_ENDPOINT_URL_ECR",
     "AWS_ENDPOINT_URL_IAM",
     "AWS_ENDPOINT_URL_ROUTE_53",
     "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS",
@@ -22,10 +30,11 @@ const NAMES: &[&str] = &[
     "AWS_EC2_METADATA_DISABLED",
     "AWS_EC2_METADATA_SERVICE_ENDPOINT",
     "HOME",
+    "PATH",
 ];
 
 /// A copy of the variables at one moment. `Debug` never shows their values.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Environment {
     values: BTreeMap<String, String>,
 }
@@ -39,6 +48,14 @@ impl Environment {
     pub(crate) fn value(&self, name: &str) -> Option<&str> {
         debug_assert!(NAMES.contains(&name), "add {name} to NAMES");
         self.values.get(name).map(String::as_str)
+    }
+
+    /// Gives a child process these variables in place of the process's own.
+    pub(super) fn pass_to(&self, command: &mut Command) {
+        for name in NAMES {
+            command.env_remove(name);
+        }
+        command.envs(&self.values);
     }
 
     /// The custom address of a service like `EC2`.

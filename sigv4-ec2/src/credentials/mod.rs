@@ -1,6 +1,7 @@
 //! Access keys and where they come from.
 
 mod chain;
+mod command;
 mod environment;
 mod imds;
 mod profile;
@@ -98,16 +99,19 @@ pub enum CredentialsError {
         /// Its name.
         profile: String,
     },
-    /// The profile's keys must be requested from another service or program.
-    #[error(
-        "profile `{profile}` uses the unsupported setting {key}; to get access keys, run \
-         `aws configure export-credentials --profile {profile} --format env`"
-    )]
-    Indirect {
-        /// Its name.
-        profile: String,
-        /// The name of the unsupported setting.
-        key: String,
+    /// Only the `aws` command can get the credentials, and it is missing or too old.
+    #[error("{setting} needs the `aws` command, version 2.9 or later: install it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")]
+    NoCommand {
+        /// The setting that asks for such credentials.
+        setting: String,
+    },
+    /// The `aws` command has failed, for example because a login has expired.
+    #[error("`aws configure export-credentials` fails for {setting}: {why}")]
+    Command {
+        /// The setting that asks for such credentials.
+        setting: String,
+        /// What the command said.
+        why: String,
     },
     /// A file exists but cannot be read.
     #[error("cannot read {}", path.display())]

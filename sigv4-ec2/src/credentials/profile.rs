@@ -1,8 +1,6 @@
 //! Profiles: `~/.aws/config` and `~/.aws/credentials`, as `aws configure` writes them.
 //!
-//! This code supports only access keys that are written in these files. Some profiles get their keys from another service or program
-//! (single sign-on, other roles, commands). For such a profile, this code returns an error that names the profile and the command that
-//! exports its keys.
+//! The rules are those of botocore, which the `aws` command uses. A setting that is overlooked here could mean acting with other rights.
 
 use super::{Credentials, CredentialsError, environment::Environment};
 use std::{
@@ -14,60 +12,83 @@ use std::{
 
 /// The largest file that is read. A longer one cannot be a profile file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// A profile that has one of these settings, but no keys, cannot be used.
-const INDIRECT: [&str; 5] = ["sso_session", "sso_start_url", "role_arn", "credential_process", "web_identity_token_file"];
+/// Settings that win over all keys of the profile.
+const BEFORE_KEYS: [&str; 4] = ["role_arn", "web_identity_token_file", "sso_role_name", "sso_account_id"];
+/// Settings that win over the keys in `config`, but not over those in `credentials`.
+const BETWEEN_KEYS: [&str; 2] = ["login_session", "credential_process"];
 
-/// One profile, merged from both files. If both files have a setting, the value in the credentials file is used.
+type Values = BTreeMap<String, String>;
+
+/// One profile, as each of the two files has it.
 #[derive(Default)]
 pub(super) struct Profile {
-    values: BTreeMap<String, String>,
+    config: Values,
+    credentials: Values,
+}
+
+/// Where credentials come from.
+pub(super) enum Way {
+    Keys(Credentials),
+    /// From the `aws` command, because of this setting.
+    Command(String),
 }
 
 impl Profile {
     /// `None` if neither file has the profile.
     pub(super) fn read(environment: &Environment, name: &str) -> Result<Option<Profile>, CredentialsError> {
-        let mut profile = None;
-        for (path, headings) in [
-            (path(environment, "AWS_CONFIG_FILE", "config"), [format!("profile {name}"), name.to_owned()]),
-            (path(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials"), [name.to_owned(), name.to_owned()]),
-        ] {
-            let Some(text) = path.map(|path| read(&path)).transpose()?.flatten() else { continue };
-            let found = sections(&text).into_iter().filter(|(heading, _)| {
-                // In `config`, only the heading of the default profile may omit the word `profile`.
-                *heading == headings[0] || (*heading == headings[1] && (headings[0] == headings[1] || name == "default"))
-            });
-            for (_, values) in found {
-                profile.get_or_insert_with(Profile::default).values.extend(values);
-            }
-        }
-        Ok(profile)
+        let section = |variable, default, is_it: &dyn Fn(&str) -> bool| {
+            let all = sections_at(environment, environment.value(variable).unwrap_or(default))?;
+            Ok(all.into_iter().rfind(|(heading, _)| is_it(heading)).map(|(_, values)| values))
+        };
+        // In `config`, only the heading of the default profile may omit the word `profile`.
+        let config = section("AWS_CONFIG_FILE", "~/.aws/config", &|heading| match heading.strip_prefix("profile ") {
+            Some(named) => named.trim_matches(['"', '\'']) == name,
+            None => heading == name && name == "default",
+        })?;
+        let credentials = section("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials", &|heading| heading == name)?;
+        let exists = config.is_some() || credentials.is_some();
+        Ok(exists.then(|| Profile { config: config.unwrap_or_default(), credentials: credentials.unwrap_or_default() }))
     }
 
     pub(super) fn value(&self, key: &str) -> Option<&str> {
-        self.values.get(key).map(String::as_str).filter(|value| !value.is_empty())
+        value(&self.credentials, key).or_else(|| value(&self.config, key))
     }
 
-    /// `None` if the profile has neither keys nor a setting in [`INDIRECT`].
-    pub(super) fn credentials(&self, name: &str) -> Result<Option<Credentials>, CredentialsError> {
-        let half = |set: &str, missing: &str| {
-            let of = |key: &str| format!("{key} of profile `{name}`");
-            CredentialsError::Half { set: of(set), missing: of(missing) }
+    /// `None` if the profile says nothing about credentials.
+    pub(super) fn way(&self, name: &str) -> Result<Option<Way>, CredentialsError> {
+        let of = |key: &str| format!("{key} of profile `{name}`");
+        let command = |keys: &[&str]| keys.iter().find(|key| self.value(key).is_some()).map(|key| Ok(Way::Command(of(key))));
+        let keys = |values: &Values| {
+            let token = value(values, "aws_security_token").or_else(|| value(values, "aws_session_token"));
+            let key = value(values, "aws_access_key_id")?;
+            Some(match value(values, "aws_secret_access_key") {
+                Some(secret) => Ok(Way::Keys(Credentials::new(key, secret, token.map(str::to_owned)))),
+                None => Err(CredentialsError::Half { set: of("aws_access_key_id"), missing: of("aws_secret_access_key") }),
+            })
         };
-        match (self.value("aws_access_key_id"), self.value("aws_secret_access_key")) {
-            (Some(key), Some(secret)) => Ok(Some(Credentials::new(key, secret, self.value("aws_session_token").map(str::to_owned)))),
-            (Some(_), None) => Err(half("aws_access_key_id", "aws_secret_access_key")),
-            (None, Some(_)) => Err(half("aws_secret_access_key", "aws_access_key_id")),
-            (None, None) => match INDIRECT.iter().find(|key| self.value(key).is_some()) {
-                Some(key) => Err(CredentialsError::Indirect { profile: name.to_owned(), key: (*key).to_owned() }),
-                None => Ok(None),
-            },
-        }
+        let found = command(&BEFORE_KEYS).or_else(|| keys(&self.credentials)).or_else(|| command(&BETWEEN_KEYS));
+        found.or_else(|| keys(&self.config)).transpose()
     }
 }
 
-fn path(environment: &Environment, variable: &str, file: &str) -> Option<PathBuf> {
-    let named = environment.value(variable).map(PathBuf::from);
-    named.or_else(|| Some(Path::new(environment.value("HOME")?).join(".aws").join(file)))
+/// The file of the older library boto that has keys, if there is one.
+pub(super) fn boto_file(environment: &Environment) -> Option<&str> {
+    let paths = environment.value("BOTO_CONFIG").map_or(vec!["/etc/boto.cfg", "~/.boto"], |path| vec![path]);
+    let has_keys = |(heading, values): &(String, Values)| heading == "Credentials" && values.contains_key("aws_access_key_id");
+    paths.into_iter().find(|path| sections_at(environment, path).is_ok_and(|all| all.iter().any(has_keys)))
+}
+
+fn value<'a>(values: &'a Values, key: &str) -> Option<&'a str> {
+    values.get(key).map(String::as_str).filter(|value| !value.is_empty())
+}
+
+/// The sections of a file; none if it does not exist.
+fn sections_at(environment: &Environment, path: &str) -> Result<Vec<(String, Values)>, CredentialsError> {
+    let path = match ["~/", "$HOME/", "${HOME}/"].iter().find_map(|home| path.strip_prefix(home)) {
+        Some(rest) => environment.value("HOME").map(|home| Path::new(home).join(rest)),
+        None => Some(PathBuf::from(path)),
+    };
+    Ok(path.map(|path| read(&path)).transpose()?.flatten().map(|text| sections(&text)).unwrap_or_default())
 }
 
 fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
@@ -85,26 +106,28 @@ fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
     Ok(Some(text))
 }
 
-/// Reads `[heading]` and `key = value`. Skips indented lines, which are nested settings of the preceding key (such as `s3 =`).
-fn sections(text: &str) -> Vec<(String, BTreeMap<String, String>)> {
-    let mut found: Vec<(String, BTreeMap<String, String>)> = Vec::new();
+/// Reads `[heading]` and `key = value` as Python's configparser does. A line that is indented further than its key belongs to that key
+/// (such as `s3 =`), and is skipped. Every section inherits the values of `[DEFAULT]`.
+fn sections(text: &str) -> Vec<(String, Values)> {
+    let mut found: Vec<(String, Values)> = Vec::new();
+    let mut key_indent = None;
     for line in text.lines() {
-        let bare = line.trim();
-        if bare.is_empty() || bare.starts_with(['#', ';']) {
+        let (bare, indent) = (line.trim(), line.len() - line.trim_start().len());
+        if bare.is_empty() || bare.starts_with(['#', ';']) || key_indent.is_some_and(|of_key| indent > of_key) {
             continue;
         }
         if let Some(heading) = bare.strip_prefix('[').and_then(|rest| rest.split(']').next()) {
-            let heading = heading.split_whitespace().collect::<Vec<_>>().join(" ");
-            found.push((heading, BTreeMap::new()));
-        } else if let (false, Some((key, value)), Some((_, values))) =
-            (line.starts_with([' ', '\t']), bare.split_once('='), found.last_mut())
-        {
+            found.push((heading.split_whitespace().collect::<Vec<_>>().join(" "), Values::new()));
+            key_indent = None;
+        } else if let (Some((key, value)), Some((_, values))) = (bare.split_once(['=', ':']), found.last_mut()) {
             // A `#` begins a comment only if a space comes before it, because secrets may contain `#`.
             let value = value.split(" #").next().unwrap_or_default().trim();
             values.insert(key.trim().to_ascii_lowercase(), value.to_owned());
+            key_indent = Some(indent);
         }
     }
-    found
+    let inherited: Values = found.iter().filter(|(heading, _)| heading == "DEFAULT").flat_map(|(_, values)| values.clone()).collect();
+    found.into_iter().map(|(heading, own)| (heading, inherited.clone().into_iter().chain(own).collect())).collect()
 }
 
 #[cfg(test)]
