@@ -47,6 +47,7 @@ struct Shared {
     iam: Endpoint,
     instance_connect: Endpoint,
     route53: Endpoint,
+    ecr: Endpoint,
     source: Box<dyn Source>,
     cached: Mutex<Option<Credentials>>,
     clock: Arc<dyn Clock>,
@@ -139,6 +140,7 @@ impl Builder {
                 return Err(setting(format!("endpoint `{url}`"), "it must begin with http:// or https:// and name a host"));
             }
         }
+        let ecr = endpoint::ecr(&self.region, self.environment.endpoint("ECR"));
         let (named, roots) = match (self.roots, self.environment.value("AWS_CA_BUNDLE")) {
             (None, Some(path)) => {
                 let named = format!("AWS_CA_BUNDLE={path}");
@@ -155,6 +157,7 @@ impl Builder {
             iam: endpoint::iam(&self.region, iam.as_deref()),
             instance_connect: endpoint::instance_connect(&self.region, instance_connect.as_deref()),
             route53: endpoint::route53(route53.as_deref()),
+            ecr,
             region: self.region,
             source,
             cached: Mutex::new(None),
@@ -292,6 +295,14 @@ impl Client {
         let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", &target)];
         let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: body.as_bytes() };
         self.call(endpoint, &message, Idempotency::Idempotent, self.deadline()).map(drop)
+    }
+
+    /// Sends a request without arguments to the Elastic Container Registry. The answer is JSON.
+    pub(crate) fn ask_ecr(&self, action: &'static str) -> Result<String, Error> {
+        let (endpoint, target) = (&self.shared.ecr, format!("AmazonEC2ContainerRegistry_V20150921.{action}"));
+        let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", &target)];
+        let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: b"{}" };
+        self.call(endpoint, &message, Idempotency::Idempotent, self.deadline())
     }
 
     /// Sends a request to Route 53 and reads the answer. `path`: what follows the service's address. `body`: XML.

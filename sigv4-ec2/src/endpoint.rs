@@ -59,6 +59,11 @@ pub(crate) fn instance_connect(region: &str, custom: Option<&str>) -> Endpoint {
     Endpoint { url, region: region.to_owned(), service }
 }
 
+pub(crate) fn ecr(region: &str, custom: Option<&str>) -> Endpoint {
+    let url = custom.map_or_else(|| format!("https://api.ecr.{region}.{}/", Partition::of(region).domain), with_path);
+    Endpoint { url, region: region.to_owned(), service: "ecr" }
+}
+
 pub(crate) fn iam(region: &str, custom: Option<&str>) -> Endpoint {
     let partition = Partition::of(region);
     let url = custom.map_or_else(|| format!("https://{}/", partition.iam_host), with_path);

@@ -317,7 +317,9 @@ fn begin(
     let trust = keys.trust.clone();
     let peers = Peers::new(spawner.clone(), handle.clone(), Box::new(move |expected| trust.client_tls(expected)));
     let callers = CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());
-    let setting = images::Setting { folder: data_dir.file("images"), program: "/proc/self/exe".into(), authorities: None, patience: None };
+    let mirrors = config.registry_mirrors.clone();
+    let setting =
+        images::Setting { folder: data_dir.file("images"), program: "/proc/self/exe".into(), authorities: None, patience: None, mirrors };
     let neighbours = images::Neighbours { replica: handle.clone(), peers: peers.clone() };
     let images = Images::among(setting, Some(neighbours)).map_err(|error| RunError::System("make the folder for images", error))?;
     let runtime = runtime(&data_dir, &identity, &advertised, &config, images.clone(), &spawner, &handle)?;

@@ -11,6 +11,7 @@ pub(crate) mod keys;
 pub(crate) mod launch;
 pub(crate) mod machines;
 pub(crate) mod networks;
+mod registry;
 pub(crate) mod tags;
 pub(crate) mod volumes;
 

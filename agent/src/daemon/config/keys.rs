@@ -61,6 +61,12 @@ pub(crate) const KEYS: &[Key] = &[
         "a blank disk or partition for this node's volumes; the node formats it",
         "a path below /dev/disk/by-id",
     ),
+    row(
+        "registry_mirrors",
+        "URL,…",
+        "registries to ask for the images of Docker Hub, before Docker Hub itself",
+        "up to 8 URLs like https://mirror.example; http:// only for a mirror on this machine",
+    ),
     row("external_commands_max", "N", "programs that scripts may run at once (default 16)", "1 to 16"),
     row("log", "FILTER", "which messages to write to stderr (default info)", FILTER_ALLOWED),
     row("instance", "ID", "the provider's id of this machine", NAME),

@@ -82,6 +82,8 @@ pub struct Config {
     pub runner: Option<PathBuf>,
     /// The absolute path of the block device for all volumes of this node.
     pub volumes_device: Option<PathBuf>,
+    /// The URLs of registries to ask before Docker Hub.
+    pub registry_mirrors: Vec<String>,
     /// The maximum number of external programs that scripts may run at the same time.
     pub external_commands_max: u32,
     pub log: Filter,
@@ -382,6 +384,7 @@ impl Sources {
             originate,
             originate_after_ms: self.take("originate_after", |raw| raw.duration_ms(1_000, 3_600_000))?.unwrap_or(10_000),
             image: self.take_path("image")?,
+            registry_mirrors: self.take("registry_mirrors", Raw::mirrors)?.unwrap_or_default(),
             labels: self.take("labels", Raw::labels)?.unwrap_or_default(),
             cluster_name: self.take("cluster_name", Raw::name)?,
             cluster_id: self.take("cluster_id", Raw::cluster)?,

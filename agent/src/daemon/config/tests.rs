@@ -83,6 +83,7 @@ fn flags_and_variables_can_set_what_the_file_can() {
         "--provider-root=/p",
         "DISCO_PROVIDER_BINARY=/b",
         "--labels=a=1,b=2",
+        "--registry-mirrors=https://a.example/hub/,http://127.0.0.1:5000",
         "--seeds=10.0.0.1, 10.0.0.2:99,[::1]",
         "--token=DISCO1-a-b",
         "DISCO_LISTEN=[::]:5080",
@@ -95,6 +96,7 @@ fn flags_and_variables_can_set_what_the_file_can() {
     let aws = ProviderConfig::Aws { region: "eu-central-1".into(), endpoint: Some("http://127.0.0.1:5000".into()) };
     assert_eq!(there.provider, Some(aws));
     assert_eq!(config.labels.len(), 2);
+    assert_eq!(config.registry_mirrors, ["https://a.example/hub", "http://127.0.0.1:5000"]);
     assert_eq!(config.seeds, ["10.0.0.1:5080", "10.0.0.2:99", "[::1]:5080"]);
     assert!(config.detach && config.listen.is_ipv6());
     assert!(parse(&[D, "--originate"], "").expect("the switch is valid").originate);
@@ -128,6 +130,8 @@ fn an_invalid_setting_is_refused_with_its_name() {
         (&[D, "--seeds=file://x"], "", &["`--seeds`"]),
         (&[D, "--originate-after=1ms"], "", &["`--originate-after` cannot be `1ms`", "1s to 3600s"]),
         (&[D, "--originate=maybe"], "", &["`--originate` cannot be `maybe`", "true or false"]),
+        (&[D, "--registry-mirrors=http://a.example"], "", &["`--registry-mirrors` cannot be", "http:// only for"]),
+        (&[D], "registry_mirrors = ['a.example']", &["`registry_mirrors` in", "https://mirror.example"]),
         (&[D, "--labels=a"], "", &["`--labels` cannot be `a`"]),
         (&[D], "labels = { a = 1 }", &["`labels` in"]),
         (&[D, "--cluster-id=XYZ"], "", &["`--cluster-id` cannot be `XYZ`", "16 lower-case"]),

@@ -126,6 +126,11 @@ impl Raw {
         list.into_iter().map(|seed| list_of_them(seed).or_else(|| seed_address(seed))).collect()
     }
 
+    pub(super) fn mirrors(&self) -> Option<Vec<String>> {
+        const MIRRORS_MAX: usize = 8;
+        self.list().filter(|list| list.len() <= MIRRORS_MAX)?.into_iter().map(crate::drivers::images::mirror).collect()
+    }
+
     pub(super) fn labels(&self) -> Option<BTreeMap<String, String>> {
         let pairs: Vec<(&str, &str)> = match self {
             Raw::Toml(toml::Value::Table(table)) => table.iter().map(|(k, v)| Some((k.as_str(), v.as_str()?))).collect::<Option<_>>()?,

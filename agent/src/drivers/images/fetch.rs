@@ -23,7 +23,7 @@ use disco_model::{
 use disco_os::{digest::digest_of, frame::blocking, socket_path::SocketPath, syscall};
 use std::{
     fs::File,
-    io::{self, Read},
+    io::{self, Read, Write as _},
     os::unix::net::UnixStream,
     path::Path,
     process::{ExitCode, exit},
@@ -38,6 +38,8 @@ use std::{
 
 const STACK_BYTES: usize = 512 * 1024;
 const BUFFER_BYTES: usize = 64 * 1024;
+/// How long to keep retrying if a mirror fails. It is short, because the registry itself can answer instead.
+const MIRROR_PATIENCE: Duration = Duration::from_millis(500);
 /// How often this process reports its progress to the daemon.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
@@ -97,8 +99,10 @@ impl Daemon {
     }
 }
 
+#[derive(Clone)]
 struct Job {
     store: Store,
+    mirrors: Vec<String>,
     authorities: Option<String>,
     patience: Duration,
     daemon: Arc<Daemon>,
@@ -107,24 +111,27 @@ struct Job {
 impl Job {
     fn new(order: &Order, daemon: Arc<Daemon>) -> Result<Job, String> {
         let store = Store::open(Path::new(&order.folder)).map_err(|error| disk(&error))?;
-        Ok(Job { store, authorities: order.authorities.clone(), patience: Duration::from_millis(order.patience_ms), daemon })
+        Ok(Job {
+            store,
+            mirrors: order.mirrors.clone(),
+            authorities: order.authorities.clone(),
+            patience: Duration::from_millis(order.patience_ms),
+            daemon,
+        })
     }
 
     fn run(self, work: Work) -> Result<Report, String> {
         match work {
             Work::Resolve { name, login } => self.resolve(name.parse()?, login),
             Work::Fetch { name, digest, login } => {
-                let name = ImageName { digest: Some(digest), ..name.parse()? };
-                Arc::new(self).fetch(name, digest, login).map(|()| Report::Done)
+                self.ask_sources(pinned(&name, digest)?, login, |job, registry| job.fetch(registry, digest).map(|()| Report::Done))
             }
-            Work::Volumes { name, digest, login } => {
-                let registry = self.registry(ImageName { digest: Some(digest), ..name.parse()? }, login)?;
-                volumes_of(digest, |document| self.document(&registry, document)).map(Report::Volumes)
-            }
-            Work::Platforms { name, digest, login } => {
-                let registry = self.registry(ImageName { digest: Some(digest), ..name.parse()? }, login)?;
-                platforms_of(digest, |document| self.document(&registry, document)).map(Report::Platforms)
-            }
+            Work::Volumes { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                volumes_of(digest, |document| job.document(&registry, document)).map(Report::Volumes)
+            }),
+            Work::Platforms { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                platforms_of(digest, |document| job.document(&registry, document)).map(Report::Platforms)
+            }),
             Work::Import { name } => archive::read(io::stdin().lock(), &self.store, name.as_deref()).map(Report::Resolved),
             Work::Read { digest } => self.store.learn(&digest).map(|_| Report::Done),
             Work::Unpack { runner, layers, blobs, missing } => {
@@ -144,8 +151,28 @@ impl Job {
         }
     }
 
-    fn registry(&self, name: ImageName, login: Option<Login>) -> Result<Registry, String> {
-        self.retry(|| Registry::open(name.clone(), login.clone(), self.authorities.as_deref().map(Path::new)))
+    /// Does the work with each mirror of the image's registry, and then with the registry, until it succeeds.
+    fn ask_sources(
+        &self,
+        name: ImageName,
+        login: Option<Login>,
+        work: impl Fn(&Job, Registry) -> Result<Report, String>,
+    ) -> Result<Report, String> {
+        let authorities = self.authorities.as_deref().map(Path::new);
+        let hasty = Job { patience: self.patience.min(MIRROR_PATIENCE), ..self.clone() };
+        let mut failures = String::new();
+        for url in self.mirrors.iter().filter(|_| name.is_on_hub()) {
+            match work(&hasty, Registry::mirror(url, &name, authorities)) {
+                Ok(Report::LoginRefused(why)) | Err(why) => {
+                    // Standard error is the daemon's log.
+                    let _ = writeln!(io::stderr(), "the mirror {url} does not deliver {name}: {why}");
+                    failures.push_str(&format!("; the mirror {url} has failed too: {why}"));
+                }
+                done => return done,
+            }
+        }
+        let registry = self.retry(|| Registry::open(name.clone(), login.clone(), authorities));
+        registry.and_then(|registry| work(self, registry)).map_err(|why| why + &failures)
     }
 
     fn resolve(&self, name: ImageName, login: Option<Login>) -> Result<Report, String> {
@@ -153,18 +180,19 @@ impl Job {
             return Ok(Report::Resolved(digest));
         }
         let reference = name.reference();
-        let registry = self.registry(name, login)?;
-        self.retry(|| {
-            let by_content = || registry.manifest(&reference).map(|json| digest_of(&json));
-            match registry.resolve().and_then(|digest| digest.map_or_else(by_content, Ok)) {
-                Err(Failure::LoginRefused(why)) => Ok(Report::LoginRefused(why)),
-                found => found.map(Report::Resolved),
-            }
+        self.ask_sources(name, login, |job, registry| {
+            job.retry(|| {
+                let by_content = || registry.manifest(&reference).map(|json| digest_of(&json));
+                match registry.resolve().and_then(|digest| digest.map_or_else(by_content, Ok)) {
+                    Err(Failure::LoginRefused(why)) => Ok(Report::LoginRefused(why)),
+                    found => found.map(Report::Resolved),
+                }
+            })
         })
     }
 
-    fn fetch(self: Arc<Job>, name: ImageName, digest: Digest, login: Option<Login>) -> Result<(), String> {
-        let registry = Arc::new(self.registry(name, login)?);
+    fn fetch(&self, registry: Registry, digest: Digest) -> Result<(), String> {
+        let registry = Arc::new(registry);
         let record = ImageRecord::read(digest, |document| self.document(&registry, document))?;
         self.store.write_record(&digest, &record).map_err(|error| disk(&error))?;
         let mut missing: Vec<Blob> = Vec::new();
@@ -176,6 +204,7 @@ impl Job {
         let total = missing.iter().map(|blob| blob.bytes).sum();
         self.store.check_space(total)?;
         self.daemon.total.store(total, Ordering::Relaxed);
+        self.daemon.done.store(0, Ordering::Relaxed);
         let (report, reports) = mpsc::channel();
         let (count, queue) = (missing.len(), Arc::new(Mutex::new(missing.into_iter())));
         for _ in 0..count.min(LAYERS_FETCHED_MAX) {
@@ -183,8 +212,10 @@ impl Job {
             let work = move || {
                 let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
                 while let Some(blob) = next() {
-                    // `send` fails if the download of another layer has failed. The process is then about to exit, so ignore the error.
-                    let _ = report.send(job.layer(&registry, blob));
+                    // `send` fails if the download of another layer has failed. Then leave the remaining layers to the next source.
+                    if report.send(job.layer(&registry, blob)).is_err() {
+                        break;
+                    }
                 }
             };
             thread::Builder::new().stack_size(STACK_BYTES).spawn(work).map_err(|error| format!("cannot start a thread: {error}"))?;
@@ -295,6 +326,10 @@ impl Job {
             answer => answer,
         }
     }
+}
+
+fn pinned(name: &str, digest: Digest) -> Result<ImageName, String> {
+    Ok(ImageName { digest: Some(digest), ..name.parse()? })
 }
 
 fn disk(error: &io::Error) -> String {

@@ -1,11 +1,11 @@
 //! HTTP requests to registries, and to the servers that they redirect to.
 //!
 //! Registries often keep their blobs on separate storage servers and redirect to them. The storage servers reject requests that carry the
-//! registry's `Authorization` header, so we drop that header when a redirect leads to another server.
+//! registry's `Authorization` header, so each server gets only the header that is meant for it.
 
 use super::name::is_loopback;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
     sync::{Mutex, OnceLock, PoisonError},
@@ -49,7 +49,8 @@ pub(super) struct Outgoing<'a> {
     pub method: &'a Method,
     pub url: &'a str,
     pub accept: &'a str,
-    pub authorization: Option<&'a str>,
+    /// The header `Authorization` for each server that gets one.
+    pub authorizations: &'a BTreeMap<String, String>,
     /// The offset of the first byte to request.
     pub from: u64,
 }
@@ -92,31 +93,29 @@ impl Http {
     /// It cannot be reached, or its certificate is not trusted.
     pub(super) fn is_encrypted(&self, host: &str) -> Result<bool, Failure> {
         let url = format!("https://{host}/v2/");
-        match self.run(&Outgoing { method: &Method::HEAD, url: &url, accept: "*/*", authorization: None, from: 0 }, &url) {
+        match self.run(&Outgoing { method: &Method::HEAD, url: &url, accept: "*/*", authorizations: &BTreeMap::new(), from: 0 }, &url) {
             Ok(_) => Ok(true),
             Err(error) if certificate_error(&error).is_some() || is_unreachable(&error) => Err(failure(host, &error)),
             Err(_) => Ok(false),
         }
     }
 
-    /// Sends a request and follows redirects. A response with an HTTP error status is returned as `Ok`.
+    /// Sends a request and follows redirects. A response with an HTTP error status is returned as `Ok`. Also returns the URL that
+    /// has answered.
     ///
     /// # Errors
     /// A server does not answer, or a redirect cannot be followed.
-    pub(super) fn send(&self, outgoing: &Outgoing) -> Result<Response<Body>, Failure> {
-        let (mut outgoing, mut url) = (*outgoing, outgoing.url.to_owned());
+    pub(super) fn send(&self, outgoing: &Outgoing) -> Result<(Response<Body>, Uri), Failure> {
+        let mut url = outgoing.url.to_owned();
         for _ in 0..=REDIRECTS_MAX {
             let uri: Uri = url.parse().map_err(|_| Failure::Permanent(format!("`{url:.200}` is not a URL")))?;
-            let host = uri.authority().map(ToString::to_string).unwrap_or_default();
+            let host = host_of(&uri);
             let is_plain = uri.scheme_str() == Some("http") && self.is_local && is_loopback(&host);
             if !is_plain && uri.scheme_str() != Some("https") {
                 return Err(Failure::Permanent(format!("a registry redirects to {host} without encryption")));
             }
-            let response = self.run(&outgoing, &url).map_err(|error| failure(&host, &error))?;
-            let Some(next) = redirect(&response, &uri) else { return Ok(response) };
-            if next.authority() != uri.authority() {
-                outgoing.authorization = None;
-            }
+            let response = self.run(outgoing, &url).map_err(|error| failure(&host, &error))?;
+            let Some(next) = redirect(&response, &uri) else { return Ok((response, uri)) };
             url = next.to_string();
         }
         Err(Failure::Permanent(format!("{:.200} redirects too many times", outgoing.url)))
@@ -128,9 +127,10 @@ impl Http {
     }
 
     fn run(&self, outgoing: &Outgoing, url: &str) -> Result<Response<Body>, ureq::Error> {
+        let host = url.parse().map(|uri| host_of(&uri)).unwrap_or_default();
         let request = {
             let mut request = Request::builder().method(outgoing.method).uri(url).header(header::ACCEPT, outgoing.accept);
-            if let Some(authorization) = outgoing.authorization {
+            if let Some(authorization) = outgoing.authorizations.get(&host) {
                 request = request.header(header::AUTHORIZATION, authorization);
             }
             if outgoing.from > 0 {
@@ -138,7 +138,6 @@ impl Http {
             }
             request.body(())?
         };
-        let host = request.uri().authority().map(ToString::to_string).unwrap_or_default();
         let private_hosts = || self.private_hosts.lock().unwrap_or_else(PoisonError::into_inner);
         if !private_hosts().contains(&host) {
             match self.public.run(request.clone()) {
@@ -173,6 +172,11 @@ fn read_roots(path: &Path) -> Option<RootCerts> {
     });
     let certificates: Vec<_> = certificates.collect();
     (!certificates.is_empty()).then(|| RootCerts::from(certificates))
+}
+
+/// The host, with the port if the URL has one.
+pub(super) fn host_of(uri: &Uri) -> String {
+    uri.authority().map(ToString::to_string).unwrap_or_default()
 }
 
 fn redirect(response: &Response<Body>, from: &Uri) -> Option<Uri> {

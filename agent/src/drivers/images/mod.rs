@@ -7,6 +7,7 @@
 mod archive;
 mod blobs;
 mod child;
+mod ecr;
 pub mod fetch;
 mod health;
 mod http;
@@ -25,6 +26,7 @@ mod sending;
 
 pub use manifest::Blob;
 pub use name::ImageName;
+pub(crate) use name::mirror;
 pub(crate) use neighbours::Neighbours;
 pub use order::Login;
 pub use pushed::NewImage;
@@ -81,6 +83,8 @@ pub struct Setting {
     pub authorities: Option<PathBuf>,
     /// How long to keep retrying if a registry does not answer. If `None`, `FETCH_PATIENCE` or `RESOLVE_PATIENCE` applies.
     pub patience: Option<Duration>,
+    /// The URLs of registries to ask before Docker Hub.
+    pub mirrors: Vec<String>,
 }
 
 /// Why a name has no digest. Each has a message for the user.
@@ -317,6 +321,7 @@ impl Images {
             authorities: self.setting.authorities.as_ref().map(text),
             patience_ms: self.setting.patience.unwrap_or(patience).as_millis() as u64,
             work,
+            mirrors: self.setting.mirrors.clone(),
         };
         let failed = |error: io::Error| format!("the process that fetches images has failed: {error}");
         let mut child = FetchChild::start(&self.setting.program, &order, input).await.map_err(failed)?;

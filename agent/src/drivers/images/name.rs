@@ -30,6 +30,10 @@ impl ImageName {
         if self.registry == HUB { "registry-1.docker.io" } else { &self.registry }
     }
 
+    pub(super) fn is_on_hub(&self) -> bool {
+        self.registry == HUB
+    }
+
     /// What to ask the registry for: a tag or a digest.
     pub(crate) fn reference(&self) -> String {
         match (&self.digest, &self.tag) {
@@ -46,6 +50,17 @@ pub(crate) fn is_loopback(host: &str) -> bool {
         _ => host,
     };
     name == "localhost" || name == "[::1]" || name.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
+}
+
+/// Checks the URL of a mirror, and removes a final `/`. As for a registry, plain HTTP is allowed only on this machine: whoever can change the
+/// answer about a tag chooses the image.
+pub(crate) fn mirror(url: &str) -> Option<String> {
+    let (scheme, rest) = url.trim_end_matches('/').split_once("://")?;
+    let mut parts = rest.split('/');
+    let host = parts.next().filter(|host| is_host(host))?;
+    let is_folder = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    let is_safe = scheme == "https" || scheme == "http" && is_loopback(host);
+    (is_safe && parts.all(is_folder)).then(|| format!("{scheme}://{rest}"))
 }
 
 impl FromStr for ImageName {

@@ -44,6 +44,9 @@ pub struct Order {
     pub patience_ms: u64,
     #[n(3)]
     pub work: Work,
+    /// The URLs of registries to ask before Docker Hub.
+    #[n(4)]
+    pub mirrors: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

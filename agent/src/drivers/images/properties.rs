@@ -201,7 +201,7 @@ fn frames_arrive_whole_however_the_stream_is_cut() {
 fn both_readers_agree_on_a_damaged_frame() {
     let layers = vec![digest_of(b"a"), digest_of(b"b")];
     let work = Work::Unpack { runner: "socket".into(), layers: layers.clone(), blobs: Vec::new(), missing: layers.clone() };
-    let order = frame::framed(&Order { folder: "images".into(), authorities: None, patience_ms: 5000, work }).unwrap();
+    let order = frame::framed(&Order { mirrors: Vec::new(), folder: "images".into(), authorities: None, patience_ms: 5000, work }).unwrap();
     let request = frame::framed(&Request::Layers { wanted: layers.clone(), keep: Some(layers) }).unwrap();
     check(1000, (mutated(vec![order, request]), any::<bool>()), |(mut bytes, is_length_right)| {
         if is_length_right && bytes.len() >= 4 {

@@ -2,9 +2,12 @@
 //!
 //! Most registries require a bearer token even for public images. A registry answers the first request with 401, and names the server that
 //! issues tokens. If we send a login to that server, the token also gives access to the private images of that account.
+//!
+//! A registry may redirect to another one, which then asks for a token of its own.
 
 use super::{
-    http::{Failure, Http, Outgoing, text},
+    ecr,
+    http::{Failure, Http, Outgoing, host_of, text},
     name::{ImageName, is_loopback},
     order::Login,
 };
@@ -12,6 +15,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use disco_model::{digest::Digest, limits::IMAGE_MANIFEST_BYTES_MAX};
 use serde::Deserialize;
 use std::{
+    collections::BTreeMap,
     io::{self, ErrorKind, Read},
     path::Path,
     sync::{Mutex, PoisonError},
@@ -19,7 +23,7 @@ use std::{
 };
 use ureq::{
     Body, BodyReader,
-    http::{HeaderMap, Method, Response, header},
+    http::{HeaderMap, Method, Response, Uri, header},
 };
 
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
@@ -27,6 +31,8 @@ const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vn
 const TOKEN_BYTES_MAX: u64 = 256 * 1024;
 /// The time limit for downloading a complete manifest or token.
 const SMALL_ANSWER_MAX: Duration = Duration::from_secs(60);
+/// How many servers may ask for a login during one request.
+const LOGINS_MAX: usize = 4;
 const ERROR_BYTES_MAX: u64 = 16 * 1024;
 
 /// A client for one image's repository in a registry.
@@ -36,8 +42,8 @@ pub(super) struct Registry {
     login: Option<Login>,
     /// `https://ghcr.io/v2/acme/app`
     base: String,
-    /// The `Authorization` header for further requests. `None`: the registry has not asked for one yet.
-    authorization: Mutex<Option<String>>,
+    /// The `Authorization` header for each server that has asked for one.
+    authorizations: Mutex<BTreeMap<String, String>>,
 }
 
 /// An authentication scheme that a registry offers (RFC 9110, section 11.6.1).
@@ -59,7 +65,20 @@ impl Registry {
         let http = Http::new(host, authorities);
         let scheme = if is_loopback(host) && !http.is_encrypted(host)? { "http" } else { "https" };
         let base = format!("{scheme}://{host}/v2/{}", name.repository);
-        Ok(Registry { http, name, login, base, authorization: Mutex::default() })
+        Ok(Registry { http, name, login, base, authorizations: Mutex::default() })
+    }
+
+    /// A mirror of the image's registry. `url` has passed `name::mirror`. It never gets the registry's login.
+    pub(super) fn mirror(url: &str, name: &ImageName, authorities: Option<&Path>) -> Registry {
+        let host = url.split('/').nth(2).unwrap_or_default();
+        let (http, base) = (Http::new(host, authorities), format!("{url}/v2/{}", name.repository));
+        Registry {
+            http,
+            name: ImageName { registry: host.to_owned(), ..name.clone() },
+            login: None,
+            base,
+            authorizations: Mutex::default(),
+        }
     }
 
     /// Returns the digest to which the image's tag currently refers, or `None` if the registry's answer does not include it. This is a HEAD
@@ -103,39 +122,59 @@ impl Registry {
         Ok((response.into_body().into_reader(), left_out))
     }
 
+    fn send(&self, method: &Method, path: &str, accept: &str, from: u64) -> Result<(Response<Body>, Uri), Failure> {
+        let authorizations = self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.http.send(&Outgoing { method, url: &format!("{}/{path}", self.base), accept, authorizations: &authorizations, from })
+    }
+
     fn ask(&self, method: &Method, path: &str, accept: &str, from: u64) -> Result<Response<Body>, Failure> {
-        let url = format!("{}/{path}", self.base);
-        let mut has_logged_in = false;
+        let mut logged_in = Vec::new();
         loop {
-            let authorization = self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let mut response = self.http.send(&Outgoing { method, url: &url, accept, authorization: authorization.as_deref(), from })?;
+            let (mut response, at) = self.send(method, path, accept, from)?;
+            let host = host_of(&at);
             match response.status().as_u16() {
                 200 | 206 => return Ok(response),
-                // Tokens expire after a few minutes. So the first 401 might just mean that we need a new token.
-                401 if !has_logged_in => {
-                    has_logged_in = true;
-                    let new = self.log_in(response.headers())?;
-                    *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = Some(new);
+                // Tokens expire after a few minutes. So the first 401 of a server might just mean that we need a new token.
+                401 if !logged_in.contains(&host) && logged_in.len() < LOGINS_MAX => {
+                    let new = self.log_in(response.headers(), &at, self.basic(&host, path)?)?;
+                    self.authorizations.lock().unwrap_or_else(PoisonError::into_inner).insert(host.clone(), new);
+                    logged_in.push(host);
                 }
                 status => return Err(self.refusal(status, path, &mut response)),
             }
         }
     }
 
-    /// Returns the value of the `Authorization` header that the registry asks for.
-    fn log_in(&self, headers: &HeaderMap) -> Result<String, Failure> {
+    /// The login for the server at which a request for `path` has ended. The stored login is for the registry, and for a server to which it
+    /// leaves its manifests. A server that only stores blobs does not get it.
+    fn basic(&self, host: &str, path: &str) -> Result<Option<String>, Failure> {
+        let Some(Login { user, password }) = &self.login else {
+            let region = ecr::region_of(host).filter(|_| host == self.name.registry);
+            return region.map(|region| Ok(format!("Basic {}", ecr::token(host, region)?))).transpose();
+        };
+        let manifest = format!("manifests/{}", self.name.reference());
+        let is_registry = host == self.name.host()
+            || path.starts_with("manifests/")
+            || host == host_of(&self.send(&Method::HEAD, &manifest, MANIFESTS, 0)?.1);
+        Ok(is_registry.then(|| format!("Basic {}", BASE64.encode(format!("{user}:{password}")))))
+    }
+
+    /// Returns the value of the `Authorization` header that the server at this URL asks for.
+    fn log_in(&self, headers: &HeaderMap, at: &Uri, basic: Option<String>) -> Result<String, Failure> {
         let offered = headers.get_all(header::WWW_AUTHENTICATE).into_iter().filter_map(|offer| Challenge::parse(offer.to_str().ok()?));
         let challenge = offered.max_by_key(|offer| offer.is_bearer).ok_or_else(|| self.needs_login())?;
-        let basic = self.login.as_ref().map(|Login { user, password }| format!("Basic {}", BASE64.encode(format!("{user}:{password}"))));
         if !challenge.is_bearer {
             return basic.ok_or_else(|| self.needs_login());
         }
-        let scope = challenge.scope.unwrap_or_else(|| format!("repository:{}:pull", self.name.repository));
+        // After a redirect, the repository may have another name.
+        let repository = at.path().strip_prefix("/v2/").and_then(|path| path.rsplitn(3, '/').nth(2)).unwrap_or(&self.name.repository);
+        let scope = challenge.scope.unwrap_or_else(|| format!("repository:{repository}:pull"));
         let service = challenge.service.map(|service| format!("service={}&", encode(&service))).unwrap_or_default();
         let sign = if challenge.realm.contains('?') { '&' } else { '?' };
         let url = format!("{}{sign}{service}scope={}", challenge.realm, encode(&scope));
-        let outgoing = Outgoing { method: &Method::GET, url: &url, accept: "application/json", authorization: basic.as_deref(), from: 0 };
-        let mut response = self.http.send(&outgoing)?;
+        let authorizations = &url.parse().ok().map(|uri| host_of(&uri)).zip(basic).into_iter().collect();
+        let (mut response, _) =
+            self.http.send(&Outgoing { method: &Method::GET, url: &url, accept: "application/json", authorizations, from: 0 })?;
         match response.status().as_u16() {
             200 => {}
             400 | 401 | 403 => return Err(self.needs_login()),
@@ -155,6 +194,9 @@ impl Registry {
         let ImageName { registry, .. } = &self.name;
         match &self.login {
             Some(login) => Failure::LoginRefused(format!("login refused: {registry} does not let `{}` read {}", login.user, self.name)),
+            None if ecr::region_of(registry).is_some() => {
+                Failure::LoginRefused(format!("login refused: {registry} does not let this node read {}; {}", self.name, ecr::RIGHTS))
+            }
             // Registries do not tell anonymous clients which private images exist.
             None => Failure::Permanent(format!(
                 "login needed: {registry} does not show {} to everyone, or there is no such image; `disco secret set registry/{registry}` \

@@ -58,7 +58,13 @@ impl Rig {
         let report = Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
         let place = place(folder);
         let (tasks, logs) = (place.tasks.clone(), place.logs.clone());
-        let setting = Setting { folder: folder.join("images"), program: place.program.clone(), authorities: None, patience: None };
+        let setting = Setting {
+            folder: folder.join("images"),
+            program: place.program.clone(),
+            authorities: None,
+            patience: None,
+            mirrors: Vec::new(),
+        };
         let images = Images::open(setting).expect("the folder can be made");
         let runtime = Runtime::start(place, here, images, spawner, report).expect("the folder can be made");
         Rig { runtime, inputs, tasks, logs }

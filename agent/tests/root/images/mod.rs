@@ -6,6 +6,7 @@ mod layers;
 mod proxy;
 mod registry;
 mod rig;
+mod sources;
 mod store;
 
 use agent::drivers::images::Login;

@@ -22,6 +22,8 @@ impl Request {
 
 pub enum Answer {
     Pass,
+    /// Answer a request `CONNECT` with a connection to the registry.
+    Tunnel,
     /// Pass on this many bytes of the answer, and close the connection.
     Cut(usize),
     /// Pass on this many bytes of the answer, and leave the connection open.
@@ -93,10 +95,19 @@ impl Inner {
             }
         }
         let asked = Request(String::from_utf8_lossy(&head).to_lowercase());
+        let length = asked.0.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+        client.read_exact(&mut vec![0; length.unwrap_or(0)])?;
         let answer = (self.rule)(&asked);
         self.heads.lock().expect("no thread panics with this lock").push(asked.0);
         let (most, hangs) = match answer {
             Answer::Pass => (usize::MAX, false),
+            Answer::Tunnel => {
+                let mut registry = TcpStream::connect(&self.registry)?;
+                client.write_all(b"HTTP/1.1 200 OK\r\n\r\n")?;
+                let (mut from, mut to) = (client.try_clone()?, registry.try_clone()?);
+                thread::spawn(move || io::copy(&mut from, &mut to).and(to.shutdown(Shutdown::Write)));
+                return io::copy(&mut registry, &mut client).and(client.shutdown(Shutdown::Write));
+            }
             Answer::Cut(most) => (most, false),
             Answer::Hang(most) => (most, true),
             Answer::Say(head, body) => {

@@ -19,6 +19,10 @@ use ureq::{
 pub const USER: (&str, &str) = ("reader", "U*U");
 const HASH: &str = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
 
+/// Further names in the certificate of the private registry, so that it can stand in for these behind a proxy.
+pub const ECR: &str = "123456789012.dkr.ecr.eu-west-1.amazonaws.com";
+pub const HUB: &str = "registry-1.docker.io";
+
 pub struct Registry {
     pub address: String,
     process: Child,
@@ -50,7 +54,7 @@ impl Registry {
         });
         let mut tls = TlsConfig::default();
         if is_private {
-            let made = rcgen::generate_simple_self_signed([host]).expect("a valid name");
+            let made = rcgen::generate_simple_self_signed([host, ECR.into(), HUB.into()]).expect("a valid name");
             let write = |name: &str, text: String| fs::write(folder.path().join(name), text).expect("the disk works");
             write("certificate", made.cert.pem());
             write("key", made.signing_key.serialize_pem());

@@ -38,7 +38,20 @@ impl Rig {
     pub fn trusting(authorities: Option<PathBuf>) -> Rig {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let program = env!("CARGO_BIN_EXE_discod").into();
-        let setting = Setting { folder: folder.path().join("images"), program, authorities, patience: Some(PATIENCE) };
+        let setting = Setting { folder: folder.path().join("images"), program, authorities, patience: Some(PATIENCE), mirrors: Vec::new() };
+        Rig { images: Images::open(setting).expect("the disk works"), folder }
+    }
+
+    /// A node whose downloads have only these environment variables, given as `NAME=VALUE NAME=VALUE`.
+    pub fn with_environment(variables: &str, authorities: PathBuf, mirrors: Vec<String>) -> Rig {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let program = folder.path().join("discod");
+        // A shell writes the program: a file that this process has open while another test forks cannot be executed.
+        let script = format!("#!/bin/sh\nexec env -i {variables} {} \"$@\"", env!("CARGO_BIN_EXE_discod"));
+        let written = Command::new("sh").args(["-c", r#"echo "$0" >"$1" && chmod +x "$1""#, &script]).arg(&program).status();
+        assert!(written.expect("sh runs").success());
+        let setting =
+            Setting { folder: folder.path().join("images"), program, authorities: Some(authorities), patience: Some(PATIENCE), mirrors };
         Rig { images: Images::open(setting).expect("the disk works"), folder }
     }
 

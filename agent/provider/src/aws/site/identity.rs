@@ -155,6 +155,11 @@ impl AwsProvider {
                 },
                 {
                     "Effect": "Allow",
+                    "Action": ["ecr:GetAuthorizationToken", "ecr:BatchGetImage", "ecr:GetDownloadUrlForLayer"],
+                    "Resource": "*",
+                },
+                {
+                    "Effect": "Allow",
                     "Action": "ec2:RunInstances",
                     "Resource": ec2(&["instance"]),
                     "Condition": instance,
