@@ -240,7 +240,6 @@ fn starts_beside_threads() {
         environment: Vec::new(),
         cwd: c"/".into(),
         identity: Some(Identity { uid: 70_001, gid: 70_001, groups: vec![70_001] }),
-        data_bytes_max: None,
         nice: 0,
         terminal: false,
         apart: None,

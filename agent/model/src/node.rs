@@ -139,6 +139,10 @@ pub enum TaskUsers {
     Former,
 }
 
+/// What to do about a kernel whose memory controller is off.
+pub const ENABLE_MEMORY: &str =
+    "add `cgroup_enable=memory` to the kernel's command line (on Raspberry Pi OS in /boot/firmware/cmdline.txt), and reboot";
+
 impl TaskUsers {
     const ALL: [TaskUsers; 4] = [TaskUsers::Unknown, TaskUsers::Own, TaskUsers::Daemon, TaskUsers::Former];
 

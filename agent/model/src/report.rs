@@ -44,6 +44,8 @@ pub struct Report {
     pub leads: bool,
     /// Another node has just refused this report with the code `DOUBLED`. The driver sets this.
     pub doubled: bool,
+    /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.
+    pub lacks_memory_controller: bool,
     pub old_processes: Vec<OldProcess>,
 }
 

@@ -28,6 +28,16 @@ pub fn memory_available() -> u64 {
     memory_field("MemAvailable:")
 }
 
+/// The kernel's release, like `6.1.0-18-arm64`.
+pub fn kernel() -> String {
+    fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned()
+}
+
+/// The controllers of control groups, like `cpu io memory`. `None`: the machine does not use cgroup v2, or not only.
+pub fn controllers() -> Option<String> {
+    fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").ok()
+}
+
 /// A line of proc_meminfo(5), in bytes.
 fn memory_field(name: &str) -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();

@@ -242,7 +242,6 @@ fn delete_as_root(folder: &Path) -> io::Result<()> {
         environment: Vec::new(),
         cwd: c"/".into(),
         identity: None,
-        data_bytes_max: None,
         nice: 0,
         terminal: false,
         apart: Some(Apart {

@@ -102,14 +102,16 @@ WantedBy=multi-user.target
 /// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` adds routing rules that prevent the services' Unix
 /// users from reaching the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails,
 /// for example because the program `ip` is missing. Outside a cloud, such a failure does no harm. The rules are marked `protocol kernel`,
-/// because systemd-networkd deletes foreign rules unless they have this mark.
+/// because systemd-networkd deletes foreign rules unless they have this mark. Port 53 is exempt: at Google and Oracle, the machine's
+/// name server has the metadata service's address.
 pub(crate) const RUNNER_UNIT_TEXT: &str = "\
 [Unit]
 Description=Tasks of the Disco node
 StartLimitIntervalSec=0
 
 [Service]
-ExecStartPre=-/bin/sh -c 'for f in \"-4 169.254.169.254\" \"-6 fd00:ec2::254\"; do set -- $f; ip $1 rule add pref 5080 to $2 uidrange 70000-99999 prohibit protocol kernel; done 2>/dev/null'
+ExecStartPre=-/bin/sh -c 'for f in \"-4 169.254.169.254\" \"-6 fd00:ec2::254\" \"-6 fe80::a9fe:a9fe\"; do set -- $f; ip $1 rule add pref 5080 to $2 uidrange 70000-99999 prohibit protocol kernel; done 2>/dev/null'
+ExecStartPre=-/bin/sh -c 'ip rule add pref 5079 to 169.254.169.254 dport 53 uidrange 70000-99999 lookup main protocol kernel 2>/dev/null'
 ExecStart=/usr/local/lib/disco/discod runner --folder /var/lib/disco-runner --logs /var/lib/disco/logs --user disco --socket /run/disco/runner.sock
 Restart=always
 RestartSec=0.1
@@ -236,7 +238,8 @@ systemctl disable disco-runner.service >/dev/null 2>&1
 systemctl stop disco-runner.service >/dev/null 2>&1
 [ ! -d /var/lib/disco-runner ] || /usr/local/bin/discod runner --end /var/lib/disco-runner
 systemctl stop disco-tasks.scope >/dev/null 2>&1
-for family in -4 -6; do ip $family rule del pref 5080 2>/dev/null; done
+for family in -4 -6 -6; do ip $family rule del pref 5080 2>/dev/null; done
+ip rule del pref 5079 2>/dev/null
 ours() { home=~disco; [ "$home" = /var/lib/disco ]; }
 # An earlier release ran the tasks as this user, and its unit left them running.
 if ours; then

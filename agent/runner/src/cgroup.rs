@@ -44,6 +44,25 @@ pub struct Cgroups {
     turn: Mutex<()>,
 }
 
+/// The controllers for the limits of tasks. A machine may have only one: Raspberry Pi OS turns off the memory controller.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Limits {
+    pub memory: bool,
+    pub cpu: bool,
+}
+
+impl Limits {
+    fn in_file(group: &Path, file: &str) -> Limits {
+        let text = fs::read_to_string(group.join(file)).unwrap_or_default();
+        let has = |wanted| text.split_whitespace().any(|word| word == wanted);
+        Limits { memory: has("memory"), cpu: has("cpu") }
+    }
+
+    pub(crate) fn any(self) -> bool {
+        self.memory || self.cpu
+    }
+}
+
 impl Cgroups {
     /// `None`: there is no v2 hierarchy, or this process may not create groups inside its own.
     pub fn find(node: NodeId) -> Option<Cgroups> {
@@ -68,9 +87,9 @@ impl Cgroups {
         Some(cgroups)
     }
 
-    /// Whether memory and cpu can be limited here.
-    pub fn limits(&self) -> bool {
-        self.with_parent(|_| Ok(has(&self.base, "cgroup.subtree_control"))).unwrap_or(false)
+    /// What can be limited here.
+    pub(crate) fn limits(&self) -> Limits {
+        self.with_parent(|_| Ok(Limits::in_file(&self.base, "cgroup.subtree_control"))).unwrap_or_default()
     }
 
     /// Creates a group with these limits, as far as they can be set. Returns the group's path, and whether all limits are in force.
@@ -199,16 +218,20 @@ fn inside(group: &Path) -> impl Iterator<Item = PathBuf> {
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path())
 }
 
-/// Gives a group's children the memory and cpu controllers.
+/// Gives a group's children the memory and cpu controllers, as far as the group has them.
 fn pass_down(group: &Path) -> io::Result<()> {
-    if !has(group, "cgroup.controllers") {
-        return Err(io::Error::new(ErrorKind::Unsupported, "no memory and cpu controllers here"));
-    }
-    if has(group, "cgroup.subtree_control") {
+    let available = Limits::in_file(group, "cgroup.controllers");
+    let wanted = match (available.memory, available.cpu) {
+        (true, true) => "+memory +cpu",
+        (true, false) => "+memory",
+        (false, true) => "+cpu",
+        (false, false) => return Err(io::Error::new(ErrorKind::Unsupported, "no memory and cpu controllers here")),
+    };
+    if Limits::in_file(group, "cgroup.subtree_control") == available {
         return Ok(());
     }
     let control = group.join("cgroup.subtree_control");
-    if fs::write(&control, "+memory +cpu").is_ok() {
+    if fs::write(&control, wanted).is_ok() {
         return Ok(());
     }
     let inside = fs::read_to_string(group.join("cgroup.procs"))?;
@@ -220,7 +243,7 @@ fn pass_down(group: &Path) -> io::Result<()> {
             let _ = fs::write(leaf.join("cgroup.procs"), pid);
         }
     }
-    fs::write(&control, "+memory +cpu")
+    fs::write(&control, wanted)
 }
 
 /// Whether the process `pid` runs the same program as this process. Compares only the file names, because after an upgrade the daemon and
@@ -231,11 +254,6 @@ fn is_our_program(pid: &str) -> bool {
         Some(path.file_name()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
     };
     name(pid).is_some_and(|program| name("self") == Some(program))
-}
-
-fn has(group: &Path, file: &str) -> bool {
-    let text = fs::read_to_string(group.join(file)).unwrap_or_default();
-    ["memory", "cpu"].iter().all(|wanted| text.split_whitespace().any(|word| word == *wanted))
 }
 
 /// The folder of this process's own group; `None` if there is no v2 hierarchy.
@@ -329,6 +347,18 @@ mod tests {
         let in_a_container = "42 25 0:39 /box /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n";
         assert_eq!(mounted_at(in_a_container, "/box/a"), Some(PathBuf::from("/sys/fs/cgroup/a")));
         assert_eq!(mounted_at("25 30 0:23 / / rw - ext4 x rw\n", "/"), None);
+    }
+
+    #[test]
+    fn each_controller_is_used_without_the_other() {
+        for (available, passed) in
+            [("cpuset cpu io pids\n", "+cpu"), ("memory pids\n", "+memory"), ("cpu memory\n", "+memory +cpu"), ("pids\n", "")]
+        {
+            let group = tempfile::tempdir().expect("a temporary folder");
+            fs::write(group.path().join("cgroup.controllers"), available).expect("the disk works");
+            assert_eq!(pass_down(group.path()).is_ok(), !passed.is_empty());
+            assert_eq!(fs::read_to_string(group.path().join("cgroup.subtree_control")).unwrap_or_default(), passed);
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use super::{
     ports::Reserved,
     record::{TaskFile, Tasks, id_of},
 };
+use crate::cgroup::Limits;
 use disco_model::{
     container::ImageConfig, link::link_variable, runner::NodeInfo, secret::TaskSecrets, service::ServiceSpec, task::TaskOrder,
 };
@@ -27,7 +28,7 @@ use std::{
 };
 
 /// The priority of a task with a CPU limit, if no cgroup can enforce that limit.
-pub(crate) const NICE: i32 = 10;
+const NICE: i32 = 10;
 
 /// What the runner needs to start tasks.
 #[derive(Clone)]
@@ -67,8 +68,8 @@ pub struct Started {
 pub(crate) struct Stage {
     pub folder: PathBuf,
     pub output: OwnedFd,
-    /// Whether the control group can limit memory and CPU.
-    pub can_limit: bool,
+    /// What the control group can limit.
+    limits: Limits,
     log: File,
     null: File,
     /// Takes the place of `null` and `log` for the task's program.
@@ -80,29 +81,34 @@ impl Stage {
     /// `owner`: the user that the task will run as.
     pub(crate) fn set(means: &Means, order: &TaskOrder, restarts: u32, owner: Option<&Identity>) -> Result<Stage, String> {
         let spec = &order.spec;
-        let can_limit = means.cgroups.as_ref().is_some_and(|cgroups| cgroups.limits());
+        let limits = means.cgroups.as_ref().map(|cgroups| cgroups.limits()).unwrap_or_default();
         let folder = means.tasks.make_folder(order.number).map_err(unrecorded)?;
         means.tasks.set_passed(order.number, false).map_err(unrecorded)?;
         let (output, mut log) =
             pipe::make(&folder.join(pipe::NAME), owner).map_err(|error| format!("cannot make a pipe for its output: {error}"))?;
-        if !can_limit && (spec.memory.is_some() || spec.cpus_milli.is_some()) && restarts == 0 {
-            let _ = log.write_all(without_cgroups(spec).as_bytes());
+        if restarts == 0 {
+            let _ = log.write_all(not_enforced(spec, limits).as_bytes());
         }
         let null = File::open("/dev/null").map_err(|error| format!("cannot open /dev/null: {error}"))?;
         let mut cgroup = None;
         if let Some(cgroups) = &means.cgroups {
-            match cgroups.make(&order.number.0.to_string(), spec.memory, spec.cpus_milli) {
+            match cgroups.make(&order.number.0.to_string(), spec.memory.filter(|_| limits.memory), spec.cpus_milli.filter(|_| limits.cpu)) {
                 Ok((path, limited)) => {
-                    if can_limit && !limited && restarts == 0 {
+                    if !limited && restarts == 0 {
                         let _ = log.write_all(b"disco: this node could not set the limits of this task's cgroup: it runs without them\n");
                     }
                     cgroup = Some(path);
                 }
-                Err(error) if can_limit => return Err(format!("cannot make its cgroup: {error}")),
+                Err(error) if limits.any() => return Err(format!("cannot make its cgroup: {error}")),
                 Err(_) => {}
             }
         }
-        Ok(Stage { folder, output, can_limit, log, null, terminal: None, cgroup })
+        Ok(Stage { folder, output, limits, log, null, terminal: None, cgroup })
+    }
+
+    /// The task's nice value. A lower priority takes the place of a CPU limit that this node cannot enforce.
+    pub(crate) fn nice(&self, spec: &ServiceSpec) -> i32 {
+        if spec.cpus_milli.is_some() && !self.limits.cpu { NICE } else { 0 }
     }
 
     /// Writes a line to the task's log.
@@ -124,7 +130,7 @@ impl Stage {
         // Close our copy of the terminal afterwards, so that its other end sees when the task has ended.
         let terminal = self.terminal.take();
         let stdio = terminal.as_ref().map_or([&self.null, &self.log, &self.log], |terminal| [terminal; 3]);
-        let child = fork(program, stdio, &mut self.cgroup, self.can_limit)?;
+        let child = fork(program, stdio, &mut self.cgroup, self.limits.any())?;
         spare_nothing(child.pid);
         Ok(child)
     }
@@ -203,18 +209,18 @@ pub(crate) fn spare_nothing(pid: u32) {
     }
 }
 
-fn without_cgroups(spec: &ServiceSpec) -> String {
-    let mut text = "disco: this node may not use cgroups:".to_owned();
-    if let Some(bytes) = spec.memory {
+/// Lines for the task's log. Nothing takes the place of a memory limit: RLIMIT_DATA counts memory that is only reserved, such as the stacks
+/// of threads, and so breaks programs that use little.
+fn not_enforced(spec: &ServiceSpec, limits: Limits) -> String {
+    let mut text = String::new();
+    if spec.memory.is_some() && !limits.memory {
+        text.push_str("disco: this node has no cgroup that limits memory: `memory` is not enforced; `disco doctor` says more\n");
+    }
+    if spec.cpus_milli.is_some() && !limits.cpu {
         text.push_str(&format!(
-            " the memory limit of {bytes} bytes applies to each process of this task (RLIMIT_DATA), not to all together;"
+            "disco: this node has no cgroup that limits CPU time: `cpus` is not enforced, and the task runs with a lower priority (nice {NICE})\n"
         ));
     }
-    if spec.cpus_milli.is_some() {
-        text.push_str(&format!(" `cpus` is not enforced, and the task runs with a lower priority (nice {NICE});"));
-    }
-    text.pop();
-    text.push('\n');
     text
 }
 

@@ -8,7 +8,7 @@ use super::{
     building::{Building, HeldProgram, words},
     container, ports,
     ports::Reserved,
-    stage::{Means, NICE, Request, Stage, Started, link_variables, marks, unrecorded},
+    stage::{Means, Request, Stage, Started, link_variables, marks, unrecorded},
     sweep::end_last_run,
 };
 use disco_model::{
@@ -72,11 +72,7 @@ pub(crate) fn start(
     let path = resolve(&command, &environment, &cwd)?;
     let program = program(&path, &command, &environment, &cwd, user.as_ref())?;
     let mut stage = Stage::set(means, order, request.restarts, program.identity.as_ref())?;
-    let program = Program {
-        data_bytes_max: spec.memory.filter(|_| !stage.can_limit),
-        nice: if spec.cpus_milli.is_some() && !stage.can_limit { NICE } else { 0 },
-        ..program
-    };
+    let program = Program { nice: stage.nice(spec), ..program };
     let started = stage.fork(&program).and_then(|child| {
         let (task, process) = stage.describe(node, request, child.pid, ports)?;
         means.tasks.write(&task).map_err(unrecorded)?;
@@ -173,7 +169,6 @@ pub(super) fn program(
         environment: environment.iter().map(variable).collect::<Result<_, _>>()?,
         cwd: c_string(cwd.to_string_lossy().into_owned())?,
         identity: user.and_then(|user| user.to_become(syscall::effective_uid())),
-        data_bytes_max: None,
         nice: 0,
         terminal: false,
         apart: None,

@@ -137,6 +137,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         },
         wall_ms: request.wall_ms,
         task_users: TaskUsers::parse(&request.task_users),
+        lacks_memory_controller: request.lacks_memory_controller,
         time_zone: request.time_zone,
         name: request.name,
         labels: request.labels.into_iter().collect(),

@@ -122,6 +122,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         shows: report.certificate_status.server_ca,
         wall_ms: report.wall_ms,
         task_users: report.task_users.as_str().into(),
+        lacks_memory_controller: report.lacks_memory_controller,
         time_zone: report.time_zone.clone(),
         name: report.name.clone(),
         labels: report.labels.clone().into_iter().collect(),

@@ -351,6 +351,7 @@ impl Machine {
             build: self.build(),
             on_trial: self.trial.map(|trial| trial.before),
             task_users: disco_model::node::TaskUsers::Own,
+            lacks_memory_controller: false,
             time_zone: String::new(),
         };
         let replica = Replica::new(config, self.disk.durable.clone(), seed, clock.read(world))

@@ -28,8 +28,6 @@ pub struct Program {
     pub cwd: CString,
     /// `None`: the same user as this process.
     pub identity: Option<Identity>,
-    /// RLIMIT_DATA: bytes of private writable memory.
-    pub data_bytes_max: Option<u64>,
     /// 0: the same priority as this process.
     pub nice: i32,
     /// Standard input is a terminal and becomes the program's controlling terminal, so keys like Ctrl-C send signals to the program.
@@ -277,11 +275,6 @@ impl Raw<'_> {
         set_huge_pages(true);
         // SAFETY: as above.
         unsafe { libc::umask(0o022) };
-        if let Some(bytes) = self.program.data_bytes_max {
-            let limit = libc::rlimit { rlim_cur: bytes, rlim_max: bytes };
-            // SAFETY: as above.
-            done(Step::Limits, unsafe { libc::setrlimit(libc::RLIMIT_DATA, &raw const limit) })?;
-        }
         if self.program.nice != 0 {
             // SAFETY: as above.
             done(Step::Limits, unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, self.program.nice) })?;

@@ -91,10 +91,6 @@ fn set_limits(process: &Process) -> Result<(), String> {
             done => done.map_err(wrong())?,
         }
     }
-    if let Some(bytes) = process.data_bytes_max {
-        let bytes = syscall::limit(Resource::Data).current.into_iter().chain([bytes]).min();
-        setrlimit(Resource::Data, Rlimit { current: bytes, maximum: bytes }).map_err(wrong())?;
-    }
     if process.nice != 0 {
         setpriority_process(None, process.nice).map_err(wrong())?;
     }

@@ -40,7 +40,6 @@ fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program
         environment: Vec::new(),
         cwd: c"/".into(),
         identity: None,
-        data_bytes_max: None,
         nice: 0,
         terminal,
         apart: Some(Apart { file, control, namespaces }),

@@ -155,9 +155,6 @@ pub(super) struct Process {
     /// By the names in `surroundings::LIMITS`.
     #[n(6)]
     pub limits: BTreeMap<String, Limit>,
-    /// RLIMIT_DATA, if no control group can limit the memory.
-    #[n(7)]
-    pub data_bytes_max: Option<u64>,
     #[n(8)]
     pub nice: i32,
     /// Whether the process is the child of a small init process, which passes signals on to it and reaps orphaned processes.
@@ -227,7 +224,6 @@ impl Plan {
             limits,
             groups: surroundings.groups.clone(),
             no_new_privileges: surroundings.no_new_privileges,
-            data_bytes_max: None,
             nice: 0,
             init: container.init,
         };

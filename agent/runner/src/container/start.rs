@@ -15,7 +15,7 @@ use crate::{
     ports,
     ports::Reserved,
     record::{TAKES_OVER, TaskFile, TaskNetwork},
-    stage::{Means, NICE, Request, Stage, Started, unrecorded},
+    stage::{Means, Request, Stage, Started, unrecorded},
     storage,
     waiting::{give_up, until_open},
 };
@@ -199,10 +199,7 @@ pub fn start(
 
     plan.root.before = hand_over::earlier(&means.tasks, order)?;
     let mut stage = Stage::set(means, order, request.restarts, None)?;
-    if !stage.can_limit {
-        plan.process.data_bytes_max = order.spec.memory;
-        plan.process.nice = if order.spec.cpus_milli.is_some() { NICE } else { 0 };
-    }
+    plan.process.nice = stage.nice(&order.spec);
     if let Some(max) = container.pids_max
         && !stage.limit_processes(means, max)
         && request.restarts == 0

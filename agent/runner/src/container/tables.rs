@@ -10,7 +10,7 @@
 use super::{
     expressions::{self as nft, Rule},
     netlink::{Attributes, Message, ask},
-    veth::{Link, METADATA, METADATA_6, name_of},
+    veth::{Link, METADATA, METADATA_6, NAMES, name_of},
 };
 use rustix::net::netlink::NETFILTER;
 use std::{io, net::IpAddr};
@@ -40,11 +40,15 @@ pub(super) fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
     let mut changes = vec![nft::table(nft::DEVICES, name)];
     let destination = |family| Rule::new(family).of_family().destination();
     // These rules see only the packets that the container sends, before routing or NAT. They block loopback addresses and the cloud's
-    // metadata service.
+    // metadata service, but not a name server at its address.
+    let names = |protocol| destination(nft::IPV4).is(&METADATA.octets()).transport_is(protocol).port().is(&NAMES.to_be_bytes()).accept();
     let refused = vec![
         destination(nft::IPV4).masked([255, 0, 0, 0]).is(&[127, 0, 0, 0]).drop(),
+        names(6),
+        names(17),
         destination(nft::IPV4).is(&METADATA.octets()).drop(),
-        destination(nft::IPV6).is(&METADATA_6.octets()).drop(),
+        destination(nft::IPV6).is(&METADATA_6[0].octets()).drop(),
+        destination(nft::IPV6).is(&METADATA_6[1].octets()).drop(),
     ];
     changes.extend(nft::chain(nft::DEVICES, name, "from-container", "filter", nft::INGRESS, 0, Some(&outside), refused));
     for own in link.addresses() {

@@ -22,9 +22,14 @@ use std::{
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
 /// The possible /16 prefixes of the containers' addresses. Containers get the first prefix that the node does not use itself.
 const RANGES: [[u8; 2]; 4] = [[10, 77], [10, 177], [172, 29], [192, 168]];
-/// The address of a cloud's metadata service, which hands out the machine's credentials. Containers must not reach it.
+/// The address of a cloud's metadata service, which hands out the machine's credentials. Containers must not reach it,
+/// except for the port `NAMES`: at Google and Oracle, the machine's name server has the same address.
 pub(crate) const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
-pub(crate) const METADATA_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+/// The same at AWS and at Hetzner, for IPv6.
+pub(crate) const METADATA_6: [Ipv6Addr; 2] =
+    [Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254), Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0xa9fe, 0xa9fe)];
+/// The DNS port.
+pub(crate) const NAMES: u16 = 53;
 /// As `GATEWAY`, for IPv6.
 const GATEWAY_6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const TRIES: u16 = 256;
@@ -33,6 +38,10 @@ const TRIES: u16 = 256;
 const NEW_LINK: u16 = 16;
 const NEW_ADDRESS: u16 = 20;
 const NEW_ROUTE: u16 = 24;
+const NEW_RULE: u16 = 32;
+/// Routing tables.
+const MAIN: u8 = 254;
+const FOR_NAMES: u8 = 53;
 /// Attributes of an interface.
 const HARDWARE_ADDRESS: u16 = 1;
 const NAME: u16 = 3;
@@ -145,9 +154,11 @@ pub(super) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()
     let (index, anywhere) = (index_of("eth0")?, IpAddr::V4(Ipv4Addr::UNSPECIFIED));
     let ways = [route(index, GATEWAY.into(), None), route(index, anywhere, Some(GATEWAY.into())), refuse(METADATA.into())];
     ask(None, &[&[up(index), address(index, own.into())][..], &ways].concat())?;
+    let_names_pass(index, Some(GATEWAY.into()));
     if let Some(own) = own_6 {
         let anywhere = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
-        ask(None, &[address(index, own.into()), route(index, anywhere, Some(GATEWAY_6.into())), refuse(METADATA_6.into())])?;
+        ask(None, &[address(index, own.into()), route(index, anywhere, Some(GATEWAY_6.into()))])?;
+        ask(None, &METADATA_6.map(|address| refuse(address.into())))?;
     }
     Ok(())
 }
@@ -160,7 +171,21 @@ pub(super) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()
 pub(crate) fn configure_alone(own: Ipv4Addr) -> io::Result<()> {
     let up = Message::new(NEW_LINK, 0, Attributes::after(&interface(1, true)));
     let everywhere = route(1, Ipv4Addr::UNSPECIFIED.into(), None);
-    ask(None, &[up, address(1, own.into()), address(1, GATEWAY.into()), everywhere, refuse(METADATA.into())])
+    ask(None, &[up, address(1, own.into()), address(1, GATEWAY.into()), everywhere, refuse(METADATA.into())])?;
+    let_names_pass(1, None);
+    Ok(())
+}
+
+/// Exempts the DNS port from the route that refuses `METADATA`. A route cannot name a port, so a rule selects a second table.
+fn let_names_pass(index: u32, gateway: Option<IpAddr>) {
+    const TO_TABLE: u8 = 1;
+    const DESTINATION_PORTS: u16 = 24;
+    // `struct fib_rule_hdr`.
+    let rule = Attributes::after(&[2, 32, 0, 0, FOR_NAMES, 0, 0, TO_TABLE, 0, 0, 0, 0]).with(1, &METADATA.octets());
+    let rule = rule.with(DESTINATION_PORTS, &[NAMES.to_ne_bytes(); 2].concat());
+    // A kernel without routing rules refuses this. The container still works, unless its name server has this address.
+    let _ =
+        ask(None, &[Message::new(NEW_RULE, NEW, rule)]).and_then(|()| ask(None, &[route_in(FOR_NAMES, index, METADATA.into(), gateway)]));
 }
 
 /// The /16 prefix of the containers' addresses on this node.
@@ -218,9 +243,13 @@ fn address(index: u32, own: IpAddr) -> Message {
 
 /// A route to one address through this interface. An unspecified address means all addresses.
 fn route(index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
+    route_in(MAIN, index, to, gateway)
+}
+
+fn route_in(table: u8, index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
     // An IPv4 neighbour has the scope `link` (253).
     let scope = if gateway.is_some() || to.is_ipv6() { 0 } else { 253 };
-    let mut attributes = route_header(to, scope, 1).with(4, &index.to_ne_bytes());
+    let mut attributes = route_header(table, to, scope, 1).with(4, &index.to_ne_bytes());
     if let Some(gateway) = gateway {
         attributes = attributes.with(5, &parts(gateway).1);
     }
@@ -230,14 +259,14 @@ fn route(index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
 /// A route that blocks this address: programs that try to reach it get an error at once.
 fn refuse(address: IpAddr) -> Message {
     const PROHIBIT: u8 = 8;
-    Message::new(NEW_ROUTE, NEW, route_header(address, 0, PROHIBIT))
+    Message::new(NEW_ROUTE, NEW, route_header(MAIN, address, 0, PROHIBIT))
 }
 
-/// `struct rtmsg` for the main table (254), with the destination.
-fn route_header(to: IpAddr, scope: u8, kind: u8) -> Attributes {
+/// `struct rtmsg`, with the destination.
+fn route_header(table: u8, to: IpAddr, scope: u8, kind: u8) -> Attributes {
     let (family, bytes) = parts(to);
     let length = if to.is_unspecified() { 0 } else { bytes.len() as u8 * 8 };
-    let attributes = Attributes::after(&[family, length, 0, 0, 254, 3, scope, kind, 0, 0, 0, 0]);
+    let attributes = Attributes::after(&[family, length, 0, 0, table, 3, scope, kind, 0, 0, 0, 0]);
     if to.is_unspecified() { attributes } else { attributes.with(1, &bytes) }
 }
 

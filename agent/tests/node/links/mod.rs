@@ -70,7 +70,13 @@ impl End {
             program: env!("CARGO_BIN_EXE_discod").into(),
             service: None,
         };
-        let setting = Setting { folder: folder.path().join("images"), program: place.program.clone(), authorities: None, patience: None };
+        let setting = Setting {
+            folder: folder.path().join("images"),
+            program: place.program.clone(),
+            authorities: None,
+            patience: None,
+            mirrors: Vec::new(),
+        };
         let images = Images::open(setting).expect("the folder can be created");
         let runtime = Runtime::start(place, at, images, spawner, report).expect("the folder can be created");
         let keyring = Keyring { ca_key: authority.key(), join_key: vec![2; 32], secrets_key: vec![3; 32], epoch: 0, next: None };
@@ -262,6 +268,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         certificate_status: Default::default(),
         wall_ms: 0,
         task_users: Default::default(),
+        lacks_memory_controller: false,
         old_processes: Vec::new(),
         time_zone: String::new(),
         name: String::new(),

@@ -82,7 +82,6 @@ fn agent_side() {
                 environment: Vec::new(),
                 cwd: strings(&["/"]).remove(0),
                 identity: None,
-                data_bytes_max: None,
                 nice: 0,
                 terminal: false,
                 apart: None,

@@ -237,3 +237,11 @@ fn a_container_cannot_delete_the_nodes_device_files() {
     assert_eq!(after, before);
     assert!(output[0].contains("Read-only file system") && output[1..] == ["writes"], "{output:?}");
 }
+
+#[test]
+fn a_memory_limit_never_counts_reserved_memory() {
+    let ground = Ground::new();
+    let limited = order(1, &["sh", "-c", "ulimit -d"], |spec, _| spec.memory = Some(64 << 20));
+    let output = ground.connect().script(&limited, &busybox(&ground));
+    assert_eq!(output.last().map(String::as_str), Some("unlimited"), "{output:?}");
+}

@@ -52,7 +52,11 @@ fn visit(address: &str, port: u16) -> String {
 
 /// Starts a server on port 80 of this address. It answers with the client's address, and runs until the test ends.
 fn serve(network: &Network, address: &'static str) {
-    let listener = network.inside(|| TcpListener::bind(at(address, 80)).expect("the port is free"));
+    serve_at(network, address, 80);
+}
+
+fn serve_at(network: &Network, address: &'static str, port: u16) {
+    let listener = network.inside(|| TcpListener::bind(at(address, port)).expect("the port is free"));
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let visitor = stream.peer_addr().expect("the socket is connected").ip();
@@ -127,6 +131,60 @@ fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata
     let output = rig.script(&admin, &image);
     assert!(output.contains(&"ready".to_owned()), "{output:#?}");
     assert_eq!(output.iter().filter(|line| line.contains("reached")).count(), 1, "{output:#?}");
+}
+
+const METADATA: &str = "169.254.169.254";
+
+/// Connects the node with a machine that has the metadata address, a web server, and a name server for which each name is 192.0.2.7.
+fn cloud(ground: &Ground) -> Network {
+    let other = neighbour(ground);
+    other.text(&format!("ip addr add {METADATA}/32 dev lo"));
+    ground.network.text(&format!("ip route add default via {OTHER}"));
+    [53, 80].into_iter().for_each(|port| serve_at(&other, METADATA, port));
+    let socket = other.inside(|| UdpSocket::bind(at(METADATA, 53)).expect("the port is free"));
+    std::thread::spawn(move || {
+        let mut query = [0; 512];
+        while let Ok((length, from)) = socket.recv_from(&mut query) {
+            let record = b"\xc0\x0c\0\x01\0\x01\0\0\0\x3c\0\x04\xc0\0\x02\x07";
+            let _ = socket.send_to(&[&query[..2], b"\x81\x80\0\x01\0\x01\0\0\0\0", &query[12..length], record].concat(), from);
+        }
+    });
+    other
+}
+
+#[test]
+fn only_the_name_server_at_the_metadata_address_is_reached() {
+    let over_tcp = visit(METADATA, 53) + &visit(METADATA, 80);
+    let over_both = format!("{over_tcp} busybox nslookup -type=a example.org {METADATA} | grep -o 192.0.2.7");
+    let reached = |output: &str| output.matches("reached").count();
+
+    let ground = Ground::new();
+    let (image, _cloud) = (busybox(&ground), cloud(&ground));
+    // Many distributions let the kernel drop packets from addresses to which it has no route.
+    let strict = order(1, &["sh", "-c", &over_both], |_, container| {
+        container.surroundings.get_or_insert_default().sysctls.insert("net.ipv4.conf.all.rp_filter".into(), "1".into());
+    });
+    let output = ground.connect().script(&strict, &image).join("\n");
+    assert!(output.starts_with(METADATA) && reached(&output) == 1 && output.ends_with("192.0.2.7"), "{output}");
+
+    // Tasks without a container: the rules that the runner's unit adds.
+    for line in disco_provider::unit::setup().lines().filter_map(|line| line.strip_prefix("ExecStartPre=-")) {
+        ground.network.text(&line.replace("\\\"", "\""));
+    }
+    let as_user = |user: &str, script: &str| {
+        let output = ground.network.command("setpriv").args(["--reuid", user, "busybox", "sh", "-c", script]).output();
+        String::from_utf8_lossy(&output.expect("setpriv runs").stdout).trim().to_owned()
+    };
+    let output = as_user("70001", &over_both.replace("| nc ", "| busybox nc "));
+    assert!(output.starts_with(METADATA) && reached(&output) == 1 && output.ends_with("192.0.2.7"), "{output}");
+    let has_route = |user| ground.network.run(&format!("ip route get fe80::a9fe:a9fe dev wire uid {user}")).status.success();
+    assert_eq!((has_route(0), has_route(70001)), (true, false));
+
+    // Without root, datagrams go to the name server of this machine, whatever their address.
+    let ground = Ground::of_person();
+    let (image, _cloud) = (busybox(&ground), cloud(&ground));
+    let output = ground.connect().script(&shell(1, &over_tcp), &image).join("\n");
+    assert!(output.starts_with(METADATA) && reached(&output) == 1, "{output}");
 }
 
 /// A UDP server that answers with its host name. It is written in Perl, because Busybox has no such server and every Debian system has

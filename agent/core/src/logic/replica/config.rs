@@ -64,6 +64,8 @@ pub struct Config {
     /// kind, because the previous program may run again.
     pub on_trial: Option<u32>,
     pub task_users: TaskUsers,
+    /// The kernel's memory controller is off.
+    pub lacks_memory_controller: bool,
     /// The rule of the machine's time zone (see `Zone::parse`). An empty rule means UTC.
     pub time_zone: String,
 }

@@ -289,6 +289,7 @@ impl Replica {
                     && self.leader_address().is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
                 let has_news = has_no_state
                     || must_warn
+                    || self.config.lacks_memory_controller && !self.contact.old_processes.is_told(consensus.term())
                     || self.contact.old_processes.is_news(consensus.term())
                     || own_update(&self.state, &self.config).is_some()
                     || own_description(&self.state, &self.config) != Description::default()
@@ -318,6 +319,7 @@ impl Replica {
             certificate_status: self.trust.certificate_status().unwrap_or_default(),
             wall_ms: self.now.wall,
             task_users: self.config.task_users,
+            lacks_memory_controller: self.config.lacks_memory_controller,
             time_zone: self.config.time_zone.clone(),
             name: self.config.name.clone(),
             labels: self.config.labels.clone(),

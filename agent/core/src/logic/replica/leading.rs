@@ -59,6 +59,8 @@ pub(super) struct Leading {
     pub(super) refused_labels: BTreeMap<NodeId, String>,
     /// What the other nodes have reported; no list is empty.
     pub(super) old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
+    /// The other nodes whose memory controller is off.
+    pub(super) without_memory_limits: Vec<NodeId>,
     /// Commands that other modules asked for. The next plan proposes them.
     queued: Vec<Command>,
     pub(super) notices: Notices,
@@ -83,6 +85,7 @@ impl Leading {
             allowances: Allowances::default(),
             refused_labels: BTreeMap::new(),
             old_processes: BTreeMap::new(),
+            without_memory_limits: Vec::new(),
             queued: Vec::new(),
             notices: Notices::new(config.timings.notice_after_ms),
         }

@@ -28,6 +28,11 @@ impl OldProcesses {
         self.has_changed || !self.list.is_empty() && self.told_in != Some(term)
     }
 
+    /// Whether the leader of this term has got a report.
+    pub(super) fn is_told(&self, term: u64) -> bool {
+        self.told_in == Some(term)
+    }
+
     pub(super) fn send(&mut self, term: u64) -> Vec<OldProcess> {
         self.sent_in = Some(term);
         self.list.clone()

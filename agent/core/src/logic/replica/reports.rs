@@ -123,6 +123,7 @@ impl Replica {
             .filter(|seat| report.member.is_none() && node.seated && has_left_group(*seat, &self.state, &self.seat, self.leads_settled()));
         let (reporter, round_trip_ms, wall_ms) = (report.node, report.round_trip_ms, report.wall_ms);
         let (task_users, old_processes) = (report.task_users, report.old_processes.clone());
+        let lacks_memory_controller = report.lacks_memory_controller;
         let has_way_back = !report.unreached.contains(&self.config.address);
         self.check_reported_data(&report);
         if is_recorded {
@@ -137,6 +138,8 @@ impl Replica {
             leading.record_report(reporter, round_trip_ms, task_users);
             leading.old_processes.insert(reporter, old_processes);
             leading.old_processes.retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
+            leading.without_memory_limits.retain(|node| *node != reporter && self.state.nodes.contains_key(node));
+            leading.without_memory_limits.extend(lacks_memory_controller.then_some(reporter));
             leading.record_way_back(reporter, has_way_back, self.now.mono);
             if let Some(seat) = left_seat {
                 leading.has_given_up(seat);

@@ -60,10 +60,21 @@ impl Replica {
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
         status.notes.extend(self.leading.as_ref().and_then(|leading| leading.old_data.note(&self.state, &self.seat, self.now.mono)));
+        status.notes.extend(self.memory_note());
         status.notes.extend(backup_note(&self.state));
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         explain(&mut status.services, unplaced);
         status
+    }
+
+    fn memory_note(&self) -> Option<String> {
+        let lacks = |node| match node == self.config.node {
+            true => self.config.lacks_memory_controller,
+            false => self.leading.as_ref().is_some_and(|leading| leading.without_memory_limits.contains(&node)),
+        };
+        let names: Vec<&str> = self.state.nodes.values().filter(|node| lacks(node.id)).map(|node| node.name.as_str()).collect();
+        let remedy = disco_model::node::ENABLE_MEMORY;
+        (!names.is_empty()).then(|| format!("`memory` is not enforced on {}: the memory controller is off; {remedy}", names.join(", ")))
     }
 
     /// All problems known to this node. `unplaced`: the result of `plan::unplaced`.

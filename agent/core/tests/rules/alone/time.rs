@@ -54,6 +54,10 @@ fn join(world: &mut World, secret: &str, id: u64) -> Answer {
 }
 
 fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
+    report_of(world, id, memory, wall_ms, false);
+}
+
+fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, lacks_memory_controller: bool) {
     let report = Report {
         node: NodeId(id),
         boot: 1,
@@ -70,6 +74,7 @@ fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
         certificate_status: Default::default(),
         wall_ms,
         task_users: Default::default(),
+        lacks_memory_controller,
         old_processes: Vec::new(),
         time_zone: String::new(),
         name: String::new(),
@@ -160,4 +165,19 @@ fn new_clients_wait_while_too_many_recent_ones_are_remembered() {
     assert_eq!(write(&mut world, 10), first, "a retry still gets its first answer");
     world.advance(ANSWERS_KEPT_MS + 5_000);
     assert!(matches!(write(&mut world, 9_999), Answer::Written { .. }), "old clients were forgotten");
+}
+
+#[test]
+fn the_status_names_nodes_without_the_memory_controller_until_they_have_it() {
+    let mut world = World::new();
+    let secret = token(&mut world, HOUR);
+    join(&mut world, &secret, 2);
+    for lacks in [true, true, false] {
+        let wall = world.now.wall;
+        report_of(&mut world, 2, 1 << 30, wall, lacks);
+        let notes = status(&mut world).notes;
+        let is_said =
+            notes.iter().any(|note| note.starts_with("`memory` is not enforced on n2: ") && note.contains("cgroup_enable=memory"));
+        assert_eq!(is_said, lacks, "{notes:?}");
+    }
 }

@@ -83,6 +83,7 @@ pub fn config(originate: bool) -> Config {
         build: Default::default(),
         on_trial: None,
         task_users: TaskUsers::Own,
+        lacks_memory_controller: false,
         time_zone: String::new(),
         clients_max: CLIENTS_MAX,
         piece_bytes: disco_model::limits::PIECE_BYTES,

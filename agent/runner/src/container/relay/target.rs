@@ -1,6 +1,9 @@
 //! Where the connections and datagrams of a container go.
 
-use super::inside::GATEWAY;
+use super::{
+    super::veth::{METADATA, NAMES},
+    inside::GATEWAY,
+};
 use disco_os::syscall::socket_option;
 use std::{
     fs, io,
@@ -9,8 +12,6 @@ use std::{
 
 /// The name server to use if /etc/resolv.conf lists none (resolv.conf(5)).
 const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// The DNS port.
-const NAMES: u16 = 53;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Target {
@@ -49,6 +50,8 @@ fn name_server(settings: &str) -> SocketAddr {
 /// Translates an address from the container's view to the real address.
 fn beyond(wanted: SocketAddr, host: IpAddr) -> Option<SocketAddr> {
     match wanted.ip() {
+        // The container has a route that refuses this, but it may have the right to delete that.
+        address if address == METADATA && wanted.port() != NAMES => None,
         address if address != IpAddr::V4(GATEWAY) => Some(wanted),
         _ if wanted.port() == NAMES => Some(Target::NameServer.fixed()),
         // Refuse if `host` is unspecified (0.0.0.0). Connecting to that address would reach services that listen only on 127.0.0.1.
@@ -78,6 +81,8 @@ mod tests {
         assert_eq!(beyond(at("93.184.216.34:443"), host), Some(at("93.184.216.34:443")));
         assert_eq!(beyond(at("169.254.77.1:8080"), host), Some(at("127.64.0.1:8080")));
         assert_eq!(beyond(at("169.254.77.1:8080"), at("0.0.0.0:0").ip()), None);
+        assert_eq!(beyond(at("169.254.169.254:80"), host), None);
+        assert_eq!(beyond(at("169.254.169.254:53"), host), Some(at("169.254.169.254:53")));
         assert_eq!(name_server("# none\n"), at("127.0.0.1:53"));
         assert_eq!(name_server("search x\nnameserver 127.0.0.53\nnameserver 9.9.9.9\n"), at("127.0.0.53:53"));
     }
