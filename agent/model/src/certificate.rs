@@ -13,6 +13,9 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
+/// The secret of the first project that has `KEY_ID:HMAC_KEY`, for an authority that serves only its customers (RFC 8555, 7.3.4).
+pub const BINDING: &str = "acme-binding";
+
 /// A certificate authority that speaks ACME.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateAuthority {
@@ -268,6 +271,8 @@ pub enum CertificateCall {
         name: String,
         authority: CertificateAuthority,
         account: SecretValue,
+        /// The value of the secret [`BINDING`]. It is used only if the authority asks for it.
+        binding: Option<SecretValue>,
         thumbprint: String,
         /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, a machine cannot reach its own
         /// public address, although the authority can reach it.
@@ -289,6 +294,8 @@ pub enum CertificateCall {
     },
     /// Read the certificate for this name from the value of a secret. This does not contact the authority.
     Read { name: String, source: String, value: SecretValue },
+    /// Ask the authority when to renew this certificate.
+    Ask { name: String, authority: CertificateAuthority, chain: String },
 }
 
 /// The result of a `CertificateCall`.
@@ -311,6 +318,10 @@ pub enum Certified {
         chain: String,
         from_ms: u64,
         until_ms: u64,
+    },
+    /// From when on the authority wants the certificate to be renewed; `None`: it does not say.
+    Advised {
+        renew_from_ms: Option<u64>,
     },
     /// The authority has not finished its part. `wait_ms`: the delay it requests before the next attempt.
     Pending {

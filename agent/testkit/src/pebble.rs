@@ -50,12 +50,18 @@ pub struct Pebble {
 impl Pebble {
     /// `life_secs`: how long its certificates are valid.
     pub fn start(life_secs: u64) -> Pebble {
+        Pebble::for_customer(life_secs, None)
+    }
+
+    /// `customer`: the id and the key with which alone an account can be registered.
+    pub fn for_customer(life_secs: u64, customer: Option<(&str, &str)>) -> Pebble {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = |name: &str| folder.path().join(name).display().to_string();
         let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
         let config = serde_json::json!({ "pebble": {
             "listenAddress": DIRECTORY, "managementListenAddress": MANAGEMENT, "certificate": path("cert.pem"), "privateKey": path("key.pem"),
-            "httpPort": 80, "tlsPort": 443, "ocspResponderURL": "", "externalAccountBindingRequired": false,
+            "httpPort": 80, "tlsPort": 443, "ocspResponderURL": "", "externalAccountBindingRequired": customer.is_some(),
+            "externalAccountMACKeys": std::collections::BTreeMap::from_iter(customer),
             "certificateValidityPeriod": life_secs,
         } });
         fs::write(path("cert.pem"), cert.pem()).expect("the disk works");

@@ -110,6 +110,7 @@ impl World {
                 let outcome = self.go_on_with(host, &name, &url, key);
                 (name, outcome)
             }
+            CertificateCall::Ask { name, .. } => (name, Certified::Advised { renew_from_ms: None }),
             CertificateCall::Read { name, source, .. } => {
                 (name, Certified::Unusable { source, why: "the simulator has no certificates".into() })
             }

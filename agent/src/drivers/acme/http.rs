@@ -3,14 +3,15 @@
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use serde_json::Value;
 use std::{
     pin::Pin,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 use ureq::{
-    Agent,
-    http::{Request, header::RETRY_AFTER},
+    Agent, Body,
+    http::{Request, Response, StatusCode, header::RETRY_AFTER},
     tls::{Certificate, RootCerts, TlsConfig},
 };
 
@@ -42,10 +43,33 @@ impl Http {
         Ok(Http { agent, retry_after: Arc::default() })
     }
 
+    pub(super) fn get_json(&self, url: &str) -> Result<Value, Error> {
+        Ok(serde_json::from_slice(&body_of(self.agent.get(url).call())?.1)?)
+    }
+
+    pub(super) fn nonce(&self, url: &str) -> Result<String, Error> {
+        let answer = self.agent.head(url).call().map_err(other)?;
+        let nonce = answer.headers().get("replay-nonce").and_then(|nonce| nonce.to_str().ok());
+        nonce.map(str::to_owned).ok_or(Error::Str("there is no nonce"))
+    }
+
+    pub(super) fn post(&self, url: &str, signed: &Value) -> Result<(StatusCode, Vec<u8>), Error> {
+        body_of(self.agent.post(url).content_type("application/jose+json").send(signed.to_string()))
+    }
+
     /// How long the server asked us to wait in its last response.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         *self.retry_after.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn other(error: ureq::Error) -> Error {
+    Error::Other(Box::new(error))
+}
+
+fn body_of(answer: Result<Response<Body>, ureq::Error>) -> Result<(StatusCode, Vec<u8>), Error> {
+    let mut answer = answer.map_err(other)?;
+    Ok((answer.status(), answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec().map_err(other)?))
 }
 
 impl HttpClient for Http {
@@ -54,7 +78,6 @@ impl HttpClient for Http {
         Box::pin(async move {
             let (parts, body) = request.into_parts();
             let Ok(body) = body.collect().await;
-            let other = |error: ureq::Error| Error::Other(Box::new(error));
             let answer = http.agent.run(Request::from_parts(parts, body.to_bytes().to_vec())).map_err(other)?;
             let (parts, mut body) = answer.into_parts();
             // Parse only a number of seconds. RFC 9110, section 10.2.3 also allows a date, but we know of no authority that sends a date.

@@ -4,6 +4,8 @@
 //! Each step blocks its thread until the authority has answered. No state is kept in memory between steps. It is always safe to repeat a
 //! step, because a step first asks the authority for the order's state.
 
+mod advice;
+mod binding;
 mod http;
 mod own;
 mod proof;
@@ -36,20 +38,24 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certified) {
     match call {
         CertificateCall::MakeAccount => (String::new(), make_account()),
-        CertificateCall::Order { name, authority, account, thumbprint, even_if_silent, dns } => {
+        CertificateCall::Order { name, authority, account, binding, thumbprint, even_if_silent, dns } => {
             let found = if dns.is_some() { Ok(()) } else { reach::leads_here(name, thumbprint) };
             let ordered = match found {
                 Err(trouble) if !(trouble.is_silent && *even_if_silent) => Err(Certified::NotNow { why: trouble.why, wait_ms: None }),
-                _ => Session::open(authority, account).and_then(|session| session.order(name)),
+                _ => Session::open(authority, account, binding.as_ref()).and_then(|session| session.order(name)),
             };
             (name.clone(), ordered.unwrap_or_else(|failed| failed))
         }
         CertificateCall::Continue { name, authority, account, url, key, dns } => {
             let proof = dns.as_ref().map(|access| Proof::new(access, name, evaluate));
-            let went_on = Session::open(authority, account).and_then(|session| session.go_on(name, url, key.as_ref(), proof.as_ref()));
+            let went_on =
+                Session::open(authority, account, None).and_then(|session| session.go_on(name, url, key.as_ref(), proof.as_ref()));
             (name.clone(), went_on.unwrap_or_else(|failed| failed))
         }
         CertificateCall::Read { name, source, value } => (name.clone(), own::read(name, source, value)),
+        CertificateCall::Ask { name, authority, chain } => {
+            (name.clone(), Certified::Advised { renew_from_ms: advice::renew_from_ms(authority, chain) })
+        }
     }
 }
 
@@ -61,10 +67,21 @@ fn make_account() -> Certified {
     }
 }
 
-/// The thumbprint (RFC 7638) of a P-256 key. `point` is the uncompressed public key: the byte 0x04, followed by both coordinates.
+/// The thumbprint (RFC 7638) of a P-256 key.
 fn thumbprint(point: &[u8]) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode(disco_pki::sha256(jwk(point).as_bytes()))
+}
+
+/// A P-256 key as JSON. `point` is the uncompressed public key: the byte 0x04, followed by both coordinates.
+fn jwk(point: &[u8]) -> String {
     let [x, y] = [&point[1..33], &point[33..65]].map(|coordinate| BASE64_URL_SAFE_NO_PAD.encode(coordinate));
-    BASE64_URL_SAFE_NO_PAD.encode(disco_pki::sha256(format!(r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#).as_bytes()))
+    format!(r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#)
+}
+
+/// Whether the authority has answered with this type of problem (RFC 8555, 6.7).
+fn is_problem(error: &Error, name: &str) -> bool {
+    let Error::Api(problem) = error else { return false };
+    problem.r#type.as_deref().and_then(|kind| kind.strip_prefix("urn:ietf:params:acme:error:")) == Some(name)
 }
 
 fn not_now(why: &str) -> Certified {
@@ -80,12 +97,25 @@ struct Session {
 
 impl Session {
     /// Opens a session. Registers the account if the authority does not know the account's key yet.
-    fn open(authority: &CertificateAuthority, key: &SecretValue) -> Result<Session, Certified> {
+    fn open(authority: &CertificateAuthority, key: &SecretValue, binding: Option<&SecretValue>) -> Result<Session, Certified> {
         let http = Http::new(authority.root.as_deref()).map_err(|why| not_now(&why))?;
-        let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
-        let signs = Key::from_pkcs8_der(pkcs8()).map_err(|error| not_now(&format!("the account's key cannot be used: {error}")))?;
-        let builder = Account::builder_with_http(Box::new(http.clone()));
-        let made = block_on(builder.create_from_key((signs, PrivateKeyDer::Pkcs8(pkcs8())), authority.url.clone()));
+        let open = |may_register: bool| {
+            let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
+            let (keys, url) = ((Key::from_pkcs8_der(pkcs8())?, PrivateKeyDer::Pkcs8(pkcs8())), authority.url.clone());
+            let builder = Account::builder_with_http(Box::new(http.clone()));
+            if may_register { block_on(builder.create_from_key(keys, url)) } else { block_on(builder.from_key(keys, url)) }
+        };
+        // Some of these authorities want the binding in each registration, also for a key that they know.
+        let made = match open(true) {
+            Err(error) if is_problem(&error, "externalAccountRequired") => match open(false) {
+                Err(error) if is_problem(&error, "accountDoesNotExist") => {
+                    let binding = binding::read(binding).map_err(|why| not_now(&format!("{} refuses: {why}", host_of(&authority.url))))?;
+                    binding::register(&http, &authority.url, key, binding).and_then(|()| open(false))
+                }
+                found => found,
+            },
+            made => made,
+        };
         let (account, _) = made.map_err(|error| failure(&authority.url, &http, error))?;
         Ok(Session { account, authority: authority.url.clone(), http })
     }
@@ -214,9 +244,7 @@ fn failure(authority: &str, http: &Http, error: Error) -> Certified {
     match error {
         // After `badNonce`, the same request may be sent again (RFC 8555, section 6.5). `instant_acme` has already tried three times, so
         // leave the next attempt to the leader.
-        Error::Api(problem) if problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:badNonce") => {
-            Certified::Pending { wait_ms: None }
-        }
+        error if is_problem(&error, "badNonce") => Certified::Pending { wait_ms: None },
         // RFC 8555, section 6.7: the server itself has a problem, so the order may still succeed.
         Error::Api(problem) if problem.status.is_some_and(|status| status >= 500) => {
             Certified::NotNow { why: format!("{host} has a problem: {}", text_of(&problem)), wait_ms }

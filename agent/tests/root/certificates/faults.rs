@@ -26,6 +26,8 @@ enum Fault {
     Problem(u16, &'static str),
     /// Pebble carries the request out, but the answer does not come within the client's time limit.
     Slow,
+    /// The proxy itself answers, as an authority that advises on one certificate. Debian's pebble gives no advice.
+    Advises,
 }
 
 /// A search string and the current fault. The fault applies to each request whose first line contains the string.
@@ -62,6 +64,15 @@ fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) ->
         let wait = if status == 429 { "Retry-After: 600\r\n" } else { "" };
         return write!(caller.get_mut(), "HTTP/1.1 {status} No\r\n{wait}Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     }
+    if let Some((_, Fault::Advises)) = fault {
+        let body = match head[0].split(' ').nth(1) {
+            Some("/dir") => r#"{"renewalInfo": "https://127.0.0.1:14001/advice"}"#,
+            // The example of RFC 9773, 4.1.
+            Some("/advice/aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE") => r#"{"suggestedWindow": {"start": "1970-01-02T01:00:00.5+01:00"}}"#,
+            _ => "{}",
+        };
+        return write!(caller.get_mut(), "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    }
     let session = ClientConnection::new(tls.clone(), ServerName::try_from("127.0.0.1").expect("an address")).map_err(io::Error::other)?;
     let mut pebble = StreamOwned::new(session, TcpStream::connect(Pebble::url().split('/').nth(2).expect("the URL has a host"))?);
     pebble.write_all(&[head.join("\r\n").as_bytes(), b"\r\nConnection: close\r\n\r\n", &body].concat())?;
@@ -91,6 +102,7 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
     let Certified::AccountMade { key: account, thumbprint } = with(None, &CertificateCall::MakeAccount) else { panic!("no account") };
     answer_challenges(thumbprint.clone());
     let order = CertificateCall::Order {
+        binding: None,
         name: name.clone(),
         authority: authority.clone(),
         account: account.clone(),
@@ -123,4 +135,21 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
     }
     assert!(matches!(with(None, &go_on), Certified::Issued { chain, .. } if is_accepted(&issuer, &chain, &name)));
     assert_eq!((pebble.log().matches("Added order").count(), pebble.issued()), (1, 1));
+}
+
+#[test]
+fn the_advice_on_a_certificate_is_found_by_its_issuer_and_serial_number() {
+    if !inside(testkit::test_name!(the_advice_on_a_certificate_is_found_by_its_issuer_and_serial_number), &[]) {
+        return;
+    }
+    let pebble = Pebble::start(LONG_SECS);
+    until("pebble answers", BOUND, || pebble.issuer());
+    let mut params = rcgen::CertificateParams::default();
+    params.serial_number = Some(vec![0x87, 0x65, 0x43, 0x21].into());
+    params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(hex::decode("69885b6b87464041e1b37b847ba0ae2cde01c8d4").expect("hex"));
+    params.use_authority_key_identifier_extension = true;
+    let chain = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("a certificate").pem();
+    let ask = CertificateCall::Ask { name: "example.org".into(), authority: proxy(&pebble), chain };
+    assert_eq!(with(Some(("GET", Fault::Advises)), &ask), Certified::Advised { renew_from_ms: Some(86_400_000) });
+    assert_eq!(with(None, &ask), Certified::Advised { renew_from_ms: None });
 }

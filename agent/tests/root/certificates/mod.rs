@@ -78,6 +78,7 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
         let (name, authority, account, thumbprint) = (name.clone(), authority.clone(), account.clone(), thumbprint.clone());
         until("an order begins", BOUND, || {
             let call = CertificateCall::Order {
+                binding: None,
                 name: name.clone(),
                 authority: authority.clone(),
                 account: account.clone(),
@@ -123,6 +124,43 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     assert_eq!(pebble.issued(), names.len(), "each certificate must be issued only once");
 }
 
+#[test]
+fn an_authority_that_serves_only_its_customers_gets_their_credentials() {
+    const KEY: &str = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W";
+    if !inside(testkit::test_name!(an_authority_that_serves_only_its_customers_gets_their_credentials), &["example.org".into()]) {
+        return;
+    }
+    let pebble = Pebble::for_customer(LONG_SECS, Some(("me", KEY)));
+    until("pebble answers", BOUND, || pebble.issuer());
+    let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
+        panic!("creating an account key must not need the authority")
+    };
+    answer_challenges(thumbprint.clone());
+    let order = |binding: Option<String>| {
+        let call = CertificateCall::Order {
+            name: "example.org".into(),
+            authority: CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone())),
+            account: account.clone(),
+            binding: binding.map(|text| SecretValue::new(text.into())),
+            thumbprint: thumbprint.clone(),
+            even_if_silent: false,
+            dns: None,
+        };
+        until("an answer", BOUND, || Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, Certified::Pending { .. })))
+    };
+    for binding in [None, Some(KEY.to_owned())] {
+        let said = order(binding);
+        assert!(matches!(&said, Certified::NotNow { why, .. } if why.contains("disco secret set acme-binding")), "{said:?}");
+    }
+    let said = order(Some(format!("me:{}", KEY.to_lowercase())));
+    assert!(matches!(said, Certified::Refused { .. }), "{said:?}");
+    // Some authorities accept the credentials only once.
+    for binding in [Some(format!("me:{KEY}\n")), None] {
+        let said = order(binding);
+        assert!(matches!(said, Certified::Ordered { .. }), "{said:?}");
+    }
+}
+
 /// For a wildcard name, authorities accept only a DNS record as proof of ownership.
 #[test]
 fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
@@ -151,6 +189,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     let name = "*.example.org".to_owned();
     let (order, authority_of, account_of) = (name.clone(), authority.clone(), account.clone());
     let call = CertificateCall::Order {
+        binding: None,
         name: order,
         authority: authority_of,
         account: account_of,

@@ -4,7 +4,7 @@
 //! of its certificate are in the state before the certificate authority issues the certificate. So no certificate is lost, and none is
 //! ordered twice.
 
-use super::{Call, Decision, PlanInput, State, dns, observed::CallKey};
+use super::{Call, Decision, PlanInput, State, advice::ROUND_MS, dns, observed::CallKey};
 use crate::logic::kinds;
 use disco_model::{
     certificate::{CertificateChange, CertificateProblem, CertificateRecord, IssuedCertificate},
@@ -25,6 +25,8 @@ pub enum CertificateStep {
     Continue(String),
     /// Read the certificate for this name from its secret.
     Read(String),
+    /// Ask the authority when to renew the certificate for this name.
+    Ask(String),
 }
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -45,6 +47,10 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
         return decisions.push(Decision::Call(Call::Certificate(CertificateStep::MakeAccount)));
     }
     let none = CertificateRecord::default();
+    let stays_until = |name: &str, at_ms: u64| {
+        let issued = state.certificate(name).and_then(|record| record.issued.as_ref()).filter(|issued| issued.authority == authority.url);
+        issued.is_some_and(|issued| renewal_ms(name, issued) > at_ms && !input.observed.advice.is_urgent(name, issued))
+    };
     let step = |name: &str| {
         // To prove ownership of a wildcard name, the cluster must be able to set DNS records. Any other name needs its address record, so
         // wait if the cluster is about to set that record.
@@ -56,12 +62,15 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
             let may_go_on = order.is_finalized || record.may_issue(&authority.url, now_ms);
             return may_go_on.then(|| CertificateStep::Continue(name.to_owned()));
         }
-        let is_fine = record.issued.as_ref().is_some_and(|issued| issued.authority == authority.url && renewal_ms(name, issued) > now_ms);
-        (!is_fine && record.may_order(&authority.url, now_ms)).then(|| CertificateStep::Order(name.to_owned()))
+        (!stays_until(name, now_ms) && record.may_order(&authority.url, now_ms)).then(|| CertificateStep::Order(name.to_owned()))
     };
     // The name that has waited longest comes first, so that no name can starve the others.
-    let due = hosts.into_iter().map(|name| (input.observed.order_due(name), name)).filter(|(due, _)| *due <= input.now.mono);
-    let Some((_, step)) = due.filter_map(|(due, name)| Some((due, step(name)?))).min_by_key(|(due, _)| *due) else { return };
+    let due = hosts.iter().copied().map(|name| (input.observed.order_due(name), name)).filter(|(due, _)| *due <= input.now.mono);
+    let Some((_, step)) = due.filter_map(|(due, name)| Some((due, step(name)?))).min_by_key(|(due, _)| *due) else {
+        let lasting = hosts.into_iter().filter(|name| stays_until(name, now_ms + ROUND_MS));
+        let next = input.observed.advice.next(lasting, input.observed.since, input.now.mono);
+        return decisions.extend(next.map(|name| Decision::Call(Call::Certificate(CertificateStep::Ask(name.into())))));
+    };
     let too_old = |name: &String| {
         let order = state.certificate(name)?.order.as_ref()?;
         (input.waited_ms(order.since_ms) >= ORDER_MS_MAX)

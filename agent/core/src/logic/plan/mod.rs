@@ -4,6 +4,7 @@
 //! stopped. The plan stores nothing itself. A decision exists only as a command in the log or as a call that is in progress.
 
 mod address;
+mod advice;
 mod attachment;
 mod backups;
 mod borders;

@@ -150,6 +150,7 @@ pub struct Observed {
     images_looked_at: Option<u64>,
     /// For each public name, the back-off before the next step of its certificate order.
     orders: BTreeMap<String, Tries>,
+    pub(crate) advice: super::advice::Advice,
     pub dns: DnsRecords,
     pub disks: DiskCalls,
     /// The newest kind of command that every node understands, and when this value last changed.

@@ -9,13 +9,14 @@ use crate::logic::{
     state::{State, bounded},
 };
 use disco_model::{
-    certificate::{AcmeAccount, CertificateCall, CertificateChange, CertificateState, CertificateView, Certified},
+    certificate::{AcmeAccount, BINDING, CertificateCall, CertificateChange, CertificateState, CertificateView, Certified},
     command::Command,
     ingress::{IngressTable, ServedCertificate},
     io::Effect,
     limits::{CERTIFICATE_CHAIN_BYTES_MAX, CERTIFICATE_LIFE_MS_MIN, EVENT_TEXT_BYTES_MAX},
+    project::Project,
     public::is_wildcard,
-    secret::SecretValue,
+    secret::{SecretName, SecretValue},
     units::utc,
 };
 use std::collections::BTreeSet;
@@ -54,6 +55,11 @@ impl Replica {
         }
         match &outcome {
             Certified::Pending { wait_ms } | Certified::NotNow { wait_ms, .. } => leading.observed.order_waits(name, *wait_ms, now),
+            Certified::Advised { renew_from_ms } => {
+                let is_due = renew_from_ms.is_some_and(|from_ms| from_ms <= self.time.reading(now));
+                let issued = self.state.certificate(name).and_then(|record| record.issued.as_ref());
+                leading.observed.advice.record(name, issued.filter(|_| is_due), now);
+            }
             _ => leading.observed.order_moved(name),
         }
         self.plan_soon();
@@ -107,7 +113,7 @@ impl Replica {
                 CertificateChange::Brought { name: name.into(), source, chain, key, from_ms, until_ms }
             }
             Certified::Unusable { source, why } => CertificateChange::Unusable { name: name.into(), source, why, again_ms: 0 },
-            Certified::Pending { .. } => return None,
+            Certified::Pending { .. } | Certified::Advised { .. } => return None,
             Certified::NotNow { why, .. } => {
                 let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
                 let is_known = record.and_then(|record| record.problem.as_ref()).is_some_and(|problem| problem.why == why);
@@ -137,6 +143,10 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, lead
             let value = open_secret(&secret, state.secrets.as_ref()?.get(&secret)?, config)?;
             return Some(CertificateCall::Read { name: name.clone(), source: state.source_of(&secret)?, value });
         }
+        CertificateStep::Ask(name) => {
+            let chain = state.certificate(name)?.issued.as_ref()?.chain.clone();
+            return Some(CertificateCall::Ask { name: name.clone(), authority: authority(state, config)?.clone(), chain });
+        }
         CertificateStep::Order(name) | CertificateStep::Continue(name) => name.clone(),
     };
     let (authority, account) = (authority(state, config)?.clone(), state.acme_account()?);
@@ -145,7 +155,9 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, lead
     if matches!(step, CertificateStep::Order(_)) {
         let looked = leading.map_or(0, |leading| leading.observed.order_tries(&name));
         let even_if_silent = looked >= LOOKS_BEFORE_ORDER;
-        return Some(CertificateCall::Order { name, authority, account, thumbprint, even_if_silent, dns });
+        let key = SecretName::new(Project::FIRST, BINDING);
+        let binding = state.secrets.as_ref().and_then(|secrets| open_secret(&key, secrets.get(&key)?, config));
+        return Some(CertificateCall::Order { name, authority, account, binding, thumbprint, even_if_silent, dns });
     }
     let order = state.certificate(&name)?.order_at(&authority.url)?;
     let key = if order.is_finalized { Some(open_certificate_key(&name, &order.key, config)?) } else { None };

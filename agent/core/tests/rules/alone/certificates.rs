@@ -40,6 +40,7 @@ impl World {
             CertificateCall::Order { name, .. } => (name.as_str(), None),
             CertificateCall::Continue { name, url, .. } => (name.as_str(), Some(url.as_str())),
             CertificateCall::Read { name, .. } => (name.as_str(), Some("secret")),
+            CertificateCall::Ask { name, .. } => (name.as_str(), Some("advice")),
         })
     }
 
@@ -47,7 +48,10 @@ impl World {
         let (id, call) = self.certificate_call.take().expect("the leader has asked the authority");
         let name = match call {
             CertificateCall::MakeAccount => String::new(),
-            CertificateCall::Order { name, .. } | CertificateCall::Continue { name, .. } | CertificateCall::Read { name, .. } => name,
+            CertificateCall::Order { name, .. }
+            | CertificateCall::Continue { name, .. }
+            | CertificateCall::Read { name, .. }
+            | CertificateCall::Ask { name, .. } => name,
         };
         self.input(Input::Certified { id, name, outcome });
         self.advance(1_000);
@@ -95,6 +99,28 @@ fn a_public_name_gets_a_certificate_and_a_new_one_after_two_thirds_of_its_life()
     assert_eq!(world.step(), Some((NAME, None)));
     world.issue("second", 3 * HOUR_MS);
     assert_eq!((world.certificates()[0].until_ms > view.until_ms, world.step()), (true, None));
+}
+
+#[test]
+fn a_certificate_is_renewed_early_if_its_authority_advises_that() {
+    const OTHER: &str = "other.org";
+    let mut world = world(&[NAME, OTHER]);
+    for url in ["first", "second"] {
+        world.issue(url, 90 * 24 * HOUR_MS);
+    }
+    assert_eq!(world.step(), None);
+    for (wait_ms, renew_in_ms) in [(HOUR_MS, Some(HOUR_MS)), (6 * HOUR_MS, None), (6 * HOUR_MS, Some(0))] {
+        world.skip(wait_ms - 60_000);
+        assert_eq!(world.step(), None, "the authority must not be asked too often");
+        world.skip(60_000);
+        assert_eq!(world.step(), Some((NAME, Some("advice"))));
+        world.certified(Certified::Advised { renew_from_ms: None });
+        assert_eq!(world.step(), Some((OTHER, Some("advice"))));
+        world.certified(Certified::Advised { renew_from_ms: renew_in_ms.map(|ms| world.now.wall - 5_000 + ms) });
+    }
+    assert_eq!(world.step(), Some((OTHER, None)));
+    world.issue("third", 90 * 24 * HOUR_MS);
+    assert_eq!(world.step(), None, "the advice was about the old certificate");
 }
 
 #[test]
