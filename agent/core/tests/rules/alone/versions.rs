@@ -235,11 +235,15 @@ fn a_plan_names_what_crosses_a_border() {
 #[test]
 fn a_plan_refuses_what_the_state_refuses_with_the_same_words() {
     let many = (0..=SERVICES_MAX).map(|n| (format!("s{n}"), spec("a", 0))).collect();
+    let copies = (0..5).map(|n| (format!("s{n}"), spec("a", 1000))).collect();
     let large = "x".repeat(SECRET_BYTES_MAX - PLAIN.len());
     let names: Vec<String> = (0..15).map(|n| format!("shop-{n}")).collect();
     let heavy: Vec<(&str, &str)> = names.iter().map(|name| (name.as_str(), large.as_str())).collect();
-    for (draft, services, words) in [(draft("a", &[]), many, "services, the most is"), (draft("a", &heavy), web("a"), "secrets would take")]
-    {
+    for (draft, services, words) in [
+        (draft("a", &[]), many, "services, the most is"),
+        (draft("a", &[]), copies, "5000 tasks, the most is 4096"),
+        (draft("a", &heavy), web("a"), "secrets would take"),
+    ] {
         let mut world = World::new();
         write(&mut world, Op::SecretSet { project: Project::FIRST, name: "mine".into(), value: value(&large) });
         let error = plan(&mut world, PlanOf::Draft(draft.clone()), services.clone()).error;
