@@ -355,10 +355,10 @@ interface ServiceSpec {
   /** what a node must have free for each task; default: the limits `memory` and `cpus`. `{}` reserves nothing. */
   reserve?: { memory?: Size; cpus?: number };
   /**
-   * `labels`: the labels that the node must have. `spread`: spreads the tasks over the nodes. `avoid`: the cluster avoids the nodes that
-   * run these services, unless no other node is possible.
+   * `labels`: the labels that the node must have. `spread`: tasks are always spread over the nodes; with `"zone"`, first over the values
+   * of the nodes' label `zone`. `avoid`: the cluster avoids the nodes that run these services, unless no other node is possible.
    */
-  place?: { labels?: Record<string, string>; spread?: "node"; avoid?: string[] };
+  place?: { labels?: Record<string, string>; spread?: "node" | "zone"; avoid?: string[] };
   /**
    * When a task is restarted; default: "always". With "never" and "on-failure", a task whose program ends with exit code 0 is done. It runs
    * again only after its declaration has changed, or after `disco service restart`.

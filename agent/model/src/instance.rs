@@ -156,8 +156,10 @@ pub mod parameter {
     pub const SPOT: &str = "spot";
     /// The provider's identifier for the cluster's public address.
     pub const ADDRESS: &str = "address";
-    /// The zone to launch the machine in. Only the leader sets it, if a disk needs a machine there. By default, the provider chooses.
+    /// The zone to launch the machine in. Only the leader sets it, for a disk or from `ZONES`. By default, the provider chooses.
     pub const ZONE: &str = "zone";
+    /// Comma-separated zones over which the leader spreads the machines.
+    pub const ZONES: &str = "zones";
 }
 
 impl InstanceRecord {

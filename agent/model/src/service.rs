@@ -131,6 +131,9 @@ pub struct ServiceSpec {
     /// The service restarts whenever one of these services is restarted or updated.
     #[n(25)]
     pub restart_with: Option<Vec<String>>,
+    /// `Some(true)`: the copies are spread over the values of the nodes' label `zone` first, and then over the nodes.
+    #[n(26)]
+    pub spread_zones: Option<bool>,
 }
 
 impl Default for ServiceSpec {
@@ -162,6 +165,7 @@ impl Default for ServiceSpec {
             public: None,
             reserve: None,
             restart_with: None,
+            spread_zones: None,
         }
     }
 }
@@ -178,7 +182,7 @@ impl ServiceSpec {
         if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
             return 8;
         }
-        if self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8) {
+        if self.spread_zones.is_some() || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8) {
             return 8;
         }
         let is_new = self.container.is_some()
@@ -310,6 +314,7 @@ impl ServiceSpec {
             public,
             reserve,
             restart_with,
+            spread_zones,
         } = self;
         let secret = |name: &String| Content::Secret(name.clone()).to_string();
         let mut command = command.clone();
@@ -327,6 +332,7 @@ impl ServiceSpec {
             option("reserve.cpus", reserve.and_then(|reserve| reserve.cpus_milli).map(|milli| units::cores(milli.into()))),
             option("ports", ports.iter().map(PortSpec::to_string)),
             option("place.avoid", avoid.clone()),
+            option("place.spread", spread_zones.map(|_| "zone".to_owned())),
             option("restart.policy", [restart.policy.as_str().to_owned()]),
             option("restart.backoff", [units::duration(restart.backoff_ms)]),
             option("restart.max", restart.max.map(|max| max.to_string())),
@@ -365,6 +371,7 @@ impl ServiceSpec {
         let process = |s: &ServiceSpec| ServiceSpec {
             replicas: Replicas::EveryNode,
             avoid: Vec::new(),
+            spread_zones: None,
             stop_signal: 0,
             stop_timeout_ms: 0,
             restart: Restart { policy: RestartPolicy::Always, backoff_ms: 0, max: None },

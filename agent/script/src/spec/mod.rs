@@ -167,6 +167,7 @@ mod tests {
         };
         assert_eq!(parse("web", &spec), Ok(expected));
         assert_eq!(parse("web", &with(&json!({}))), Ok(ServiceSpec { command: vec!["/bin/web".into()], ..ServiceSpec::default() }));
+        assert_eq!(parse("web", &with(&json!({ "place": { "spread": "zone" } }))).map(|spec| spec.spread_zones), Ok(Some(true)));
         let never = parse("web", &with(&json!({ "restart": "never" }))).expect("the short form");
         assert_eq!(never.restart, Restart { policy: RestartPolicy::Never, ..ServiceSpec::default().restart });
         assert_eq!(parse("web", &with(&json!({ "replicas": "every-node" }))).map(|spec| spec.replicas), Ok(Replicas::EveryNode));
@@ -211,7 +212,6 @@ mod tests {
             (with(&json!({ "stop": { "timeout": "1.s" } })), "`stop.timeout` must be a duration"),
             (with(&json!({ "stop": 5 })), "`stop` must be an object with signal, timeout, not 5"),
             (with(&json!({ "stop": { "after": 5 } })), "`stop` has no field `after` (it knows signal, timeout)"),
-            (with(&json!({ "place": { "spread": "zone" } })), "`place.spread` \"zone\" is not available yet in this version"),
             (
                 with(&json!({ "restart": { "policy": "sometimes" } })),
                 "`restart.policy` must be one of \"always\", \"on-failure\", \"never\"",

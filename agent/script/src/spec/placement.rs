@@ -16,9 +16,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     spec.labels = place.read("labels", labels)?.unwrap_or_default();
     spec.avoid = place.read("avoid", texts)?.unwrap_or_default();
     // The value `node` needs no code: Disco always spreads copies over nodes.
-    if place.read("spread", |at, value| one_of(at, value, &["node", "zone"]))? == Some("zone") {
-        return Err("`place.spread` \"zone\" is not available yet in this version".into());
-    }
+    spec.spread_zones = (place.read("spread", |at, value| one_of(at, value, &["node", "zone"]))? == Some("zone")).then_some(true);
     Ok(())
 }
 

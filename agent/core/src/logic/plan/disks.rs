@@ -22,7 +22,7 @@ pub const DISK_SLOW_MS: u64 = 60_000;
 /// A stopped machine with disks is started again only after this long, so that the plan can begin to move the disks first.
 const LEAVES_WITHIN_MS: u64 = 2_000;
 /// After the provider has refused a launch in a zone, machines may be launched elsewhere for this long.
-const ZONE_REFUSED_FOR_MS: u64 = 600_000;
+pub(super) const ZONE_REFUSED_FOR_MS: u64 = 600_000;
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let state = input.state;

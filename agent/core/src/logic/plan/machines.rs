@@ -11,6 +11,7 @@
 use super::{
     Decision, PlanInput, disks,
     instances::{LAUNCH_SETTLES_AFTER_MS, billed_strays, may_repeat},
+    score,
 };
 use crate::logic::kinds;
 use disco_model::{
@@ -101,13 +102,37 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
     let count = if refused { 1 } else { missing(input) };
     // If a zone is chosen, launch only one machine. The next plan counts that machine, and chooses the zone again.
-    let zone = disks::zone_to_launch_in(input, missing(input) == 1);
+    let zone = disks::zone_to_launch_in(input, missing(input) == 1).or_else(|| emptiest_zone(input));
     let count = if zone.is_some() { 1 } else { count };
     for ordinal in (input.state.next_ordinal..).take(count.min(launches_allowed(input))) {
         let mut parameters = parameters(input);
         parameters.extend(zone.map(|zone| (parameter::ZONE.to_owned(), zone.to_owned())));
         decisions.push(Decision::Propose(Command::Launch { ordinal, parameters }));
     }
+}
+
+/// The zone with the fewest machines, so that the loss of one zone takes few managers. `None`: the provider chooses, because the cluster
+/// has no list of zones, or all of them have failed recently.
+fn emptiest_zone<'a>(input: &PlanInput<'a>) -> Option<&'a str> {
+    let state = input.state;
+    let is_in = |machine: &InstanceRecord, zone: &str| {
+        let seen = || input.observed.found(machine.operation)?.zone.as_ref();
+        let label = || state.nodes.get(&machine.node?)?.labels.get(score::ZONE);
+        machine.parameters.get(parameter::ZONE).or_else(seen).or_else(label).is_some_and(|its| its == zone)
+    };
+    // A refused spot launch says nothing about the zone: an on-demand launch follows.
+    let has_failed = |launch: &InstanceRecord| {
+        let is_refused_spot = launch.state == InstanceState::Failed && wants_spot(&launch.parameters);
+        let never_joined = launch.node.is_none() && (launch.ended() || launch.desired == InstanceDesired::Terminated);
+        never_joined && !is_refused_spot && (!launch.ended() || launch.since_ms + disks::ZONE_REFUSED_FOR_MS > input.stamp_ms())
+    };
+    let zones = state.launch.get(parameter::ZONES)?.split(',').filter(|zone| !zone.is_empty());
+    let working = zones.filter(|zone| !state.instances.values().any(|launch| has_failed(launch) && is_in(launch, zone)));
+    working.min_by_key(|zone| state.machines().filter(|machine| is_in(machine, zone)).count())
+}
+
+fn wants_spot(parameters: &BTreeMap<String, String>) -> bool {
+    parameters.get(parameter::SPOT).is_some_and(|spot| spot == "true")
 }
 
 /// How many more machines may be launched. After a recovery from the loss of most managers, there might be machines that are missing from
@@ -241,7 +266,6 @@ fn parameters(input: &PlanInput) -> BTreeMap<String, String> {
     parameters.insert(parameter::SEEDS.into(), seeds);
     // If a launch of a spot instance was refused recently, ask for a regular machine. Changing the parameter is safe, because this is a new
     // launch and not a repetition of the refused launch.
-    let wants_spot = |of: &BTreeMap<String, String>| of.get(parameter::SPOT).is_some_and(|spot| spot == "true");
     let refused = |i: &InstanceRecord| {
         i.state == InstanceState::Failed && wants_spot(&i.parameters) && i.since_ms + SPOT_REFUSED_FOR_MS > input.stamp_ms()
     };

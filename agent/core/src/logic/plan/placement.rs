@@ -3,6 +3,7 @@
 //! Running tasks are never moved for a better balance. If no node is suitable, the error message contains the reason. The filters run one
 //! after the other, and the filter that excludes the last remaining node determines the reason.
 
+use super::score::ZONE;
 use crate::logic::state::{State, has_labels};
 use disco_model::{
     ids::NodeId,
@@ -257,6 +258,13 @@ impl<'a> FreeCapacity<'a> {
         // If the only task has stopped first, its node has the new image, or most of its layers.
         let is_ready = |task: &&TaskRecord| spec.has_one_task() && !task.wanted && task.version != version && !spec.update.start_first;
         let ready = self.state.tasks_of(service).find(is_ready).map(|task| task.node);
+        // Nodes without the label count as one zone.
+        let mut in_zone: BTreeMap<Option<&String>, usize> = BTreeMap::new();
+        if spec.spread_zones == Some(true) {
+            for slot in self.slots.values() {
+                *in_zone.entry(slot.node.labels.get(ZONE)).or_default() += slot.runs.get(&(service, version)).copied().unwrap_or(0);
+            }
+        }
         let best = fit.into_iter().min_by_key(|s| {
             let avoided = s.runs.keys().any(|(name, _)| spec.avoid.iter().any(|avoid| avoid == name));
             let same = s.runs.get(&(service, version)).copied().unwrap_or(0);
@@ -266,7 +274,8 @@ impl<'a> FreeCapacity<'a> {
             let fellows = s.runs.keys().filter(|(name, _)| fellows.contains(name)).count();
             // Tasks that are ending do not count: the choice may hold for good.
             let wanted: usize = s.runs.values().sum();
-            (is_alone, avoided, same, fellows, ready != Some(s.node.id), wanted, s.tasks, Reverse(s.memory_free), s.node.id)
+            let near = if in_zone.is_empty() { 0 } else { in_zone[&s.node.labels.get(ZONE)] };
+            (is_alone, avoided, near, same, fellows, ready != Some(s.node.id), wanted, s.tasks, Reverse(s.memory_free), s.node.id)
         });
         Ok(best.expect("the last filter left at least one node").node.id)
     }

@@ -354,12 +354,19 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Stops surplus copies. Copies that are not up are stopped first, then the newest copies on the nodes with the most copies.
+    /// Stops surplus copies. Copies that are not up are stopped first, then the newest copies in the fullest zones and nodes.
     fn drop_surplus(&mut self) {
         let mut left = self.stays.clone();
         while left.len() > self.desired {
             let on = |node: NodeId| left.iter().filter(|t| t.node == node).count();
-            let worst = left.iter().enumerate().min_by_key(|(_, t)| (t.is_up(), usize::MAX - on(t.node), u64::MAX - t.number.0));
+            let zone = |task: &TaskRecord| self.input.state.nodes.get(&task.node)?.labels.get(super::score::ZONE);
+            let mut in_zone = std::collections::BTreeMap::new();
+            if self.service.spec().spread_zones == Some(true) {
+                left.iter().for_each(|t| *in_zone.entry(zone(t)).or_insert(0) += 1);
+            }
+            let near = |t: &TaskRecord| if in_zone.is_empty() { 0 } else { in_zone[&zone(t)] };
+            let rank = |t: &TaskRecord| (t.is_up(), usize::MAX - near(t), usize::MAX - on(t.node), u64::MAX - t.number.0);
+            let worst = left.iter().enumerate().min_by_key(|(_, t)| rank(t));
             let Some(at) = worst.map(|(at, _)| at) else { return };
             let task = left.remove(at);
             self.stop(task);

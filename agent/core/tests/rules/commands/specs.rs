@@ -55,6 +55,7 @@ pub fn full_spec() -> ServiceSpec {
         schedule: Some(schedule),
         reserve,
         restart_with: Some(vec!["db".into()]),
+        spread_zones: Some(true),
         ..spec_of_kind_7()
     }
 }
@@ -88,6 +89,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         public: Some(Box::new(public())),
         reserve: None,
         restart_with: None,
+        spread_zones: None,
     }
 }
 

@@ -119,3 +119,35 @@ fn the_provider_is_asked_about_machines_of_silent_nodes() {
     play.now.mono += HANGS_AFTER_MS;
     assert_eq!(silent(&play), [""; 0]);
 }
+
+#[test]
+fn a_machine_goes_to_the_emptiest_zone_that_works() {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1, 2], &[]);
+    play.state.desired_nodes = 4;
+    play.state.launch = [(parameter::ZONES.to_owned(), "a,b,c".to_owned())].into();
+    // The first machine was launched without a zone, so only its label tells.
+    play.state.nodes.get_mut(&NodeId(1)).expect("the node exists").labels.insert("zone".into(), "a".into());
+    play.instance(2).parameters.insert(parameter::ZONE.into(), "b".into());
+    let zones = |play: &Play| -> Vec<Option<String>> {
+        let zone = |decision| match decision {
+            Decision::Propose(Command::Launch { mut parameters, .. }) => Some(parameters.remove(parameter::ZONE)),
+            _ => None,
+        };
+        play.decide().into_iter().filter_map(zone).collect()
+    };
+    assert_eq!(zones(&play), [Some("c".into())], "one launch at a time, so that the next one counts it");
+    let table = [
+        (InstanceState::Failed, "false", 0, "a"),
+        (InstanceState::Terminated, "true", 0, "a"),
+        (InstanceState::Failed, "true", 0, "c"),
+        (InstanceState::Failed, "false", 600_000, "c"),
+    ];
+    for (state, spot, ago_ms, expected) in table {
+        let mut record = play.instance(1).clone();
+        record.operation = OperationId { cluster: ClusterId(1), epoch: 0, index: 9 };
+        (record.ordinal, record.node, record.state, record.since_ms) = (9, None, state, NOW.wall - ago_ms);
+        record.parameters = [(parameter::ZONE, "c"), (parameter::SPOT, spot)].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
+        play.state.instances.insert(record.operation, record);
+        assert_eq!(zones(&play), [Some(expected.into())], "{state:?} in c {ago_ms} ms ago, spot: {spot}");
+    }
+}

@@ -258,3 +258,18 @@ fn a_lost_nodes_tasks_move_after_five_seconds_and_are_stopped_there_when_it_is_b
     cluster.settle();
     assert_eq!(cluster.state.tasks.len(), 3, "the state forgets the tasks of a removed node");
 }
+
+#[test]
+fn copies_are_spread_over_zones_before_nodes_when_they_come_and_go() {
+    let mut cluster = Cluster::new(4);
+    for (node, zone) in [(1, "a"), (2, "a"), (3, "a"), (4, "b")] {
+        cluster.label(node, "zone", zone);
+    }
+    for (copies, expected) in [(2, [1, 1]), (6, [3, 3]), (4, [2, 2]), (2, [1, 1])] {
+        cluster.set("web", ServiceSpec { spread_zones: Some(true), ..spec("a", copies) });
+        cluster.settle();
+        let on = cluster.spread("web");
+        assert_eq!([on[0] + on[1] + on[2], on[3]], expected, "{copies} copies: {on:?}");
+        assert!(on[..3].iter().all(|copies| *copies <= 1), "{on:?}");
+    }
+}
