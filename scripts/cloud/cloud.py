@@ -88,6 +88,7 @@ def policy(names_role=False):
         statement.pop("Condition", None)
         if names_role and statement["Sid"] == "OnlyWithARole":
             statement["Action"] = ["iam:PassRole"]
+    document["Statement"] = [each for each in document["Statement"] if not (names_role and each["Sid"] == "OnlyForSpot")]
     return json.dumps(document)
 
 
@@ -121,6 +122,8 @@ def main():
                 return given["AccessKeyId"], given["SecretAccessKey"], given["SessionToken"], time.time() + 6 * 3600
 
             front = proxy.Proxy(address, admin, known, issue)
+            for user, document in ((admin, allow("*")), (disco, policy()), (passer, policy(names_role=True))):
+                front.account.actions[user.access_key] = {action for each in json.loads(document)["Statement"] for action in each["Action"]}
             if given.machines:
                 import machines as hook
 

@@ -116,6 +116,15 @@ curl -sf -H "X-aws-ec2-metadata-token: $token" "{metadata}/latest/meta-data/mana
     return ["AuthorizedKeysCommand /etc/ssh/sent-keys %u", "AuthorizedKeysCommandUser root", f"SetEnv AWS_EC2_METADATA_SERVICE_ENDPOINT={metadata}"]
 
 
+def close_logins(count):
+    """Makes PAM turn the first logins away, at the same step as pam_nologin does on a booting Ubuntu. Returns the line for sshd_config."""
+    if not count:
+        return "UsePAM no"
+    write("/etc/ssh/has-booted", f"#!/bin/sh\necho >>/etc/ssh/logins\n[ $(/usr/bin/wc -l </etc/ssh/logins) -gt {count} ]\n", 0o755)
+    write("/etc/pam.d/sshd", "auth required pam_permit.so\naccount required pam_exec.so /etc/ssh/has-booted\nsession required pam_permit.so\n")
+    return "UsePAM yes"
+
+
 def provision(settings):
     """Prepares the disk at the first boot: writes the files that a cloud image has, and those that cloud-init adds before sshd starts."""
     user = settings["user"]
@@ -141,7 +150,8 @@ def provision(settings):
     write("/etc/hosts", f"127.0.0.1 localhost\n{settings['address']} {settings['name']}\n")
     write("/etc/ssh/sshd_config", "\n".join([
         "Port 22", f"ListenAddress {settings['address']}", "HostKey /etc/ssh/ssh_host_ed25519_key", "PasswordAuthentication no",
-        "KbdInteractiveAuthentication no", "UsePAM no", "PrintMotd no", "Subsystem sftp /usr/lib/openssh/sftp-server",
+        "KbdInteractiveAuthentication no", close_logins(settings.get("logins_closed", 0)), "PrintMotd no",
+        "Subsystem sftp /usr/lib/openssh/sftp-server",
         *instance_connect(settings.get("environment", {}).get("AWS_EC2_METADATA_SERVICE_ENDPOINT")), "",
     ]))
     write("/etc/pam.d/sudo", "auth required pam_permit.so\naccount required pam_permit.so\nsession required pam_permit.so\n")
@@ -165,6 +175,8 @@ def provision(settings):
         authorize(user, [settings["authorized_key"]])
     key = pathlib.Path("/etc/ssh/ssh_host_ed25519_key")
     config = cloud_config(settings["user_data"])
+    if config.get("ssh_genkeytypes") == []:
+        raise SystemExit("cloud-init's schema wants at least one item in ssh_genkeytypes")
     given = settings["host_key"] or config.get("ssh_keys", {}).get("ed25519_private")
     if given:
         write(key, given if given.endswith("\n") else given + "\n", 0o600)

@@ -10,7 +10,7 @@ An instance is `pending` until its machine answers. Each machine has its own met
 AWS_EC2_METADATA_SERVICE_ENDPOINT.
 """
 
-import base64, contextlib, ipaddress, os, pathlib, queue, shutil, socket, subprocess, sys, tempfile, threading
+import base64, contextlib, ipaddress, os, pathlib, queue, random, shutil, socket, subprocess, sys, tempfile, threading
 
 import imds
 
@@ -116,10 +116,13 @@ class Machines:
         role = self.proxy.role_of(profile) if profile else None
         user_data = base64.b64decode(request.form.get("UserData", ""))
         facts = {"/latest/meta-data/instance-id": id, "/latest/meta-data/local-ipv4": address, "/latest/user-data": user_data.decode(),
-                 "/latest/meta-data/placement/region": request.region}
+                 "/latest/meta-data/placement/region": request.region,
+                 "/latest/meta-data/placement/availability-zone": item.findtext("placement/availabilityZone")}
         self.metadata[id] = imds.Imds(role, lambda: self.issue(role), facts)
         at = imds.start((f"{self.network}.0.1", 0), self.metadata[id])
         arguments = ["--user", "ubuntu", "--environment", f"AWS_EC2_METADATA_SERVICE_ENDPOINT=http://{at}"]
+        closed = self.proxy.settings["logins_closed"]
+        arguments += ["--logins-closed", str(random.Random(self.proxy.settings["seed"]).randint(1, 2) if closed is None else closed)]
         if key := self.keys.get(request.form.get("KeyName")):
             (folder / "key.pub").write_text(key)
             arguments += ["--authorized-key", str(folder / "key.pub")]

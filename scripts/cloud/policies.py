@@ -10,14 +10,14 @@ import fnmatch
 ACCOUNT = "123456789012"
 
 
-def tags(form, kind):
+def tags(form, kind, prefix="aws:RequestTag/"):
     """The tags that a launch sets on new resources of this kind."""
     found = {}
     for key, value in form.items():
         if key.startswith("TagSpecification.") and key.endswith(".ResourceType") and value == kind:
             start = key.removesuffix("ResourceType") + "Tag."
             for name in (other for other in form if other.startswith(start) and other.endswith(".Key")):
-                found["aws:RequestTag/" + form[name]] = form.get(name.removesuffix("Key") + "Value", "")
+                found[prefix + form[name]] = form.get(name.removesuffix("Key") + "Value", "")
     return found
 
 
@@ -71,7 +71,17 @@ def refused(documents, form, region):
     for arn, context in resources(form, region):
         if not any(allows(statement, "ec2:RunInstances", arn, context) for statement in statements):
             return arn
+    for kind in ("instance", "volume", "network-interface"):
+        arn = f"arn:aws:ec2:{region}:{ACCOUNT}:{kind}/*"
+        if tags(form, kind) and not any(allows(each, "ec2:CreateTags", arn, {"ec2:CreateAction": "RunInstances"}) for each in statements):
+            return arn
     return None
+
+
+def refused_for_interface(documents, region, its_tags):
+    """Like `refused`, for AssociateAddress. The reference lists the network interface among its resources, so assume that EC2 checks it."""
+    arn = f"arn:aws:ec2:{region}:{ACCOUNT}:network-interface/*"
+    return None if any(allows(each, "ec2:AssociateAddress", arn, its_tags) for document in documents for each in document["Statement"]) else arn
 
 
 def refused_for_volume(documents, form, region, existing):

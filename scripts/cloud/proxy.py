@@ -7,21 +7,24 @@ It forwards most requests unchanged, so that moto can check their signatures. It
   - Answers to DescribeInstances are outdated: they do not show changes of the last `lag` seconds. (On EC2, the lag can be 30 s or more.)
   - Lists are paginated, even if moto returns the whole list. The setting `page` limits the size of a page.
   - A list with filters and MaxResults is cut into pages before it is filtered. It begins with 20,000 records that match no filter.
-  - New security groups, addresses, key pairs and roles are unknown to the first `unknown_for` requests of each action (young.py).
+  - Each new resource is unknown to the first requests of each action (young.py). The administrator knows it at once.
+  - The account is new: it has small quotas, no role for spot instances, and a tool that attaches policies to roles (account.py).
+  - A new test machine closes its first `logins_closed` logins, like Ubuntu while it boots. By default, the seed chooses 1 or 2.
   - Error codes and fingerprints are converted to EC2's format where moto's differs.
-  - A role can launch only what its policies allow (policies.py).
+  - A role can launch, tag and give an address to only what its policies allow (policies.py).
   - EBS volumes have client tokens, zones and slow attachments (disks.py).
   - On demand: throttling, server errors, lost requests and lost answers.
 
 Tests control the proxy at a second address, with JSON:
 
-  POST /settings {"lag": 3.0, "page": 5, "unknown_for": 2, "clock_ahead": 3600, "attach_seconds": 1, "detach_seconds": 1}
+  POST /settings {"lag": 3.0, "page": 5, "unknown_for": 2, "clock_ahead": 3600}     all settings: see SETTINGS
+  DELETE /young  makes all resources known
   POST /faults   {"action": "RunInstances", "kind": "lose_reply", "times": 1}     kinds: see faults.py; "*" means every action
   POST /role     {"name": "disco-demo-a0000000"}: returns the credentials that a machine with this role would get
   GET  /log      returns the newest 5000 requests since the last DELETE /log    DELETE /log, DELETE /faults
 """
 
-import base64, collections, hashlib, html, http.client, http.server, json, re, threading, time, urllib.parse
+import base64, collections, hashlib, html, http.client, http.server, json, os, re, threading, time, urllib.parse
 import xml.etree.ElementTree as ET
 from datetime import datetime, timezone
 from email.utils import formatdate
@@ -30,7 +33,7 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-import disks, policies, young
+import account, disks, policies, young
 from faults import Faults
 
 NAMESPACE = "http://ec2.amazonaws.com/doc/2016-11-15/"
@@ -45,6 +48,12 @@ LISTS = {
     "DescribeInstanceStatus": "instanceStatusSet", "DescribeSpotPriceHistory": "spotPriceHistorySet", "DescribeVolumes": "volumeSet",
 }
 STATES = {"pending": 0, "running": 16, "shutting-down": 32, "terminated": 48, "stopping": 64, "stopped": 80}
+# The defaults. CLOUD_SETTINGS (JSON) in the environment changes them.
+SETTINGS = {
+    "seed": 1, "lag": 0.0, "page": 0, "unknown_for": None, "unknown_seconds": 10.0, "logins_closed": None, "clock_ahead": 0.0,
+    "attach_seconds": 0.0, "detach_seconds": 0.0, "vcpus": 8, "addresses": 5, "spot_role": False, "default_vpc": True, "zones": 3,
+    "attach_policy": True,
+}
 
 Reply = collections.namedtuple("Reply", "status headers body")
 
@@ -108,8 +117,9 @@ class Proxy:
         `issue(role)` adds new ones."""
         self.moto, self.admin, self.known, self.machines = moto, admin, known, machines
         self.issue, self.roles, self.policies = issue, {}, {}  # access key -> role, role -> {policy's name: document}
-        self.settings = {"lag": 0.0, "page": 0, "unknown_for": 0, "clock_ahead": 0.0, "attach_seconds": 0.0, "detach_seconds": 0.0}
-        self.disks, self.young = disks.Disks(self), young.Young(self.settings)
+        self.settings = SETTINGS | json.loads(os.environ.get("CLOUD_SETTINGS") or "{}")
+        self.disks, self.young, self.account = disks.Disks(self), young.Young(self.settings), account.Account(self)
+        self.interface_tags = {}  # instance -> the tags of its network interface
         self.faults, self.lock = Faults(), threading.Lock()
         self.log = collections.deque(maxlen=LOG_MAX)
         self.tokens = {}  # (account's region, client token) -> [lock, parameters, ids, reply]
@@ -165,17 +175,25 @@ class Proxy:
             if reply.status == 200 and self.machines:
                 self.machines.key_sent(json.loads(request.body))
             return reply
-        if unknown := self.young.refusal(request):
+        if request.service == "servicequotas":
+            status, said = self.account.quota(request)
+            return Reply(status, {"Content-Type": "application/x-amz-json-1.1"}, json.dumps(said).encode())
+        is_admin = request.key == self.admin.access_key
+        if not is_admin and (unknown := self.young.refusal(request)):
             return refusal(*unknown)
         if request.service != "ec2":
             reply = self.forward(self.loosened(request))
             if reply.status == 200:
                 self.young.observe(request, None)
+                if request.action == "CreateRole":
+                    self.account.role_made(request)
             return reply
         self.region = request.region
         dry = request.form.get("DryRun") == "true"
-        if request.action == "RunInstances" and (denied := self.may_not_launch(request)):
+        if denied := self.refused_to_role(request):
             reply = refusal(403, "UnauthorizedOperation", f"You are not authorized to perform this operation on resource: {denied}")
+        elif limit := self.account.refusal(request):
+            reply = refusal(*limit)
         elif request.action == "RunInstances" and request.form.get("ClientToken") and not dry:
             reply = self.launch_once(request)
         elif request.action in disks.ACTIONS:
@@ -192,11 +210,13 @@ class Proxy:
         root = parse(reply.body)
         self.observe(request, root)
         self.young.observe(request, root)
-        self.young.hide(request, root)
+        self.account.observe(request, root)
         if request.action == "DescribeInstances":
             root = self.lagging(request, root)
             if isinstance(root, Reply):
                 return root
+        if not is_admin:
+            self.young.hide(request, root)
         if request.action in ("ImportKeyPair", "DescribeKeyPairs"):
             self.show_fingerprints(request, root)
         if request.action == "DescribeVolumes":
@@ -256,12 +276,14 @@ class Proxy:
         self.roles[key] = role
         return key, secret, token, expires
 
-    def may_not_launch(self, request):
-        """The first resource in a launch that the role may not use. None if all are allowed. Also None if the signature
-        is wrong, because moto then refuses the request."""
+    def refused_to_role(self, request):
+        """The first resource in a launch, or in the move of an address, that the role may not use. None if all are allowed. Also None if
+        the signature is wrong, because moto then refuses the request."""
         documents, credentials = self.policies.get(self.roles.get(request.key)), self.known.get(request.key)
-        if documents is None or not request.has_signature_of(credentials):
+        if request.action not in ("RunInstances", "AssociateAddress") or documents is None or not request.has_signature_of(credentials):
             return None
+        if request.action == "AssociateAddress":
+            return policies.refused_for_interface(documents.values(), request.region, self.interface_tags.get(request.form.get("InstanceId"), {}))
         return policies.refused(documents.values(), request.form, request.region)
 
     def loosened(self, request):
@@ -293,6 +315,9 @@ class Proxy:
         return self.signed(credentials, request.region, {key: value for key, value in request.form.items() if key != "NextToken"})
 
     # --- client tokens -----------------------------------------------------------------------------------------------
+
+    def was_launched(self, request):
+        return self.tokens.get((request.region, request.form.get("ClientToken")), [None, None])[1] is not None
 
     def launch_once(self, request):
         key = (request.region, request.form["ClientToken"])
@@ -334,10 +359,15 @@ class Proxy:
         with self.lock:
             for item in set_:
                 seen = self.history.setdefault(item.findtext("instanceId"), [])
+                if not seen:
+                    self.interface_tags[item.findtext("instanceId")] = policies.tags(request.form, "network-interface", "aws:ResourceTag/")
                 if not seen or (seen[-1][1] != state and request.action != "RunInstances"):
                     seen.append((time.time(), state))
         if self.machines:
             self.machines.changed(request, root)
+
+    def is_running(self, instance):
+        return self.seen(instance, time.time()) == "running"
 
     def seen(self, instance, at):
         """The instance's state at that time: `hidden` if it did not exist yet, None if this proxy knows nothing about it."""
@@ -474,6 +504,8 @@ def orders(proxy):
                 proxy.faults.add(json.loads(body))
             case ("DELETE", "/faults"):
                 proxy.faults.clear()
+            case ("DELETE", "/young"):
+                proxy.young.clear()
             case ("GET", "/log"):
                 with proxy.lock:
                     said = list(proxy.log)

@@ -38,6 +38,7 @@ const PAGES_MAX: u32 = 100;
 pub struct Client {
     shared: Arc<Shared>,
     dry_run: bool,
+    time_limit: Duration,
 }
 
 struct Shared {
@@ -48,10 +49,11 @@ struct Shared {
     instance_connect: Endpoint,
     route53: Endpoint,
     ecr: Endpoint,
+    /// Whether `ec2` is not Amazon's own address.
+    is_custom: bool,
     source: Box<dyn Source>,
     cached: Mutex<Option<Credentials>>,
     clock: Arc<dyn Clock>,
-    time_limit: Duration,
     /// How many seconds the service's clock is ahead of this machine's clock.
     skew_secs: AtomicI64,
 }
@@ -158,14 +160,14 @@ impl Builder {
             instance_connect: endpoint::instance_connect(&self.region, instance_connect.as_deref()),
             route53: endpoint::route53(route53.as_deref()),
             ecr,
+            is_custom: ec2.is_some(),
             region: self.region,
             source,
             cached: Mutex::new(None),
             clock: self.clock,
-            time_limit: self.time_limit,
             skew_secs: AtomicI64::new(0),
         };
-        Ok(Client { shared: Arc::new(shared), dry_run: false })
+        Ok(Client { shared: Arc::new(shared), dry_run: false, time_limit: self.time_limit })
     }
 }
 
@@ -222,7 +224,18 @@ impl Client {
     /// A copy of this client whose EC2 calls change nothing. Each call returns an error; [`Error::is_dry_run_passed`] tells whether the
     /// real call would have been allowed.
     pub fn dry_run(&self) -> Client {
-        Client { shared: Arc::clone(&self.shared), dry_run: true }
+        Client { dry_run: true, ..self.clone() }
+    }
+
+    /// A copy of this client whose calls begin no new attempt after this time.
+    pub fn with_time_limit(&self, time_limit: Duration) -> Client {
+        Client { time_limit, ..self.clone() }
+    }
+
+    /// The address of another service in this region. A custom address of EC2 applies to it too, so that credentials for that address
+    /// never go to Amazon.
+    pub(crate) fn regional(&self, service: &'static str) -> Endpoint {
+        endpoint::regional(service, &self.shared.region, self.shared.is_custom.then_some(&self.shared.ec2.url))
     }
 
     pub(crate) fn form(&self, action: &'static str) -> Form {
@@ -242,7 +255,7 @@ impl Client {
 
     /// The deadline for a call that begins now, as a value of [`Clock::since_start`].
     pub(crate) fn deadline(&self) -> Duration {
-        self.shared.clock.since_start().saturating_add(self.shared.time_limit)
+        self.shared.clock.since_start().saturating_add(self.time_limit)
     }
 
     /// Sends a request to EC2 and reads the answer with `read`.
@@ -355,11 +368,17 @@ impl Client {
         Err(Error::TooManyPages { action: form.action(), pages: PAGES_MAX })
     }
 
-    fn call(&self, endpoint: &Endpoint, message: &Message<'_>, repeat: Idempotency, deadline: Duration) -> Result<String, Error> {
+    pub(crate) fn call(
+        &self,
+        endpoint: &Endpoint,
+        message: &Message<'_>,
+        repeat: Idempotency,
+        deadline: Duration,
+    ) -> Result<String, Error> {
         let clock = &self.shared.clock;
         // Earlier requests of the same call may have used all the time.
         if clock.since_start() >= deadline {
-            return Err(Error::TimeLimit { action: message.action, limit: self.shared.time_limit });
+            return Err(Error::TimeLimit { action: message.action, limit: self.time_limit });
         }
         let (mut clock_set, mut renewed) = (false, false);
         let mut attempt = 0;

@@ -54,7 +54,10 @@ pub(crate) fn ec2(region: &str, custom: Option<&str>) -> Endpoint {
 }
 
 pub(crate) fn instance_connect(region: &str, custom: Option<&str>) -> Endpoint {
-    let service = "ec2-instance-connect";
+    regional("ec2-instance-connect", region, custom)
+}
+
+pub(crate) fn regional(service: &'static str, region: &str, custom: Option<&str>) -> Endpoint {
     let url = custom.map_or_else(|| format!("https://{service}.{region}.{}/", Partition::of(region).domain), with_path);
     Endpoint { url, region: region.to_owned(), service }
 }

@@ -234,6 +234,8 @@ codes! {
     MaxSpotInstanceCountExceeded = "MaxSpotInstanceCountExceeded",
     /// The spot price is above the offered maximum.
     SpotMaxPriceTooLow = "SpotMaxPriceTooLow",
+    /// The account has never had a spot instance, and the caller may not create the role that EC2 needs for them.
+    SpotRoleMissing = "AuthFailure.ServiceLinkedRoleCreationNotPermitted",
     /// The account has reached its limit of addresses.
     AddressLimitExceeded = "AddressLimitExceeded",
     /// This type does not exist in this region or zone.
@@ -289,6 +291,8 @@ codes! {
     SubnetNotFound = "InvalidSubnetID.NotFound",
     /// There is no such network.
     VpcNotFound = "InvalidVpcID.NotFound",
+    /// The request names no network, and the account has no default network in this region.
+    NoDefaultVpc = "VPCIdNotSpecified",
     /// There is no such type.
     InstanceTypeInvalid = "InvalidInstanceType",
     /// IAM: there is no such role, profile or policy.
@@ -337,6 +341,12 @@ impl ErrorCode {
         use ErrorCode::{AccessDenied, AuthFailure, InvalidClientTokenId, OptInRequired, SignatureDoesNotMatch, UnauthorizedOperation};
         let known = matches!(self, AuthFailure | InvalidClientTokenId | SignatureDoesNotMatch | UnauthorizedOperation | AccessDenied);
         known || matches!(self, OptInRequired | ErrorCode::AccessDeniedException)
+    }
+
+    /// The credentials are unknown, wrong or expired.
+    pub fn is_bad_credentials(&self) -> bool {
+        use ErrorCode::{AuthFailure, ExpiredToken, ExpiredTokenException, InvalidClientTokenId, SignatureDoesNotMatch};
+        matches!(self, AuthFailure | InvalidClientTokenId | SignatureDoesNotMatch | ExpiredToken | ExpiredTokenException)
     }
 
     /// Whether a wrong clock may be the cause. There are also other possible causes.

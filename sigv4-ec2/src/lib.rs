@@ -87,6 +87,7 @@ pub use credentials::{Chain, Credentials, CredentialsError, Environment, Imds, S
 pub use error::{Error, ErrorCode};
 pub use filter::{Filter, Tags};
 pub use ops::{
+    account::Caller,
     addresses::Address,
     dns::{RecordChange, RecordSet},
     groups::{Peer, Rule, SecurityGroup},

@@ -10,6 +10,7 @@ use crate::provider::site_of;
 use crate::render::{json, status as screen};
 use crate::script::hooks::Script;
 use crate::script::ops::Ops;
+use crate::script::rehearsal;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::{Out, now_ms};
 use crate::terminal::text::Paint;
@@ -71,9 +72,28 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
         }
         project.begin_restore()?;
         project.kind()?.revive(&mut project).await?;
+        if project.kind()?.checks_intent() && project.client()?.is_none() {
+            project.intent = rehearsal::foresee(context).await;
+        }
     }
+    let outcome = steps(&mut script, ops, modules.as_ref()).await;
+    if outcome.is_err() {
+        tell_costs(&mut *ops.project().await);
+    }
+    outcome
+}
+
+fn tell_costs(project: &mut Project) {
+    let billed = project.kind().map(|site| site.billed(project)).unwrap_or_default();
+    if !billed.is_empty() {
+        let ways = "`disco bootstrap` continues with it, `disco destroy` ends it";
+        project.progress.line(format!("this stays and costs money: {}; {ways}", billed.join(", ")));
+    }
+}
+
+async fn steps(script: &mut Script, ops: &Ops, modules: Option<&Modules>) -> Result<(), Failure> {
     script.call("bootstrap", ops).await?;
-    match &modules {
+    match modules {
         Some(modules) => load::run(&mut *ops.project().await, modules).await,
         None => Ok(()),
     }

@@ -34,13 +34,10 @@ impl HostKey {
         HostKey { private, public }
     }
 
-    /// User data for cloud-init. With it, the machine has this host key and no other.
+    /// User data for cloud-init. With it, the machine has this host key and no other: with `ssh_keys`, cloud-init generates none.
     pub fn user_data(&self) -> String {
         let indented: String = self.private.trim_end().lines().map(|line| format!("    {line}\n")).collect();
-        format!(
-            "#cloud-config\nssh_deletekeys: true\nssh_genkeytypes: []\nssh_keys:\n  ed25519_private: |\n{indented}  ed25519_public: {}\n",
-            self.public
-        )
+        format!("#cloud-config\nssh_deletekeys: true\nssh_keys:\n  ed25519_private: |\n{indented}  ed25519_public: {}\n", self.public)
     }
 }
 

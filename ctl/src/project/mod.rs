@@ -4,6 +4,7 @@
 
 pub mod admission;
 pub mod disks;
+pub mod intent;
 pub mod load;
 pub mod options;
 pub mod ports;
@@ -19,7 +20,11 @@ use crate::{
         programs::Program,
     },
     install::socket_forward,
-    project::{options::Options, take_over::Consent},
+    project::{
+        intent::{Examination, Intent},
+        options::Options,
+        take_over::Consent,
+    },
     terminal::{
         message::Failure,
         out::{Out, now_ms},
@@ -57,6 +62,8 @@ pub struct Project {
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
     pub backup: Option<restore::Backup>,
+    /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if [`Site::checks_intent`].
+    pub intent: Intent,
     sites: Sites,
     /// Opened by the first call of [`Project::client`].
     client: Option<Client>,
@@ -183,8 +190,18 @@ pub trait Site: Sync {
         None
     }
 
-    /// What would stop the first bootstrap, as far as this machine can tell. `key_pair`: the arguments of `set_key_pair`.
-    async fn obstacles(&self, _context: &Context, _wish: &Value, _key_pair: Option<&(String, String)>) -> Vec<Failure> {
+    /// Checks all that can be checked before the first bootstrap, on this machine and in the provider's account. Changes nothing.
+    async fn examine(&self, _context: &Context, _options: &Options, _intent: &Intent) -> Examination {
+        Examination::default()
+    }
+
+    /// Whether the first bootstrap needs [`Project::intent`].
+    fn checks_intent(&self) -> bool {
+        false
+    }
+
+    /// What costs money now, as words for the user. Asked after a bootstrap has failed.
+    fn billed(&self, _project: &mut Project) -> Vec<String> {
         Vec::new()
     }
 
@@ -228,6 +245,7 @@ impl Project {
             consent: Consent::default(),
             skips_steps: false,
             backup: None,
+            intent: Intent::default(),
             sites,
             client: None,
             lock,

@@ -5,7 +5,7 @@
 
 use crate::{
     folder::context::Context,
-    project::options::Options,
+    project::{intent::Intent, options::Options},
     provider::site_of,
     script::ops,
     terminal::{
@@ -16,24 +16,18 @@ use crate::{
 };
 use disco_script::{Arg, HostOps, Modules, ScriptError, ScriptHost, ScriptOptions};
 use serde_json::{Value, json};
-use std::{cell::RefCell, pin::Pin};
+use std::{cell::RefCell, pin::Pin, time::Duration};
 
 const FILE: &str = "client.js";
 /// A placeholder address for the script, because there is no machine yet.
 const NOWHERE: &str = "0.0.0.0";
-
-#[derive(Default)]
-struct Asked {
-    /// The arguments of `start_instance`.
-    wish: Value,
-    /// The arguments of `set_key_pair`: the private and the public key.
-    key_pair: Option<(String, String)>,
-    nodes: u32,
-}
+/// A script may wait for something that never happens in a rehearsal.
+const SILENT_MAX: Duration = Duration::from_secs(5);
 
 struct Stand {
-    asked: RefCell<Asked>,
-    out: Out,
+    asked: RefCell<Intent>,
+    /// `None`: nothing is printed.
+    out: Option<Out>,
 }
 
 impl HostOps for Stand {
@@ -41,10 +35,10 @@ impl HostOps for Stand {
         let mut asked = self.asked.borrow_mut();
         let answer = match op {
             "ask" => {
-                self.out.say(format!(
-                    "{} no (`disco plan` answers every question with no)",
-                    plain(args["question"].as_str().unwrap_or_default())
-                ));
+                if let Some(out) = self.out {
+                    let question = plain(args["question"].as_str().unwrap_or_default());
+                    out.say(format!("{question} no (`disco plan` answers every question with no)"));
+                }
                 Value::Bool(false)
             }
             "cluster.healthy" => Value::Bool(false),
@@ -58,7 +52,10 @@ impl HostOps for Stand {
                 asked.key_pair = Some((text("private"), text("public")));
                 Value::Null
             }
-            "cluster.attach_ip" | "cluster.primary_ip" => NOWHERE.into(),
+            "cluster.attach_ip" | "cluster.primary_ip" => {
+                asked.has_address |= op == "cluster.attach_ip";
+                NOWHERE.into()
+            }
             "cluster.scale" => {
                 asked.nodes = args["nodes"].as_u64().and_then(|n| u32::try_from(n).ok()).unwrap_or(0);
                 Value::Null
@@ -70,34 +67,67 @@ impl HostOps for Stand {
     }
 
     fn console(&self, level: &str, text: &str) {
-        ops::show(self.out, level, text);
+        if let Some(out) = self.out {
+            ops::show(out, level, text);
+        }
     }
+}
+
+async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
+    let failed = |e: ScriptError| Failure::negative("cannot plan").caused_by(&e);
+    let options = ScriptOptions { rehearsal: true, ..ScriptOptions::new(Modules::Folder(context.folder.clone())) };
+    let mut host = ScriptHost::start(options).await.map_err(failed)?;
+    host.load(FILE, stand).await.map_err(failed)?;
+    let value = host.call("init", Vec::new(), stand).await.map_err(failed)?;
+    let options =
+        Options::read(&value).ok_or_else(|| Failure::negative("cannot plan").because("init() of client.js returned no cluster"))?;
+    host.call("bootstrap", vec![Arg::Handle], stand).await.map_err(failed)?;
+    Ok(options)
+}
+
+/// The options and the steps of client.js, for `Site::examine`. `out` gets what the script prints.
+///
+/// # Errors
+/// client.js fails, or returns no cluster.
+pub async fn rehearse(context: &Context, out: Option<Out>) -> Result<(Options, Intent), Failure> {
+    let stand = Stand { asked: RefCell::default(), out };
+    Ok((play(context, &stand).await?, stand.asked.into_inner()))
+}
+
+/// The steps that client.js asks for until it ends, fails or takes too long. Prints nothing: the real run reports the script's faults.
+pub async fn foresee(context: &Context) -> Intent {
+    let stand = Stand { asked: RefCell::default(), out: None };
+    let too_long = async {
+        async_io::Timer::after(SILENT_MAX).await;
+    };
+    futures_lite::future::or(async { drop(play(context, &stand).await) }, too_long).await;
+    stand.asked.into_inner()
 }
 
 /// # Errors
 /// client.js fails, or returns no cluster.
 pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
-    let failed = |e: ScriptError| Failure::negative("cannot plan").caused_by(&e);
-    let stand = Stand { asked: RefCell::default(), out };
-    let options = ScriptOptions { rehearsal: true, ..ScriptOptions::new(Modules::Folder(context.folder.clone())) };
-    let mut host = ScriptHost::start(options).await.map_err(failed)?;
-    host.load(FILE, &stand).await.map_err(failed)?;
-    let value = host.call("init", Vec::new(), &stand).await.map_err(failed)?;
-    let options =
-        Options::read(&value).ok_or_else(|| Failure::negative("cannot plan").because("init() of client.js returned no cluster"))?;
-    host.call("bootstrap", vec![Arg::Handle], &stand).await.map_err(failed)?;
-    let asked = stand.asked.into_inner();
+    let (options, asked) = rehearse(context, Some(out)).await?;
     let site = site_of(&options.provider)?;
-    if !asked.wish.is_null() {
-        for obstacle in site.obstacles(context, &asked.wish, asked.key_pair.as_ref()).await {
-            out.say(format!("warning: `disco bootstrap` would stop: {}", obstacle.in_one_line()));
-        }
+    let found = site.examine(context, &options, &asked).await;
+    for finding in &found.findings {
+        out.say(format!("warning: {}{}", if finding.stops { "`disco bootstrap` would stop: " } else { "" }, finding.line()));
     }
     if out.json {
-        let nodes = asked.nodes;
-        return out.document(&json!({ "cluster": options.name, "provider": options.provider, "nodes": nodes })).map(|()| Exit::Changes);
+        let findings = found.findings.iter().map(|finding| {
+            let (message, hint) = (finding.failure.in_one_line(), finding.failure.remedy());
+            json!({ "code": finding.code, "stops": finding.stops, "message": message, "hint": hint })
+        });
+        let mut plan = json!({ "cluster": options.name, "provider": options.provider, "nodes": asked.nodes });
+        if found.region.is_some() {
+            (plan["account"], plan["region"], plan["findings"]) = (json!(found.account), json!(found.region), findings.collect());
+        }
+        return out.document(&plan).map(|()| Exit::Changes);
     }
     out.say(format!("there is no cluster yet; `disco bootstrap` would create `{}`:", plain(&options.name)));
+    if let Some(region) = &found.region {
+        out.data(format!("  in account {}, region {}\n", found.account.as_deref().unwrap_or("(unknown)"), plain(region)))?;
+    }
     match site.bill(&asked.wish, asked.nodes) {
         Some(bill) => out.data(bill)?,
         None => out.data(format!("+ {} nodes on the {} provider, at no cost\n", asked.nodes, options.provider))?,

@@ -152,6 +152,11 @@ impl Failure {
         &self.what
     }
 
+    /// The text of the hint.
+    pub fn remedy(&self) -> Option<&str> {
+        self.hint.as_deref()
+    }
+
     /// The message and its causes joined into one line, for use in progress lines and in exceptions thrown to a script.
     pub fn in_one_line(&self) -> String {
         let mut line = self.what.clone();

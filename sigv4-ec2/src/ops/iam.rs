@@ -78,6 +78,23 @@ impl Client {
         found(self.ask_iam(&form, Idempotency::Idempotent, |_| Ok(()))).map(|_| ())
     }
 
+    /// The ARNs of the managed policies that are attached to a role.
+    pub fn attached_role_policies(&self, role: &str) -> Result<Vec<String>, Error> {
+        let mut form = self.iam_form("ListAttachedRolePolicies")?;
+        form.put("RoleName", role);
+        // A role has at most 25 of them, so one page is enough.
+        form.number("MaxItems", PAGE_SIZE.into());
+        self.ask_iam(&form, Idempotency::Idempotent, |result| result.each("AttachedPolicies", |policy| policy.need("PolicyArn")))
+    }
+
+    /// Takes a managed policy from a role; the policy itself stays. It is not an error if it is not attached.
+    pub fn detach_role_policy(&self, role: &str, arn: &str) -> Result<(), Error> {
+        let mut form = self.iam_form("DetachRolePolicy")?;
+        form.put("RoleName", role);
+        form.put("PolicyArn", arn);
+        found(self.ask_iam(&form, Idempotency::Idempotent, |_| Ok(()))).map(|_| ())
+    }
+
     /// Deletes a role. It is not an error if it does not exist.
     ///
     /// # Errors

@@ -38,6 +38,8 @@ pub struct RunInstances {
     pub user_data: Vec<u8>,
     /// The tags that the instance and its disks get at launch.
     pub tags: Tags,
+    /// Whether the network interface gets the tags too. The caller then needs `ec2:CreateTags` for it.
+    pub tags_interface: bool,
     /// `None` uses the disk settings of the image. The disk may then be unencrypted.
     pub root_disk: Option<RootDisk>,
     /// How the instance is paid for.
@@ -88,6 +90,7 @@ impl RunInstances {
             public_address: None,
             user_data: Vec::new(),
             tags: Tags::new(),
+            tags_interface: false,
             root_disk: None,
             market: Market::OnDemand,
             instance_profile: None,
@@ -124,7 +127,8 @@ impl RunInstances {
         if !self.user_data.is_empty() {
             form.put("UserData", &BASE64.encode(&self.user_data));
         }
-        form.tag_specifications(&["instance", "volume"], &self.tags);
+        let tagged: &[&str] = if self.tags_interface { &["instance", "volume", "network-interface"] } else { &["instance", "volume"] };
+        form.tag_specifications(tagged, &self.tags);
         form.put("MetadataOptions.HttpTokens", "required");
         form.put("MetadataOptions.HttpPutResponseHopLimit", "1");
         form.put("MetadataOptions.HttpEndpoint", "enabled");
@@ -190,7 +194,7 @@ impl fmt::Debug for RunInstances {
         shown.field("security_groups", &self.security_groups).field("public_address", &self.public_address);
         shown.field("user_data", &user_data).field("tags", &self.tags).field("root_disk", &self.root_disk);
         shown.field("zone", &self.zone).field("market", &self.market).field("instance_profile", &self.instance_profile);
-        shown.field("terminate_on_shutdown", &self.terminate_on_shutdown).finish()
+        shown.field("tags_interface", &self.tags_interface).field("terminate_on_shutdown", &self.terminate_on_shutdown).finish()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Facts about machines: types, spot prices, health, and the console.
 
 use super::{instances::PAGE_SIZE, refuse_empty};
-use crate::{Architecture, Client, Error, InstanceState, reply::Element, retry::Idempotency, time::parse_rfc3339};
+use crate::{Architecture, Client, Error, Filter, InstanceState, reply::Element, retry::Idempotency, time::parse_rfc3339};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use std::time::SystemTime;
 
@@ -62,6 +62,19 @@ impl Client {
         let mut found = Vec::new();
         self.pages(&form, None, |page| {
             found.extend(page.each("instanceTypeSet", instance_type)?);
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// The zones of the region in which EC2 offers this machine type.
+    pub fn zones_with_type(&self, name: &str) -> Result<Vec<String>, Error> {
+        let mut form = self.form("DescribeInstanceTypeOfferings");
+        form.put("LocationType", "availability-zone");
+        form.filters(&[Filter::new("instance-type", [name])]);
+        let mut found = Vec::new();
+        self.pages(&form, None, |page| {
+            found.extend(page.each("instanceTypeOfferingSet", |item| item.need("location"))?);
             Ok(())
         })?;
         Ok(found)

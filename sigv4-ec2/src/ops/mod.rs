@@ -1,5 +1,6 @@
 //! The operations, with one file for each kind of resource.
 
+pub(crate) mod account;
 pub(crate) mod addresses;
 pub(crate) mod connect;
 pub(crate) mod dns;

@@ -25,7 +25,8 @@ impl Cloud {
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let cloud = Cloud { running: CLOUD.get_or_init(|| Running::start(&[])), _turn: turn };
         cloud.order("DELETE", "/faults", "");
-        cloud.order("POST", "/settings", r#"{"lag": 0, "page": 0, "clock_ahead": 0, "detach_seconds": 0}"#);
+        // The machines of all tests count against one quota.
+        cloud.order("POST", "/settings", r#"{"lag": 0, "page": 0, "clock_ahead": 0, "detach_seconds": 0, "vcpus": 1000}"#);
         cloud.order("DELETE", "/log", "");
         cloud
     }

@@ -21,7 +21,7 @@ pub(crate) fn aws_error(what: impl Into<String>, source: Error) -> ProviderError
 pub(crate) fn launch_error(source: Error) -> ProviderError {
     use ErrorCode::{
         ImageMalformed, ImageNotFound, InstanceTypeInvalid, InvalidParameterCombination, InvalidParameterValue, KeyPairNotFound,
-        MissingParameter, SubnetNotFound, Unsupported,
+        MissingParameter, SpotRoleMissing, SubnetNotFound, Unsupported,
     };
     let is_final = source.code().is_some_and(|code| {
         let asks_wrongly = matches!(
@@ -33,6 +33,7 @@ pub(crate) fn launch_error(source: Error) -> ProviderError {
                 | InvalidParameterCombination
                 | KeyPairNotFound
                 | MissingParameter
+                | SpotRoleMissing
                 | SubnetNotFound
                 | Unsupported
         );
@@ -67,8 +68,8 @@ pub(crate) fn is_about_disks(what: &str) -> bool {
 /// Why a launch was refused, and what the user can do about it. `None`: no advice is known for this error.
 pub fn remedy(error: &Error) -> Option<String> {
     use ErrorCode::{
-        InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded, SpotMaxPriceTooLow, UnauthorizedOperation,
-        VcpuLimitExceeded,
+        InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded, SpotMaxPriceTooLow, SpotRoleMissing,
+        UnauthorizedOperation, VcpuLimitExceeded,
     };
     let code = error.code()?;
     let (why, remedy) = match code {
@@ -81,6 +82,9 @@ pub fn remedy(error: &Error) -> Option<String> {
         }
         MaxSpotInstanceCountExceeded | SpotMaxPriceTooLow => {
             ("AWS has no spot machine for this account now", "the leader tries an on-demand machine next")
+        }
+        SpotRoleMissing => {
+            ("the account has no role for spot machines", "run `aws iam create-service-linked-role --aws-service-name spot.amazonaws.com`")
         }
         UnauthorizedOperation => ("the nodes' role may not launch this machine", "`disco apply` updates the role's permissions"),
         _ => return None,

@@ -1,11 +1,11 @@
-//! Builds the RunInstances request from the launch parameters.
+//! Builds the RunInstances request from the launch parameters, and sends it.
 
 use super::{super::ProviderError, parameter, tags};
 use disco_model::{
     ids::OperationId,
     instance::parameter::{SPOT, ZONE},
 };
-use sigv4_ec2::{Market, RootDisk, RunInstances};
+use sigv4_ec2::{Client, Error, ErrorCode, Instance, Market, RootDisk, RunInstances};
 use std::collections::BTreeMap;
 
 /// The type of the root disk. The disk is encrypted regardless of the image's settings, and is deleted with its instance.
@@ -42,4 +42,17 @@ pub(super) fn request(
         request.market = Market::Spot { price_max: None };
     }
     Ok(request)
+}
+
+/// Sends the request. The network interface gets the cluster's tag, because a node may move the public address only to resources with that
+/// tag. A role that the user or an earlier `disco` has written may not allow tagging it; the machine is then launched without that tag.
+pub(super) fn run(client: &Client, mut request: RunInstances) -> Result<Vec<Instance>, Error> {
+    request.tags_interface = true;
+    match client.run_instances(&request) {
+        Err(error) if error.code() == Some(&ErrorCode::UnauthorizedOperation) => {
+            request.tags_interface = false;
+            client.run_instances(&request)
+        }
+        launched => launched,
+    }
 }

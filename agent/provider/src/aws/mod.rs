@@ -131,7 +131,7 @@ impl AwsProvider {
             return launched(operation, &found);
         }
         let request = launch::request(operation, ordinal, &self.cluster_name, parameters, user_data)?;
-        match self.client.run_instances(&request) {
+        match launch::run(&self.client, request) {
             Ok(made) => match made.first() {
                 Some(instance) => launched(operation, instance),
                 None => Err(ProviderError::Answer { what: "EC2 launched no instance and gave no reason".into() }),

@@ -45,6 +45,8 @@ impl<'a> There<'a> {
         there.parameters.insert(parameter::GROUP.into(), provider.ensure_group(None).expect("the resource was created"));
         there.parameters.insert(parameter::PROGRAM_SHA256_ARM64.into(), "0".repeat(64));
         there.parameters.insert(SEEDS.into(), "10.0.0.1:5080".into());
+        // The leader launches machines long after `disco` has made the group.
+        cloud.settle();
         there
     }
 
@@ -86,6 +88,8 @@ impl Stage for There<'_> {
 #[test]
 fn the_aws_provider_passes_the_tests_for_all_providers() {
     let cloud = Cloud::start();
+    // These tests use each instance at once, and all of them share the account.
+    cloud.settings(r#"{"unknown_for": 0, "vcpus": 100}"#);
     conformance::hold_to_it(|| There::new(&cloud));
 }
 
@@ -104,7 +108,7 @@ fn an_instance_has_the_requested_settings_and_the_safe_defaults() {
     let there = There::new(&cloud);
     there.aws().launch(&there.request(2)).expect("the instance is launched");
     let filter = Filter::tag(tags::CLUSTER, there.cluster.to_string());
-    let found = cloud.client("AWS").describe_instances(&[], &[filter]).expect("EC2 answers");
+    let found = cloud.client("ADMIN").describe_instances(&[], &[filter]).expect("EC2 answers");
     let [instance] = found.as_slice() else { panic!("{found:?}") };
     assert_eq!((instance.instance_type.as_str(), instance.architecture.as_deref()), ("t4g.micro", Some("arm64")));
     assert_eq!(instance.image, there.parameters[parameter::IMAGE]);
@@ -126,6 +130,7 @@ fn a_cluster_can_be_in_a_network_of_ones_own_and_foreign_users_of_its_group_are_
     let group = aws.ensure_group(Some(&chosen.vpc)).expect("the group is created in this network");
     there.parameters.insert(parameter::GROUP.into(), group.clone());
     there.parameters.insert(parameter::SUBNET.into(), chosen.id.clone());
+    cloud.settle();
     let launched = aws.launch(&there.request(2)).expect("the instance is launched");
     let found = admin.describe_instances(&[launched.id], &[]).expect("EC2 answers");
     assert_eq!((found[0].subnet.as_ref(), found[0].vpc.as_ref()), (Some(&chosen.id), Some(&chosen.vpc)));
@@ -137,6 +142,7 @@ fn a_cluster_can_be_in_a_network_of_ones_own_and_foreign_users_of_its_group_are_
     let stranger = admin.run_instances(&foreign).expect("EC2 launches it").remove(0).id;
     let other = admin.create_security_group("database", "Not ours", Some(&chosen.vpc), &Default::default()).expect("EC2 creates it");
     admin.authorize_ingress(&other, &[Rule::tcp(5432, Peer::Group(group))]).expect("EC2 opens the port");
+    cloud.settle();
     let wanted = [format!("instance {stranger}"), format!("security group {other}")];
     assert_eq!(aws.strangers_in_groups().expect("EC2 answers"), wanted);
 }
@@ -198,6 +204,8 @@ fn an_error_that_only_a_person_can_resolve_has_a_hint() {
 #[test]
 fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end() {
     let cloud = Cloud::start();
+    // This test stands for the days after a bootstrap.
+    cloud.settings(r#"{"unknown_for": 0}"#);
     let there = There::new(&cloud);
     let aws = there.aws();
     let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl me";
@@ -258,7 +266,8 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
     assert_eq!(drift(), []);
 
     let mut progress = Vec::new();
-    let done = (0..100).any(|_| aws.delete_all(false, &mut |line| progress.push(line)).expect("EC2 answers"));
+    let done = (0..100).any(|_| aws.delete_billed(&mut |line| progress.push(line)).expect("EC2 answers"));
+    aws.delete_identities(false, &mut |line| progress.push(line)).expect("the role goes despite its attached policy");
     assert!(done && aws.sees_anything().expect("EC2 answers"), "{progress:?}");
     let ended = aws.why_ended(&launched.id).expect("EC2 answers").expect("the instance was terminated");
     assert!(ended.starts_with("Client.UserInitiatedShutdown"), "{ended}");
@@ -283,14 +292,14 @@ fn a_role_is_created_once_even_if_every_answer_is_lost() {
         cloud.fault(&format!(r#"{{"action": "{action}", "kind": "lose_reply", "times": 1}}"#));
     }
     let name = aws.ensure_profile(&there.parameters).expect("the resource was created");
-    let profile = aws.client().instance_profile(&name).expect("IAM answers").expect("the resource exists");
+    let profile = cloud.client("ADMIN").instance_profile(&name).expect("IAM answers").expect("the resource exists");
     assert_eq!(profile.roles, [name]);
 }
 
 #[test]
 fn resources_that_aws_does_not_know_yet_are_awaited_and_created_once() {
     let cloud = Cloud::start();
-    cloud.settings(r#"{"unknown_for": 2}"#);
+    cloud.settings(r#"{"unknown_for": 2, "unknown_seconds": 3600}"#);
     // Without its answer, the client must find each new resource in a list.
     for action in ["CreateSecurityGroup", "ImportKeyPair", "CreateInstanceProfile", "AllocateAddress"] {
         cloud.fault(&format!(r#"{{"action": "{action}", "kind": "lose_reply", "times": 1}}"#));
@@ -319,12 +328,42 @@ fn a_given_role_needs_no_permission_to_read_roles() {
     let cloud = Cloud::start();
     let there = There::new(&cloud);
     there.aws().ensure_address(None).expect("the address was created");
+    cloud.settle();
     let passes = AwsProvider::with_client(cloud.client("PASSER"), there.cluster, "demo".into());
-    let refused = passes.delete_all(false, &mut |_| {}).expect_err("this key must not read roles");
+    let refused = passes.delete_identities(false, &mut |_| {}).expect_err("this key must not read roles");
     assert!(refused.to_string().contains("role"), "{refused}");
-    assert!((0..100).any(|_| passes.delete_all(true, &mut |_| {}).expect("EC2 answers")));
+    assert!((0..100).any(|_| passes.delete_billed(&mut |_| {}).expect("EC2 answers")));
+    passes.delete_identities(true, &mut |_| {}).expect("a role of the user's own is not looked for");
     assert!(passes.sees_anything().expect("EC2 answers") && passes.remove_groups(&mut |_| {}).expect("EC2 answers"));
     assert!(!passes.sees_anything().expect("EC2 answers"), "all of the cluster's resources must be gone");
     let ours = [Filter::tag(tags::CLUSTER, there.cluster.to_string())];
     assert!(cloud.client("AWS").describe_security_groups(&[], &ours).expect("EC2 answers").is_empty());
+}
+
+#[test]
+fn a_node_can_move_the_address_and_a_role_of_an_earlier_release_can_still_launch() {
+    let cloud = Cloud::start();
+    let there = There::new(&cloud);
+    let role = there.aws().ensure_profile(&there.parameters).expect("the role is created");
+    let address = there.aws().ensure_address(None).expect("the address is created");
+    let node = AwsProvider::with_client(cloud.client_of_role(&role), there.cluster, "demo".into());
+    let launched = node.launch(&there.request(2)).expect("the role may launch");
+    cloud.settle();
+    node.attach(&[launched.id], &address.allocation).expect("the network interface has the cluster's tag");
+
+    let statement = |action: &str, resource: &str| serde_json::json!({ "Effect": "Allow", "Action": action, "Resource": resource });
+    let statements = [("ec2:RunInstances", "*"), ("ec2:DescribeInstances", "*"), ("ec2:CreateTags", "arn:aws:ec2:*:*:instance/*")];
+    let mut statements = Vec::from(statements.map(|(action, resource)| statement(action, resource)));
+    statements.push(statement("ec2:CreateTags", "arn:aws:ec2:*:*:volume/*"));
+    let earlier = serde_json::json!({ "Version": "2012-10-17", "Statement": statements });
+    cloud.client("ADMIN").put_role_policy(&role, "disco", &earlier.to_string()).expect("IAM works");
+    node.launch(&there.request(3)).expect("the machine is launched without the tag on its interface");
+    assert_eq!(there.billed(), 2);
+
+    // The leader goes on with an on-demand machine after a final refusal.
+    let mut spot = there.request(4);
+    spot.parameters.insert(SPOT.into(), "true".into());
+    let outcome = carry_out(&node, &ProviderCall::Launch(spot));
+    let Provided::Failed { why, final_: true } = outcome else { panic!("{outcome:?}") };
+    assert!(why.contains("create-service-linked-role") && why.len() <= EVENT_TEXT_BYTES_MAX, "{why}");
 }

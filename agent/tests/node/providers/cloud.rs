@@ -41,6 +41,11 @@ impl Cloud {
         self.0.order("POST", "/settings", order);
     }
 
+    /// Makes all new resources known, as if time had passed.
+    pub fn settle(&self) {
+        self.0.order("DELETE", "/young", "");
+    }
+
     /// Number of instances that EC2 would bill. Asks moto directly, because the proxy may delay changes, as the real EC2 does.
     pub fn billed(&self, cluster: &str) -> usize {
         let direct = self.client_at("CLOUD_MOTO", "ADMIN");

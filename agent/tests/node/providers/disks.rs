@@ -21,6 +21,8 @@ fn code<T>(result: Result<T, Error>) -> String {
 #[test]
 fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_closed_it() {
     let (cloud, cluster) = (Cloud::start(), ClusterId(0xd15c));
+    // This test checks each single answer. `on_aws/disks.rs` has a leader, which repeats calls for disks that EC2 does not know yet.
+    cloud.settings(r#"{"unknown_for": 0}"#);
     let (admin, person) = (cloud.client("ADMIN"), AwsProvider::with_client(cloud.client("AWS"), cluster, "demo".into()));
     let role = person.ensure_profile(&person.resolve(&MachineChoice::default()).expect("EC2 has the image")).expect("IAM works");
     let aws = AwsProvider::with_client(cloud.client_of_role(&role), cluster, "demo".into());

@@ -5,10 +5,13 @@
 //! `disco` does anything. `disco` ends the machines first and deletes their security group last. Because of this order, the check also
 //! passes after an interrupted `disco destroy`: AWS still shows a machine or the security group.
 
-use super::{LOOK_AGAIN, Notes, failed, provider};
+use super::{Notes, account::ADVICE_MAX, failed, pause, provider};
 use crate::{folder::context::Context, project::Project, terminal::message::Failure};
 use disco_provider::{AwsProvider, aws::parameter};
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 /// The time limit for removing everything. It allows for the minute or two during which terminating machines still use their security
 /// group.
@@ -17,6 +20,8 @@ const REMOVED_MAX: Duration = Duration::from_secs(600);
 const GROUP_FREE_MAX: Duration = Duration::from_secs(120);
 /// How long to wait for a new resource to appear in AWS's listings.
 const LISTED_MAX: Duration = Duration::from_secs(5);
+/// AWS may leave a new resource out of a list, so nothing counts as left only after this many looks in a row.
+const EMPTY_LOOKS: u32 = 3;
 
 /// Checks that the credentials and the endpoint are those of the cluster's account.
 ///
@@ -38,7 +43,7 @@ pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
                 .because(format!("it has {}", made.join(", ")))
                 .hint("use the credentials of the cluster's AWS account; if you have removed all its resources by hand, remove .disco"));
         }
-        async_io::Timer::after(LOOK_AGAIN).await;
+        pause(started).await;
     }
     Ok(())
 }
@@ -68,43 +73,77 @@ fn may_have_disks(context: &Context, aws: &AwsProvider) -> Result<bool, Failure>
     if notes.had_disks || notes.role.is_some() || notes.keeps_role || notes.taking_over {
         return Ok(true);
     }
-    // Another folder may have given the permissions. Store the answer, because the role is deleted before the disks.
+    // Another folder may have given the permissions. Store the answer for a later run, which may find no role.
     let Ok(limit) = aws.disk_limit() else { return Ok(true) };
     Ok(Notes::change(context, |notes| notes.had_disks = limit > 0)?.had_disks)
 }
 
-/// Ends the machines, then removes everything else that has the cluster's tag.
+/// What costs money now. If AWS does not answer, this is what the folder has bought.
+pub fn billed(project: &mut Project) -> Vec<String> {
+    let notes = Notes::read(&project.context).unwrap_or_default();
+    if notes.made().is_empty() {
+        return Vec::new();
+    }
+    let listed = provider(project).ok().and_then(|aws| aws.with_time_limit(ADVICE_MAX).billed().ok());
+    listed.unwrap_or_else(|| notes.bought())
+}
+
+/// Deletes what costs money (machines, addresses, disks), and then the rest.
 ///
 /// # Errors
 /// AWS refuses, or machines do not end within ten minutes.
 pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
+    let outcome = delete(project).await;
+    if outcome.is_err() {
+        let (billed, is_free) = (billed(project), Notes::read(&project.context)?.ended);
+        if !billed.is_empty() {
+            project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
+        } else if is_free {
+            project.progress.line("what is left costs no money");
+        }
+    }
+    outcome.map(|()| Vec::new())
+}
+
+async fn delete(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
     let names_role = Notes::read(&project.context)?.role.is_some();
     let may_have_disks = may_have_disks(&project.context, &aws)?;
     let progress = project.progress;
-    let (started, mut ended) = (Instant::now(), None);
+    let (started, mut ended, mut told, mut empty_looks) = (Instant::now(), None, BTreeSet::new(), 0);
     let wrong = |e| failed("cannot remove everything")(e).hint("run `disco destroy` again");
     loop {
-        let mut tell = |line| progress.line(line);
-        if aws.delete_all(names_role, &mut tell).map_err(wrong)? && aws.delete_disks(may_have_disks, &mut tell).map_err(wrong)? {
+        let (mut is_done, mut has_found) = (false, false);
+        let mut tell = |line: String| {
+            has_found = true;
+            if told.insert(line.clone()) {
+                progress.line(line);
+            }
+        };
+        if aws.delete_billed(&mut tell).map_err(wrong)? && aws.delete_disks(may_have_disks, &mut tell).map_err(wrong)? {
             // Store `ended` before deleting the security group. Afterwards AWS shows no resource of the cluster, so `check_is_visible`
             // would fail without this flag.
             Notes::change(&project.context, |notes| notes.ended = true)?;
+            aws.delete_identities(names_role, &mut tell).map_err(wrong)?;
             // A machine that was still being launched may appear only now, and block the deletion of the group. The next iteration of the
             // loop terminates that machine.
-            if aws.remove_groups(&mut tell).map_err(wrong)? {
-                return Ok(Vec::new());
+            is_done = aws.remove_groups(&mut tell).map_err(wrong)?;
+            if !is_done {
+                let strangers = aws.strangers_in_groups().map_err(wrong)?;
+                if !strangers.is_empty() || ended.get_or_insert_with(Instant::now).elapsed() > GROUP_FREE_MAX {
+                    return Err(still_used(&Notes::read(&project.context)?, &strangers));
+                }
             }
-            let strangers = aws.strangers_in_groups().map_err(wrong)?;
-            if !strangers.is_empty() || ended.get_or_insert_with(Instant::now).elapsed() > GROUP_FREE_MAX {
-                return Err(still_used(&Notes::read(&project.context)?, &strangers));
-            }
+        }
+        empty_looks = if is_done && !has_found { empty_looks + 1 } else { 0 };
+        if empty_looks == EMPTY_LOOKS {
+            return Ok(());
         }
         if started.elapsed() > REMOVED_MAX {
             return Err(Failure::negative("not everything is deleted yet")
                 .because("machines are still shutting down")
                 .hint("run `disco destroy` again"));
         }
-        async_io::Timer::after(LOOK_AGAIN).await;
+        pause(started).await;
     }
 }

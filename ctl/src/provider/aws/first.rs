@@ -36,16 +36,8 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     project.begin(STEP)?;
     let installed = if project.client()?.is_none() { install(project, &group).await } else { Ok(()) };
     // The step is complete only when the port is closed.
-    let outcome = close_after(project, &group, installed).map_err(|failure| still_costs(project, &notes, failure));
+    let outcome = close_after(project, &group, installed);
     project.end(STEP, outcome, |()| String::new())
-}
-
-/// Tells the user that this failure leaves a machine running, if one was launched. Returns the failure.
-pub fn still_costs(project: &Project, notes: &Notes, failure: Failure) -> Failure {
-    if let Some(id) = &notes.first {
-        project.progress.line(format!("instance {id} stays and costs money: `disco bootstrap` continues with it, `disco destroy` ends it"));
-    }
-    failure
 }
 
 /// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be determined, allows all addresses that
@@ -123,7 +115,8 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         beginning: Beginning::Originate,
         provider: section(&notes.region, notes.endpoint.as_deref().unwrap_or_default()),
     };
-    let config = found.cluster.is_none().then(|| config.text());
+    let labels = first.zone.as_ref().map(|zone| format!("\n[labels]\nzone = {}\n", serde_json::json!(zone))).unwrap_or_default();
+    let config = found.cluster.is_none().then(|| config.text() + &labels);
     let places = project.context.places();
     let installed = machine.install(&places, &found, config).await?;
     let sent = installed.sent.map_or("discod was installed already".to_owned(), |(path, bytes)| {

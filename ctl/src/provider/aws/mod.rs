@@ -5,10 +5,11 @@
 //! leader launches all later machines.
 //!
 //! `notes` stores the parameters in the folder, `changes` compares the AWS resources with their desired state, `preconditions` checks
-//! what the installation needs before anything costs money, `address` attaches the public address, `first` installs the first machine, and
-//! `end` removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and `login` get access
-//! to a cluster whose folder is lost.
+//! this machine and `account` the account before anything costs money, `address` attaches the public address, `first` installs the first
+//! machine, and `end` removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and
+//! `login` get access to a cluster whose folder is lost.
 
+mod account;
 mod address;
 mod changes;
 mod end;
@@ -32,7 +33,13 @@ use crate::{
         context::{ClusterFile, Context},
         programs::Program,
     },
-    project::{Project, Site, disks::Mode, options::Options, reached_at},
+    project::{
+        Project, Site,
+        disks::Mode,
+        intent::{Examination, Intent},
+        options::Options,
+        reached_at,
+    },
     provider::revive::{self, Again},
     terminal::message::Failure,
 };
@@ -43,10 +50,11 @@ use disco_model::{
 use disco_os::digest::Digest;
 use disco_provider::{
     AwsProvider, FirstLaunch, Launched, Provider as Machines, ProviderError,
-    aws::{is_too_early, parameter, site::MachineChoice},
+    aws::{is_too_early, parameter, remedy, site::MachineChoice},
 };
 use proto::v1::{self, write_request};
 use serde_json::{Value, json};
+use sigv4_ec2::ErrorCode;
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
@@ -58,7 +66,8 @@ const RUNNING_MAX: Duration = Duration::from_secs(300);
 const UNKNOWN_MAX: Duration = Duration::from_secs(60);
 /// How long to wait for a leader to answer after instances were started. This includes the time that they take to boot.
 const BOOT_MAX: Duration = Duration::from_secs(180);
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 const GIB: u64 = 1024 * 1024 * 1024;
 
 /// # Errors
@@ -84,8 +93,15 @@ fn failed(what: impl Into<String>) -> impl FnOnce(ProviderError) -> Failure {
     let what = what.into();
     move |error| {
         let failure = Failure::error(what).caused_by(&error);
-        let denied = matches!(&error, ProviderError::Cloud { source, .. } if source.code().is_some_and(|code| code.is_denied()));
-        if denied { failure.hint("docs/aws.md has the policy that the account needs") } else { failure }
+        let ProviderError::Cloud { source, .. } = &error else { return failure };
+        match source.code() {
+            Some(code) if code.is_denied() => failure.hint("docs/aws.md has the policy that the account needs"),
+            Some(ErrorCode::NoDefaultVpc | ErrorCode::VpcNotFound | ErrorCode::SubnetNotFound) => failure.hint(account::OWN_NETWORK),
+            Some(ErrorCode::VcpuLimitExceeded | ErrorCode::InstanceLimitExceeded | ErrorCode::AddressLimitExceeded) => {
+                failure.hint("request a higher limit in AWS's Service Quotas, then run `disco bootstrap` again")
+            }
+            _ => failure,
+        }
     }
 }
 
@@ -210,8 +226,16 @@ impl Site for Aws {
         Some(prices::bill(&wish(args), nodes))
     }
 
-    async fn obstacles(&self, context: &Context, args: &Value, key_pair: Option<&(String, String)>) -> Vec<Failure> {
-        preconditions::foreseen(context, &wish(args), key_pair).await
+    async fn examine(&self, context: &Context, options: &Options, intent: &Intent) -> Examination {
+        account::examine(context, options, intent).await
+    }
+
+    fn checks_intent(&self) -> bool {
+        true
+    }
+
+    fn billed(&self, project: &mut Project) -> Vec<String> {
+        end::billed(project)
     }
 
     fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
@@ -353,7 +377,7 @@ async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Re
                 .because(format!("timed out after {} s", RUNNING_MAX.as_secs()))
                 .hint("run `disco bootstrap` again to continue waiting"));
         }
-        async_io::Timer::after(LOOK_AGAIN).await;
+        pause(started).await;
     }
 }
 
@@ -364,13 +388,19 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Note
     let mut notes = Notes::read(&context)?;
     let wish = wish(args);
     if notes.parameters.contains_key(parameter::IMAGE) {
-        preconditions::has_program(&context, &notes.parameters).map_err(|failure| first::still_costs(project, &notes, failure))?;
+        preconditions::has_program(&context, &notes.parameters)?;
+        if notes.first.is_none() {
+            check_account(project, aws, &notes)?;
+        }
     } else {
         preconditions::has_key_pair(&wish, notes.key.is_some())?;
-        let resolved = aws.resolve(&wish).map_err(failed("cannot choose an instance type and image"))?;
+        notes.parameters.extend(aws.resolve(&wish).map_err(failed("cannot choose an instance type and image"))?);
         // Check before the choice is stored, so that the user can still choose another type.
-        preconditions::has_program(&context, &resolved).map_err(|failure| preconditions::or_another_type(&context, failure))?;
-        notes = Notes::change(&context, |notes| notes.parameters.extend(resolved))?;
+        preconditions::has_program(&context, &notes.parameters).map_err(|failure| preconditions::or_another_type(&context, failure))?;
+        check_account(project, aws, &notes)?;
+        let zones = zones(project, aws, &notes.parameters);
+        notes.parameters.extend(zones.map(|zones| (shared::ZONES.to_owned(), zones)));
+        notes.write(&context)?;
         let value_of = |name: &str| notes.parameters.get(name).cloned().unwrap_or_default();
         let kind = value_of(parameter::INSTANCE_TYPE);
         project.progress.line(format!(
@@ -399,6 +429,25 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Note
             notes.host_key = Some(notes::KeyPair { private: key.private, public: key.public });
         }
     })
+}
+
+/// Names account and region, and fails if the account certainly cannot have the cluster.
+fn check_account(project: &Project, aws: &AwsProvider, notes: &Notes) -> Result<(), Failure> {
+    // EC2 has already accepted the credentials, so the name of the account is only information.
+    let name = account::account(aws).ok().flatten().unwrap_or_else(|| "(unknown)".into());
+    project.progress.line(format!("the cluster goes to account {name}, region {}", notes.region));
+    let mut findings = account::may_buy(aws, notes, &project.intent);
+    let stop = findings.iter().position(|finding| finding.stops).map(|at| findings.remove(at));
+    findings.iter().for_each(|finding| project.progress.line(format!("warning: {}", finding.line())));
+    stop.map_or(Ok(()), |finding| Err(finding.failure))
+}
+
+/// The zones over which the leader spreads the machines. `None`: there is no choice. A subnet lies in one zone.
+fn zones(project: &Project, aws: &AwsProvider, launch: &BTreeMap<String, String>) -> Option<String> {
+    let kind = launch.get(parameter::INSTANCE_TYPE).filter(|_| !launch.contains_key(parameter::SUBNET))?;
+    let warn = |failure: Failure| project.progress.line(format!("warning: {}", failure.in_one_line()));
+    let zones = aws.zones_for(kind).map_err(failed("EC2 will choose the machines' zones, perhaps the same for all")).map_err(warn).ok()?;
+    (zones.len() > 1).then(|| zones.join(","))
 }
 
 fn wish(args: &Value) -> MachineChoice {
@@ -443,16 +492,21 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
             Err(error) => error,
         };
         let spot = first.parameters.get(shared::SPOT).is_some_and(|spot| spot == "true");
-        let code = if let ProviderError::Cloud { source, .. } = &error { source.code() } else { None };
-        if spot && code.is_some_and(|code| code.is_capacity()) {
-            project.progress.line(format!("no spot capacity ({}): launching an on-demand instance", code.map_or("", |code| code.as_str())));
+        let refusal = if let ProviderError::Cloud { source, .. } = &error { source.code().map(|code| (source, code)) } else { None };
+        let no_spot = match refusal.filter(|_| spot) {
+            Some((source, ErrorCode::SpotRoleMissing)) => remedy(source).map(|why| format!("{why};")),
+            Some((_, code)) if code.is_capacity() => Some(format!("no spot capacity ({code}):")),
+            _ => None,
+        };
+        if let Some(why) = no_spot {
+            project.progress.line(format!("{why} launching an on-demand instance"));
             notes = Notes::change(&project.context, |notes| notes.first_on_demand = true)?;
             continue;
         }
         if !is_too_early(&error) || started.elapsed() > UNKNOWN_MAX {
             return Err(failed("cannot launch the first instance")(error));
         }
-        async_io::Timer::after(LOOK_AGAIN).await;
+        pause(started).await;
     }
 }
 
@@ -469,6 +523,11 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
     let reached = ready::until_ready(client, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
+}
+
+/// Waits before the next look at AWS. The pauses grow with the time since `started`.
+async fn pause(started: Instant) {
+    async_io::Timer::after((started.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
 }
 
 /// An address without its port.

@@ -115,11 +115,14 @@ impl Notes {
 
     /// Returns human-readable descriptions of the tagged resources that this folder has created.
     pub fn made(&self) -> Vec<String> {
-        let value_of = |name: &str| self.parameters.get(name);
-        let group = value_of(parameter::GROUP).map(|id| format!("security group {id}"));
-        let address = value_of(shared::ADDRESS).map(|id| format!("public address {id}"));
-        let first = self.first.as_ref().map(|id| format!("instance {id}"));
-        group.into_iter().chain(address).chain(first).collect()
+        let group = self.parameters.get(parameter::GROUP).map(|id| format!("security group {id}"));
+        group.into_iter().chain(self.bought()).collect()
+    }
+
+    /// Those of them that cost money.
+    pub fn bought(&self) -> Vec<String> {
+        let address = self.parameters.get(shared::ADDRESS).map(|id| format!("public address {id}"));
+        address.into_iter().chain(self.first.as_ref().map(|id| format!("instance {id}"))).collect()
     }
 
     /// Stores the provider's options from client.js.
@@ -143,16 +146,17 @@ impl Notes {
                 "a cluster cannot change its network; write its `vpc` and `subnet` in client.js, or neither for the default network",
             ));
         }
+        Notes::change(context, |notes| notes.set(options)).map(drop)
+    }
+
+    pub fn set(&mut self, options: AwsOptions) {
         let AwsOptions { region, endpoint, profile, role, vpc, subnet, allow } = options;
-        Notes::change(context, |notes| {
-            (notes.region, notes.endpoint, notes.profile, notes.role, notes.allow) = (region, endpoint, profile, role, allow);
-            notes.vpc = vpc;
-            match subnet {
-                Some(subnet) => drop(notes.parameters.insert(parameter::SUBNET.into(), subnet)),
-                None => drop(notes.parameters.remove(parameter::SUBNET)),
-            }
-        })
-        .map(drop)
+        (self.region, self.endpoint, self.profile, self.role, self.allow) = (region, endpoint, profile, role, allow);
+        self.vpc = vpc;
+        match subnet {
+            Some(subnet) => drop(self.parameters.insert(parameter::SUBNET.into(), subnet)),
+            None => drop(self.parameters.remove(parameter::SUBNET)),
+        }
     }
 
     pub fn config(&self) -> AwsConfig {

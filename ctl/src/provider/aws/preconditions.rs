@@ -9,6 +9,7 @@ use crate::{
         login::{self, Unusable},
         target::Keys,
     },
+    project::intent::Finding,
     terminal::{message::Failure, text::plain},
 };
 use disco_provider::aws::{
@@ -35,7 +36,8 @@ pub(super) fn key_pair(context: &Context, private: &str, public: &str) -> Result
         return Ok((key, public.to_owned()));
     }
     let path = context.place(public);
-    Ok((key, read_small(&path)?.ok_or_else(|| Failure::error(format!("cannot find the public key {}", path.display())))?))
+    let hint = format!("`ssh-keygen -y -f {}` prints the public key", key.display());
+    Ok((key, read_small(&path)?.ok_or_else(|| Failure::error(format!("cannot find the public key {}", path.display())).hint(hint))?))
 }
 
 /// Checks that `disco` can log in with this private key to a machine that accepts this public key.
@@ -84,7 +86,7 @@ pub(super) fn or_another_type(context: &Context, failure: Failure) -> Failure {
 }
 
 /// What the checks would find, without a request to AWS. `pair`: the arguments of `cluster.set_key_pair`.
-pub(super) async fn foreseen(context: &Context, wish: &MachineChoice, pair: Option<&(String, String)>) -> Vec<Failure> {
+pub(super) async fn foreseen(context: &Context, wish: &MachineChoice, pair: Option<&(String, String)>) -> Vec<Finding> {
     let key = match pair.map(|(private, public)| key_pair(context, private, public)) {
         Some(Ok((private, public))) => can_log_in(&private, &public).await,
         Some(Err(failure)) => Err(failure),
@@ -92,7 +94,7 @@ pub(super) async fn foreseen(context: &Context, wish: &MachineChoice, pair: Opti
     };
     let kind = wish.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);
     let program = has_program_for(context, kind, architecture_by_name(kind)).map_err(|failure| or_another_type(context, failure));
-    key.err().into_iter().chain(program.err()).collect()
+    [("ssh_key", key), ("program", program)].into_iter().filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?))).collect()
 }
 
 /// In the name of an instance type, a `g` after the generation means Graviton. Only `a1` is older than this rule.

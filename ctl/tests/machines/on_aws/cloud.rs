@@ -45,6 +45,24 @@ impl Cloud {
         client.credentials(self.0.credentials("ADMIN")).build().expect("the cloud returns valid addresses")
     }
 
+    /// The keys of one of the users in [`Running::credentials`], as environment variables.
+    pub fn keys_of(&self, user: &str) -> [(String, &str); 2] {
+        ["ACCESS_KEY_ID", "SECRET_ACCESS_KEY"].map(|name| (format!("AWS_{name}"), self.0.variable(&format!("{user}_{name}"))))
+    }
+
+    /// All that Disco has made in the account and not deleted. `role`: the name of the nodes' role.
+    pub fn left(&self, role: &str) -> Vec<String> {
+        let (client, tag) = (self.client(), [Filter::new("tag-key", ["disco:cluster-id"])]);
+        let mut left: Vec<String> = self.instances().into_iter().filter(|one| !one.state.is_gone()).map(|one| one.id).collect();
+        left.extend(client.describe_addresses(&[]).expect("EC2 answers").into_iter().map(|one| one.allocation));
+        left.extend(client.describe_volumes(&[]).expect("EC2 answers").into_iter().map(|one| one.id));
+        left.extend(client.describe_security_groups(&[], &tag).expect("EC2 answers").into_iter().map(|one| one.id));
+        left.extend(client.describe_key_pairs(&[], &[]).expect("EC2 answers").into_iter().map(|one| format!("key pair {}", one.name)));
+        left.extend(client.role(role).expect("IAM answers").map(|one| one.arn));
+        left.extend(client.instance_profile(role).expect("IAM answers").map(|one| one.arn));
+        left
+    }
+
     /// A client with the keys that AWS gives to a machine with this role.
     pub fn client_of_role(&self, role: &str) -> Client {
         let keys = self.order("POST", "/role", &format!(r#"{{"name": "{role}"}}"#));
@@ -58,10 +76,10 @@ impl Cloud {
         self.0.order(method, path, body)
     }
 
-    /// The requests with this action that the proxy has seen since the last `DELETE /log`.
+    /// The requests with this action that the proxy has seen since the last `DELETE /log`, without dry runs.
     pub fn seen(&self, action: &str) -> Vec<Value> {
         let log: Vec<Value> = serde_json::from_str(&self.order("GET", "/log", "")).expect("the log is JSON");
-        log.into_iter().filter(|entry| entry["action"] == action).collect()
+        log.into_iter().filter(|entry| entry["action"] == action && !entry["form"].to_string().contains("DryRun=true")).collect()
     }
 
     /// Runs a command as root on an instance's machine. Returns its standard output.
@@ -181,6 +199,19 @@ impl<'a> Project<'a> {
         let status = self.status()?;
         let node = status["nodes"].as_array()?.iter().find(|node| node["leader"] == true)?;
         Some(node["instance"].as_str()?.to_owned())
+    }
+
+    /// The name of the nodes' role.
+    pub fn role(&self) -> String {
+        let notes: Value = serde_json::from_str(&self.read(".disco/aws.json")).expect("the file is JSON");
+        notes["parameters"]["instance_profile"].as_str().expect("the nodes have a role").to_owned()
+    }
+
+    /// The zones of the machines, sorted.
+    pub fn zones(&self) -> Vec<String> {
+        let mut zones: Vec<String> = self.instances().into_iter().filter_map(|instance| instance.zone).collect();
+        zones.sort();
+        zones
     }
 
     pub fn path(&self, file: &str) -> PathBuf {

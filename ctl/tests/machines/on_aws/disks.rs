@@ -24,7 +24,7 @@ export function configure(cluster) {
 /// Whether AWS refuses to create a disk of this size for the nodes' role. If AWS allows it, the disk stays until `disco destroy`.
 fn is_denied(cloud: &Cloud, project: &Project, gib: u32) -> bool {
     let file = |name: &str| serde_json::from_str::<Value>(&project.read(name)).expect("the file is JSON");
-    let node = cloud.client_of_role(file(".disco/aws.json")["parameters"]["instance_profile"].as_str().expect("the nodes have a role"));
+    let node = cloud.client_of_role(&project.role());
     let cluster = file(".disco/cluster.json")["id"].as_str().expect("the cluster has an id").to_owned();
     let tags = [("disco:cluster-id".to_owned(), cluster), ("disco:volume".into(), "99".into())].into();
     match node.create_volume("eu-central-1a", gib, &format!("probe-{gib}"), &tags) {
@@ -69,6 +69,8 @@ fn the_permissions_for_disks_follow_what_an_administrator_applies() {
 #[test]
 fn a_service_goes_on_with_its_disk_when_its_machine_is_terminated() {
     let (cloud, files) = (Cloud::start(), tempfile::tempdir().expect("a temporary folder"));
+    // A disk moves only within its zone.
+    cloud.order("POST", "/settings", r#"{"zones": 1}"#);
     let project = Project::new(&cloud);
     let prints = |args: &[&str]| String::from_utf8_lossy(&project.command(args).output().expect("disco starts").stdout).into_owned();
     let volume = || serde_json::from_str::<Value>(&prints(&["volume", "ls", "--json"])).unwrap_or_default()[0].take();

@@ -77,13 +77,14 @@ fn nothing_is_launched_without_a_program_and_a_key_to_install_it() {
 #[test]
 fn the_first_bootstrap_waits_for_new_resources_and_for_the_login() {
     let cloud = Cloud::start();
-    cloud.order("POST", "/settings", r#"{"unknown_for": 1}"#);
+    cloud.order("POST", "/settings", r#"{"unknown_for": 1, "unknown_seconds": 3600, "logins_closed": 0}"#);
     let project = Project::new(&cloud);
     // The first run ends before the login, so that the test can take the key from the machine.
     let script = project.read("client.js").replace("scale(3)", "scale(1)");
     project.write("client.js", &script.replace("await cluster.ssh_install();", "throw new Error('launched');"));
     let said = project.refused(&["bootstrap", "--yes"]);
     assert!(said.contains("the cluster is at") && cloud.seen("AllocateAddress").len() == 1, "{said}");
+    assert!(said.contains("costs money: instance i-") && said.contains(", public address 127."), "{said}");
     assert!(cloud.seen("RunInstances").iter().any(|seen| seen["status"] == 400), "the cloud must have lagged");
     let instance = cloud.instances().remove(0).id;
     let rename =

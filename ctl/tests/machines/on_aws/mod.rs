@@ -1,6 +1,7 @@
 //! Tests the whole life cycle of a cluster in the test cloud, from an empty account to a healthy cluster and back. Each running instance is
 //! a simulated machine, which has an sshd and runs the instance's user-data script. Needs root.
 
+mod account;
 mod cloud;
 mod disks;
 mod first;
@@ -12,7 +13,7 @@ mod restored;
 mod site;
 
 use cloud::{Cloud, Project};
-use sigv4_ec2::{Filter, Peer, Rule};
+use sigv4_ec2::{Peer, Rule};
 use std::{
     process::Stdio,
     time::{Duration, Instant},
@@ -20,6 +21,7 @@ use std::{
 
 /// Time limit for one step. It allows for a machine that is ten times slower than an idle one.
 const SOON: Duration = Duration::from_secs(300);
+const ZONES: [&str; 3] = ["eu-central-1a", "eu-central-1b", "eu-central-1c"];
 
 #[test]
 fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
@@ -29,6 +31,12 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     println!("{said}");
     assert_eq!((project.ready(), project.resource_counts()), (3, [3, 1, 1, 1]), "{said}");
     assert!(!project.ssh_is_open_to_all(), "port 22 must be open only during the installation");
+    assert!(said.contains("may still be booting"), "the machine must have turned a login away:\n{said}");
+    assert_eq!(project.zones(), ZONES);
+    for instance in project.instances() {
+        let label = format!("zone = {:?}\n", instance.zone.expect("EC2 names the zone"));
+        assert_eq!(cloud.prints(&instance.id, "sed '1,/^.labels.$/d' /etc/disco/disco.toml"), label);
+    }
     let again = project.ok(&["bootstrap", "--yes"]);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "{again}");
 
@@ -48,8 +56,11 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
         let ids: Vec<String> = project.instances().into_iter().map(|instance| instance.id).collect();
         ids.len() == 3 && !ids.contains(&victim.id) && project.ready_managers() == 3
     });
+    assert_eq!(project.zones(), ZONES, "the new machine must be in the zone of the old one");
 
     // Stop the machine that has the cluster's public address. The address must move, and the cluster must start the machine again.
+    // A test machine is back within seconds, so the first attempt to move the address must succeed.
+    cloud.order("DELETE", "/young", "");
     let holder = || project.addresses().remove(0).instance;
     let first_holder = holder().expect("a machine has the address");
     cloud.client().stop_instances(std::slice::from_ref(&first_holder)).expect("EC2 stops the instance");
@@ -66,6 +77,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     let before = holder();
     project.ok(&["node", "drain", "--off", name]);
     // An election must not move the address either: a new leader asks EC2 which machine has it.
+    cloud.order("DELETE", "/young", "");
     cloud.order("DELETE", "/log", "");
     cloud.kill_daemon(&project.leader().expect("the status could be read"));
     project.until("a new leader asks EC2", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
@@ -105,14 +117,9 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
 
     project.ok(&["scale", "1"]);
     assert_eq!(project.resource_counts(), [1, 1, 1, 1]);
-    let client = cloud.client();
+    let role = project.role();
     let destroyed = project.ok(&["destroy", "--yes"]);
-    let tag = [Filter::new("tag-key", ["disco:cluster-id"])];
-    let left = client.describe_instances(&[], &tag).expect("EC2 answers").into_iter().filter(|i| !i.state.is_gone()).count();
-    assert_eq!(left, 0, "{destroyed}");
-    assert!(client.describe_addresses(&tag).expect("EC2 answers").is_empty(), "{destroyed}");
-    assert!(client.describe_security_groups(&[], &tag).expect("EC2 answers").is_empty(), "{destroyed}");
-    assert!(client.describe_key_pairs(&[], &tag).expect("EC2 answers").is_empty(), "{destroyed}");
+    assert_eq!(cloud.left(&role), [""; 0], "{destroyed}");
     assert!(!project.disco_folder().exists());
 }
 
@@ -184,6 +191,8 @@ fn a_killed_and_repeated_bootstrap_creates_each_resource_once() {
         assert_eq!((project.ready(), project.resource_counts()), (3, [3, 1, 1, 1]), "killed after {killed:?}:\n{said}");
         assert!(!project.ssh_is_open_to_all(), "killed after {killed:?}:\n{said}");
         println!("round {round}: killed after {killed:?}, complete after {:.1?}", began.elapsed());
-        project.ok(&["destroy", "--yes"]);
+        let role = project.role();
+        let said = project.ok(&["destroy", "--yes"]);
+        assert_eq!(cloud.left(&role), [""; 0], "{said}");
     }
 }

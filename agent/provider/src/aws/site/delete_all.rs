@@ -1,4 +1,7 @@
 //! Deletes everything that a cluster has in AWS.
+//!
+//! AWS may leave a new resource out of a list, or answer its deletion with "not found". So the caller repeats these functions until they
+//! have had nothing to tell several times in a row.
 
 use super::super::{
     AwsProvider,
@@ -19,33 +22,64 @@ impl AwsProvider {
         Ok(!listed.is_empty())
     }
 
-    /// Removes everything except the disks and the security groups, and calls `tell` for each thing removed. Returns true if all machines
-    /// have ended. `names_role` means that the user configured an existing IAM role for the nodes. In that case, the user's credentials
-    /// may lack the permission to read roles.
+    /// The machines and addresses of the cluster, which cost money, as words for the user.
+    pub fn billed(&self) -> Result<Vec<String>, ProviderError> {
+        let listed = self.client.describe_instances(&[], &[self.cluster_filter()]).map_err(|e| aws_error("list the instances", e))?;
+        let machines = listed.iter().filter(|instance| !instance.state.is_gone()).map(|instance| format!("instance {}", instance.id));
+        Ok(machines.chain(self.addresses()?.iter().map(|address| format!("public address {}", address.public))).collect())
+    }
+
+    /// Ends the machines and releases the addresses, and calls `tell` for each. A failure of one does not keep the others. Returns true if
+    /// all machines have ended and all addresses are released.
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
-    pub fn delete_all(&self, names_role: bool, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
+    pub fn delete_billed(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
+        let (machines, addresses) = (self.end_machines(tell), self.release_addresses(tell));
+        Ok(machines? & addresses?)
+    }
+
+    fn end_machines(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
         let listed = self.client.describe_instances(&[], &[self.cluster_filter()]).map_err(|e| aws_error("list the instances", e))?;
+        let mut outcome = Ok(());
         for instance in listed.iter().filter(|instance| !instance.state.is_gone()) {
-            self.terminate(&instance.id)?;
-            tell(format!("terminating instance {}", instance.id));
+            outcome = outcome.and(self.terminate(&instance.id).map(|()| tell(format!("terminating instance {}", instance.id))));
         }
+        outcome.map(|()| listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated))
+    }
+
+    fn release_addresses(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
+        let mut all_gone = true;
         for address in self.addresses()? {
             if let Some(association) = &address.association {
                 self.client.disassociate_address(association).map_err(|e| aws_error("detach the public address", e))?;
             }
-            self.client.release_address(&address.allocation).map_err(|e| aws_error("release the public address", e))?;
-            tell(format!("released public address {}", address.public));
+            match self.client.release_address(&address.allocation) {
+                Ok(()) => tell(format!("released public address {}", address.public)),
+                // The list did not show the newest association.
+                Err(error) if error.code() == Some(&ErrorCode::AddressInUse) => all_gone = false,
+                Err(error) => return Err(aws_error("release the public address", error)),
+            }
         }
+        Ok(all_gone)
+    }
+
+    /// Removes the key pair and the role, which cost nothing. `names_role` means that the user configured an existing IAM role for the
+    /// nodes. In that case, the user's credentials may lack the permission to read roles.
+    ///
+    /// # Errors
+    /// A request to AWS failed. Call this again to continue.
+    pub fn delete_identities(&self, names_role: bool, tell: &mut dyn FnMut(String)) -> Result<(), ProviderError> {
         if let Some(pair) = self.key_pair()? {
-            self.client.delete_key_pair(&pair.name).map_err(|e| aws_error("remove the key pair", e))?;
-            tell(format!("deleted key pair {}", pair.name));
+            match self.client.delete_key_pair(&pair.name) {
+                Err(error) if !error.is_not_found() => return Err(aws_error("remove the key pair", error)),
+                _ => tell(format!("deleted key pair {}", pair.name)),
+            }
         }
         if self.remove_own_profile(names_role)? {
             tell(format!("deleted role {}", self.name()));
         }
-        Ok(listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated))
+        Ok(())
     }
 
     /// Deletes all disks with the cluster's tag, after the machines have ended. That includes disks that came with a launch and have
@@ -102,10 +136,9 @@ impl AwsProvider {
         let mut all_gone = true;
         for group in groups {
             match self.client.delete_security_group(&group.id) {
-                Ok(()) => tell(format!("deleted security group {}", group.id)),
-                Err(error) if error.is_not_found() => {}
                 Err(error) if matches!(error.code(), Some(ErrorCode::DependencyViolation | ErrorCode::GroupInUse)) => all_gone = false,
-                Err(error) => return Err(aws_error("remove the security group", error)),
+                Err(error) if !error.is_not_found() => return Err(aws_error("remove the security group", error)),
+                _ => tell(format!("deleted security group {}", group.id)),
             }
         }
         Ok(all_gone)

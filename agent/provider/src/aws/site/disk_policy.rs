@@ -3,7 +3,10 @@
 //! The permissions are a policy of their own, so writing the role's main policy never changes them. The policy's name ends with the size
 //! limit, like `disco-disks-10`. So any project folder learns the limit from the list of the role's policies.
 
-use super::super::{AwsProvider, error::aws_error, tags};
+use super::{
+    super::{AwsProvider, error::aws_error, tags},
+    young::until_listed,
+};
 use crate::ProviderError;
 
 const PREFIX: &str = "disco-disks-";
@@ -33,8 +36,14 @@ impl AwsProvider {
         if gib > 0 {
             self.client.put_role_policy(&role, &format!("{PREFIX}{gib}"), &self.disk_policy(gib)).map_err(wrong)?;
         }
-        let mut others = self.disk_limits()?.into_iter().filter(|other| *other != gib);
-        others.try_for_each(|other| self.client.delete_role_policy(&role, &format!("{PREFIX}{other}")).map_err(wrong))
+        // IAM may not know a new policy yet, and then it deletes nothing. So repeat until the list agrees.
+        let delete_others = || {
+            let limits = self.disk_limits()?;
+            let mut others = limits.iter().filter(|other| **other != gib);
+            others.try_for_each(|other| self.client.delete_role_policy(&role, &format!("{PREFIX}{other}")).map_err(wrong))?;
+            Ok(limits)
+        };
+        until_listed(delete_others, |limits| limits.iter().eq((gib > 0).then_some(&gib))).map(drop)
     }
 
     /// The limit of each policy for disks. An interrupted change leaves two of them.

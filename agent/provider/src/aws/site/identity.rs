@@ -3,10 +3,10 @@
 use super::{
     super::{AwsProvider, error::aws_error, parameter, tags},
     disk_policy::included_speed,
-    young::{until_known, until_listed},
+    young::{repeat, until_known, until_listed},
 };
 use crate::ProviderError;
-use sigv4_ec2::{Error, InstanceProfile, PublicKey};
+use sigv4_ec2::{Error, ErrorCode, InstanceProfile, PublicKey};
 use std::collections::BTreeMap;
 
 const POLICY: &str = "disco";
@@ -91,24 +91,52 @@ impl AwsProvider {
         }
     }
 
+    /// Returns whether there was anything to remove.
     pub(super) fn remove_profile(&self) -> Result<bool, ProviderError> {
         let name = self.name();
         let wrong = |error| aws_error("remove the nodes' role", error);
         let profile = self.client.instance_profile(&name).map_err(wrong)?;
         let role = self.client.role(&name).map_err(wrong)?;
+        // IAM may not know a new role yet, or may still see a policy that is gone.
+        let is_early = |done: &Result<(), Error>| done.as_ref().is_err_and(|error| error.is_not_found() || is_conflict(error));
         if let Some(profile) = &profile {
-            for role in &profile.roles {
-                self.client.remove_role_from_instance_profile(&name, role).map_err(wrong)?;
-            }
-            self.client.delete_instance_profile(&name).map_err(wrong)?;
+            let remove = || {
+                let mut roles = profile.roles.iter();
+                roles.try_for_each(|role| self.client.remove_role_from_instance_profile(&name, role))?;
+                self.client.delete_instance_profile(&name)
+            };
+            repeat(remove, is_early).map_err(wrong)?;
         }
         if role.is_some() {
-            for policy in self.client.role_policies(&name).map_err(wrong)? {
-                self.client.delete_role_policy(&name, &policy).map_err(wrong)?;
+            match repeat(|| self.remove_role(&name), is_early) {
+                Err(Error::Api { action: "ListAttachedRolePolicies" | "DetachRolePolicy", code, .. }) if code.is_denied() => {
+                    let what = format!(
+                        "role {name} has attached policies: detach them, or add iam:ListAttachedRolePolicies and iam:DetachRolePolicy to \
+                         your policy"
+                    );
+                    return Err(ProviderError::Answer { what });
+                }
+                removed => removed.map_err(wrong)?,
             }
-            self.client.delete_role(&name).map_err(wrong)?;
         }
         Ok(profile.is_some() || role.is_some())
+    }
+
+    /// People and their tools attach managed policies to the role. They are looked for only after a conflict, because the user's policy for
+    /// an earlier release does not allow that.
+    fn remove_role(&self, name: &str) -> Result<(), Error> {
+        let policies = match self.client.role_policies(name) {
+            Err(error) if error.is_not_found() => return Ok(()),
+            policies => policies?,
+        };
+        policies.iter().try_for_each(|policy| self.client.delete_role_policy(name, policy))?;
+        match self.client.delete_role(name) {
+            Err(error) if is_conflict(&error) => {
+                self.client.attached_role_policies(name)?.iter().try_for_each(|arn| self.client.detach_role_policy(name, arn))?;
+                self.client.delete_role(name)
+            }
+            deleted => deleted,
+        }
     }
 
     /// The policy of the nodes' role. A node must put the cluster's tag on the resources that it creates, and may change only resources
@@ -178,7 +206,7 @@ impl AwsProvider {
                 {
                     "Effect": "Allow",
                     "Action": "ec2:CreateTags",
-                    "Resource": ec2(&["instance", "volume"]),
+                    "Resource": ec2(&["instance", "volume", "network-interface"]),
                     "Condition": { "StringEquals": { "ec2:CreateAction": "RunInstances" } },
                 },
                 {
@@ -197,4 +225,8 @@ impl AwsProvider {
         });
         policy.to_string()
     }
+}
+
+fn is_conflict(error: &Error) -> bool {
+    error.code() == Some(&ErrorCode::DeleteConflict)
 }

@@ -3,6 +3,7 @@
 //! `disco` creates these resources. It finds each one again by our tags or by its name, so repeating the creation does not produce a
 //! duplicate. The nodes use them but never change them. Only this module lists and removes them, so nothing that costs money is forgotten.
 
+mod account;
 mod delete_all;
 mod disk_policy;
 mod drift;
@@ -11,6 +12,7 @@ mod network;
 mod same_name;
 mod young;
 
+pub use account::{Quota, Refusal};
 pub use drift::{drift, repair};
 pub use network::PortChanges;
 

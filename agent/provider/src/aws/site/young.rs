@@ -22,7 +22,8 @@ pub(crate) fn until_listed<T, E>(search: impl FnMut() -> Result<T, E>, is_comple
     repeat(search, |answer| answer.as_ref().is_ok_and(|found| !is_complete(found)))
 }
 
-fn repeat<T>(mut call: impl FnMut() -> T, is_early: impl Fn(&T) -> bool) -> T {
+/// Repeats a call while its answer `is_early`. Returns the last answer.
+pub(crate) fn repeat<T>(mut call: impl FnMut() -> T, is_early: impl Fn(&T) -> bool) -> T {
     let (started, mut pause) = (Instant::now(), PAUSE_MIN);
     loop {
         let answer = call();

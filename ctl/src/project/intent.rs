@@ -1,0 +1,52 @@
+//! What client.js is going to ask for, and what a provider finds when it checks that before anything is bought.
+
+use crate::terminal::message::Failure;
+use serde_json::Value;
+
+/// The steps of client.js, as a rehearsal has recorded them.
+#[derive(Clone, Debug, Default)]
+pub struct Intent {
+    /// The arguments of `start_instance`; null if client.js does not call it.
+    pub wish: Value,
+    /// The arguments of `set_key_pair`: the private and the public key.
+    pub key_pair: Option<(String, String)>,
+    pub nodes: u32,
+    /// Whether client.js calls `attach_ip`.
+    pub has_address: bool,
+}
+
+/// The result of a provider's checks. It contains no secret.
+#[derive(Clone, Debug, Default)]
+pub struct Examination {
+    /// The account in which the machines would be bought, if the provider has named it.
+    pub account: Option<String>,
+    pub region: Option<String>,
+    pub findings: Vec<Finding>,
+}
+
+/// One thing that is wrong, or that could not be checked.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// What a program can decide on. docs/aws.md lists the codes.
+    pub code: &'static str,
+    /// Whether `disco bootstrap` stops because of it. Otherwise it is a warning.
+    pub stops: bool,
+    /// What is wrong. Its hint is the remedy.
+    pub failure: Failure,
+}
+
+impl Finding {
+    pub fn stop(code: &'static str, failure: Failure) -> Finding {
+        Finding { code, stops: true, failure }
+    }
+
+    pub fn warning(code: &'static str, failure: Failure) -> Finding {
+        Finding { code, stops: false, failure }
+    }
+
+    /// The finding with its remedy, as one line.
+    pub fn line(&self) -> String {
+        let remedy = self.failure.remedy().map(|remedy| format!("; {remedy}")).unwrap_or_default();
+        format!("{}{remedy}", self.failure.in_one_line())
+    }
+}

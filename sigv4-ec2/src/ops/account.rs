@@ -1,0 +1,38 @@
+//! Facts about the account: whose credentials these are (STS), and its limits (Service Quotas).
+//!
+//! These calls only advise, so they are not repeated after a lost answer.
+
+use crate::{Client, Error, form::Form, http::Message, reply, reply::Element, retry::Idempotency};
+
+/// The owner of the credentials.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// Twelve digits.
+    pub account: String,
+    /// The user or the assumed role: `arn:aws:iam::123456789012:user/…`
+    pub arn: String,
+}
+
+impl Client {
+    /// Whose credentials the client uses. This call needs no permission.
+    pub fn caller(&self) -> Result<Caller, Error> {
+        let (endpoint, form) = (self.regional("sts"), Form::new("GetCallerIdentity", "2011-06-15"));
+        let text = self.call(&endpoint, &Message::form(&endpoint, &form), Idempotency::NotIdempotent, self.deadline())?;
+        let document = reply::parse(form.action(), &text)?;
+        let root = Element::root(form.action(), &document);
+        let result = root.child("GetCallerIdentityResult").unwrap_or(root);
+        Ok(Caller { account: result.need("Account")?, arn: result.need("Arn")? })
+    }
+
+    /// The value of one of EC2's quotas in this region. `code` is for example `L-1216C47A`.
+    pub fn ec2_quota(&self, code: &str) -> Result<u64, Error> {
+        let (endpoint, action) = (self.regional("servicequotas"), "GetServiceQuota");
+        let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", "ServiceQuotasV20190624.GetServiceQuota")];
+        let body = serde_json::json!({ "ServiceCode": "ec2", "QuotaCode": code }).to_string();
+        let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: body.as_bytes() };
+        let text = self.call(&endpoint, &message, Idempotency::NotIdempotent, self.deadline())?;
+        let answer: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+        let value = answer["Quota"]["Value"].as_f64().ok_or_else(|| Error::reply(action, "it has no value".to_owned()))?;
+        Ok(value as u64)
+    }
+}
