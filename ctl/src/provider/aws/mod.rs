@@ -342,7 +342,7 @@ async fn start(project: &mut Project, instances: &[InstanceSeen]) -> Result<(), 
     // Start all instances before waiting for any of them. An instance that is still stopping cannot be started yet: `until_running` starts
     // it later.
     for InstanceSeen { id, .. } in instances.iter().filter(|seen| seen.state == InstanceState::Stopped) {
-        aws.start(id).map_err(failed(format!("cannot start instance {id}")))?;
+        try_start(&aws, id)?;
     }
     for instance in instances {
         let seen = until_running(project, &aws, &instance.id).await?;
@@ -352,6 +352,15 @@ async fn start(project: &mut Project, instances: &[InstanceSeen]) -> Result<(), 
     Ok(())
 }
 
+/// EC2 may list a new instance and yet not know it in this call. That is no error, because `until_running` tries again.
+fn try_start(aws: &AwsProvider, id: &str) -> Result<(), Failure> {
+    match aws.start(id) {
+        Err(ProviderError::Unknown { .. }) => Ok(()),
+        Err(ProviderError::Cloud { source, .. }) if source.is_not_found() => Ok(()),
+        started => started.map_err(failed(format!("cannot start instance {id}"))),
+    }
+}
+
 /// Waits until an instance runs and has an address. Starts it if it is stopped, and fails if it has ended.
 async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Result<InstanceSeen, Failure> {
     let started = Instant::now();
@@ -359,9 +368,7 @@ async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Re
         let seen = project.seen()?.into_iter().find(|seen| seen.id == id);
         match seen {
             Some(seen) if seen.state == InstanceState::Running && !seen.address.is_empty() => return Ok(seen),
-            Some(seen) if seen.state == InstanceState::Stopped => {
-                aws.start(id).map_err(failed(format!("cannot start instance {id}")))?;
-            }
+            Some(seen) if seen.state == InstanceState::Stopped => try_start(aws, id)?,
             Some(_) => {}
             None => {
                 if let Some(why) = aws.why_ended(id).map_err(failed(format!("cannot read the state of instance {id}")))? {
