@@ -109,7 +109,25 @@ interface AwsOptions {
   /** networks that can reach the nodes, like "203.0.113.7/32"; default: the address from which `disco bootstrap` runs */
   allow?: string[];
 }
-/** The same providers, made with `new`: `new Provider.Local({ name })`. */
+/** Any cloud whose machines run cloud-init, through the functions of a module. `disco init --provider hetzner` writes one (docs/clouds.md). */
+declare class ScriptProvider {
+  private constructor();
+  /** `disco bootstrap` takes these options from client.js, and gives the module and the token to the cluster. */
+  static init(options: {
+    name: string;
+    /** a file in the project folder that imports no other, like "./hetzner.js" */
+    module: string;
+    /** the environment variable that has the cloud's token, like "HCLOUD_TOKEN" */
+    token_variable?: string;
+    /** networks that can reach the nodes, like "203.0.113.7/32"; default: the address from which `disco bootstrap` runs */
+    allow?: string[];
+    /** what the module's functions get as `cloud.options` */
+    options?: Record<string, unknown>;
+  }): Promise<ScriptProvider>;
+  readonly name: string;
+  readonly kind: "script";
+}
+/** The first three providers, made with `new`: `new Provider.Local({ name })`. */
 declare const Provider: {
   readonly AWS: new (options: AwsOptions) => AwsProvider;
   readonly Hosts: new (options: { name: string; hosts: Host[] }) => HostsProvider;
@@ -120,7 +138,7 @@ declare const Provider: {
 declare class Cluster {
   constructor(options: {
     name: string;
-    provider: LocalProvider | AwsProvider | HostsProvider;
+    provider: LocalProvider | AwsProvider | HostsProvider | ScriptProvider;
     // If an option differs between client.js and cluster.js, the value in cluster.js is used.
     /** wanted number of managers, which vote: 1, 3, 5 or 7 (default 3; fewer while there are fewer nodes) */
     managers?: number;
@@ -144,12 +162,12 @@ declare class Cluster {
     certificates?: "letsencrypt" | "staging" | string | { url: string; root?: string };
     /**
      * Who sets the DNS records of public names. By default, you set them yourself, and `null` returns to this default. With "route53", the
-     * cluster sets them in Route 53. You can also pass functions, which the cluster calls.
+     * cluster sets them in Route 53, and with "provider" through the module of a ScriptProvider. You can also pass functions, which it calls.
      * `addresses` gets a name and all its addresses. `text` gets a name and the texts of its TXT records; only wildcard names need it. An
      * empty list means that the records must be deleted. Neither function may resolve before the DNS provider's servers have the records
      * (docs/public.md). (cluster.js)
      */
-    dns?: null | "route53" | ((name: string, addresses: string[]) => Promise<void>)
+    dns?: null | "route53" | "provider" | ((name: string, addresses: string[]) => Promise<void>)
       | { addresses: (name: string, addresses: string[]) => Promise<void>; text?: (name: string, texts: string[]) => Promise<void> };
     /**
      * The cluster posts a notice to this URL when a problem begins and when it ends (docs/watching.md). The URL can be a Slack or Discord

@@ -21,6 +21,9 @@ pub enum DnsProvider {
     /// The cluster, by calling the DNS functions defined in cluster.js.
     #[n(2)]
     Script,
+    /// The cluster, by calling the DNS functions of the provider's script (kind 8).
+    #[n(3)]
+    Provider,
 }
 
 impl DnsProvider {
@@ -30,6 +33,7 @@ impl DnsProvider {
             DnsProvider::People => "you",
             DnsProvider::Route53 => "route53",
             DnsProvider::Script => "cluster.js",
+            DnsProvider::Provider => "the provider",
         }
     }
 }
@@ -38,7 +42,8 @@ impl DnsProvider {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsAccess {
     pub provider: DnsProvider,
-    /// See [`ROUTE53`]. `None`: the driver looks for the login in the same places as Amazon's own tools.
+    /// See [`ROUTE53`]. `None`: the driver looks for the login in the same places as Amazon's own tools. For `DnsProvider::Provider`, the
+    /// value of `secret::PROVIDER`.
     pub login: Option<SecretValue>,
     /// A text by which the cluster recognizes its own records.
     pub mark: String,

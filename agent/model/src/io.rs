@@ -314,6 +314,8 @@ pub enum Effect {
     Provide {
         id: u64,
         call: ProviderCall,
+        /// The value of `secret::PROVIDER`.
+        script: Option<super::secret::SecretValue>,
     },
     /// Tell the node with this id and address to open or close a disk; answered by one `Provided { id }`.
     OrderDisk {

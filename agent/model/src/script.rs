@@ -148,7 +148,7 @@ impl Declaration {
     pub fn kind(&self) -> u32 {
         let SettingsChange { notify, certificates, dns, .. } = &self.settings;
         let is_new = self.backups.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
-        let of_settings = if is_new { 7 } else { 2 };
+        let of_settings = if is_new { self.settings.kind().max(7) } else { 2 };
         self.services.values().map(ServiceSpec::kind).fold(of_settings, u32::max)
     }
 

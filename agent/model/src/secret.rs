@@ -14,6 +14,9 @@ pub const REGISTRY: &str = "registry/";
 /// projects, so no script may use this key. The name contains a space, which `is_secret_name` does not allow, so a script cannot refer to
 /// it.
 pub const BACKUP_KEY: &str = "disco backup";
+/// The name of the secret with the script of a `ScriptProvider` and the cloud's token; it belongs to the first project. The token can end
+/// every machine, so this name has a space too.
+pub const PROVIDER: &str = "disco provider";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct SecretName {
@@ -30,6 +33,11 @@ impl SecretName {
 
     pub fn is_backup_key(&self) -> bool {
         self.project.is_first() && self.name == BACKUP_KEY
+    }
+
+    /// Whether only the cluster itself may use this secret.
+    pub fn is_reserved(&self) -> bool {
+        self.project.is_first() && [BACKUP_KEY, PROVIDER].contains(&self.name.as_str())
     }
 
     /// The message for a task that cannot run because this secret has no value.

@@ -106,6 +106,7 @@ impl SettingsChange {
     /// ignore the field. For example, a build that ignored the launch parameters would launch a different machine.
     pub fn kind(&self) -> u32 {
         match self {
+            SettingsChange { dns: Some(DnsProvider::Provider), .. } => 8,
             SettingsChange { notify: Some(_), .. } | SettingsChange { certificates: Some(_), .. } | SettingsChange { dns: Some(_), .. } => {
                 7
             }

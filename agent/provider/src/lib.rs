@@ -1,8 +1,10 @@
-//! Where a cluster's machines come from: processes on this machine (`local`), EC2 (`aws`), or machines that exist already (`hosts`).
+//! Where a cluster's machines come from: processes on this machine (`local`), EC2 (`aws`), any cloud for which there is a script
+//! (`script`), or machines that exist already (`hosts`).
 //!
 //! Every provider follows these rules, so that the leader can repeat a call without its effect happening twice. Each launch has a unique
 //! id, called its operation, and creates at most one instance. After that instance is terminated, a repeated launch with the same operation
-//! fails. Starting, stopping or terminating an instance that is already in that state succeeds. `tests/providers` checks each provider.
+//! fails. A script's cloud may promise less: then a late or simultaneous repetition makes another machine, which the leader ends.
+//! Starting, stopping or terminating an instance that is already in that state succeeds. `tests/providers` checks each provider.
 //! [`Capabilities`] says what a provider cannot do at all.
 
 #![warn(unreachable_pub)]
@@ -11,6 +13,7 @@ pub mod aws;
 mod folder;
 mod hosts;
 mod local;
+pub mod script;
 pub mod unit;
 
 pub use aws::{AwsConfig, AwsProvider};
@@ -28,7 +31,7 @@ use std::{collections::BTreeMap, io, path::PathBuf};
 
 /// Creates, starts and ends the instances of one cluster. All calls block: they start processes or wait for an answer.
 pub trait Provider: Send + Sync {
-    /// `local`, `aws` or `hosts`.
+    /// `local`, `aws`, `script` or `hosts`.
     fn kind(&self) -> &'static str;
 
     fn capabilities(&self) -> Capabilities;
@@ -53,6 +56,11 @@ pub trait Provider: Send + Sync {
 
     /// Whether an instance's daemon accepts connections but does not answer. The check takes some seconds.
     fn hangs(&self, _id: &str) -> bool {
+        false
+    }
+
+    /// Whether an instance that is not listed is known to have ended. Some clouds leave no trace of it in their lists.
+    fn is_gone(&self, _id: &str) -> bool {
         false
     }
 
@@ -149,7 +157,18 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
             let hangs =
                 |seen: &&mut InstanceSeen| seen.state == InstanceState::Running && silent.contains(&seen.id) && provider.hangs(&seen.id);
             seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
-            Provided::Described(seen)
+            let gone = silent.iter().filter(|id| !seen.iter().any(|seen| seen.id == **id) && provider.is_gone(id));
+            let ended = |id: &String| InstanceSeen {
+                id: id.clone(),
+                operation: None,
+                address: String::new(),
+                state: InstanceState::Terminated,
+                public_address: String::new(),
+                memory: None,
+                zone: None,
+            };
+            let ended: Vec<_> = gone.map(ended).collect();
+            Provided::Described([seen, ended].concat())
         }),
         ProviderCall::Start { id } => done(provider.start(id)),
         ProviderCall::Stop { id } => done(provider.stop(id)),
@@ -185,6 +204,9 @@ pub enum ProviderError {
     Cloud { what: String, is_final: bool, source: Box<sigv4_ec2::Error> },
     #[error("{what}")]
     Answer { what: String },
+    /// The cloud has made no machine, and says why.
+    #[error("{why}")]
+    Refused { why: String },
     #[error("cannot {operation} {}", path.display())]
     File { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("{} is damaged: {what}", path.display())]
@@ -218,6 +240,7 @@ impl ProviderError {
                 | ProviderError::BadName { .. }
                 | ProviderError::Unsupported { .. }
                 | ProviderError::Parameter { .. }
+                | ProviderError::Refused { .. }
                 | ProviderError::Cloud { is_final: true, .. }
         )
     }

@@ -2,13 +2,14 @@
 //! answer, so each call runs on a helper thread.
 
 use super::config::ProviderConfig;
-use crate::drivers::inbox::ReplicaHandle;
+use crate::drivers::{inbox::ReplicaHandle, provider_script};
 use disco_model::{
     ids::ClusterId,
     io::{Input, Provided, ProviderCall},
+    secret::SecretValue,
 };
 use disco_os::helpers;
-use disco_provider::{AwsConfig, AwsProvider, LocalProvider, Provider as Machines, ProviderError};
+use disco_provider::{AwsConfig, AwsProvider, LocalProvider, ProviderError, script::ScriptProvider};
 use proto::Spawner;
 use smol::lock::Semaphore;
 use std::sync::Arc;
@@ -18,10 +19,33 @@ const CALLS_MAX: usize = 3;
 
 /// The provider specified in this node's configuration.
 pub(super) struct Provider {
-    machines: Arc<dyn Machines>,
+    machines: Arc<Machines>,
     spawner: Spawner,
     replica: ReplicaHandle,
     turns: Arc<Semaphore>,
+}
+
+enum Machines {
+    BuiltIn(Box<dyn disco_provider::Provider>),
+    /// The script comes with each call, because it is a secret of the cluster and may change.
+    Script {
+        cluster: ClusterId,
+        own_address: Option<String>,
+    },
+}
+
+impl Machines {
+    fn carry_out(&self, call: &ProviderCall, script: Option<&SecretValue>) -> Provided {
+        let (cluster, own_address) = match self {
+            Machines::BuiltIn(provider) => return disco_provider::carry_out(&**provider, call),
+            Machines::Script { cluster, own_address } => (*cluster, own_address.clone()),
+        };
+        let outcome = provider_script::with(script, Some(cluster), |script| {
+            let provider = ScriptProvider::new(Box::new(move |function, args| script.call(function, args)), cluster, own_address);
+            disco_provider::carry_out(&provider, call)
+        });
+        outcome.unwrap_or_else(|why| Provided::Failed { why, final_: false })
+    }
 }
 
 impl Provider {
@@ -36,21 +60,25 @@ impl Provider {
         spawner: Spawner,
         replica: ReplicaHandle,
     ) -> Result<Provider, ProviderError> {
-        let machines: Arc<dyn Machines> = match kind.clone() {
-            ProviderConfig::Local { root, binary } => Arc::new(LocalProvider::new(root, cluster, name, binary).in_daemon()),
+        let machines = match kind.clone() {
+            ProviderConfig::Local { root, binary } => {
+                Machines::BuiltIn(Box::new(LocalProvider::new(root, cluster, name, binary).in_daemon()))
+            }
+            ProviderConfig::Script { own_address } => Machines::Script { cluster, own_address },
             ProviderConfig::Aws { region, endpoint } => {
-                Arc::new(AwsProvider::new(&AwsConfig { region, endpoint, credentials_profile: None }, cluster, name)?.with_memory_sizes())
+                let aws = AwsProvider::new(&AwsConfig { region, endpoint, credentials_profile: None }, cluster, name)?;
+                Machines::BuiltIn(Box::new(aws.with_memory_sizes()))
             }
         };
-        Ok(Provider { machines, spawner, replica, turns: Arc::new(Semaphore::new(CALLS_MAX)) })
+        Ok(Provider { machines: Arc::new(machines), spawner, replica, turns: Arc::new(Semaphore::new(CALLS_MAX)) })
     }
 
     /// Reports `Input::Provided { id }` when the call has ended.
-    pub(super) fn carry_out(&self, id: u64, call: ProviderCall) {
+    pub(super) fn carry_out(&self, id: u64, call: ProviderCall, script: Option<SecretValue>) {
         let (machines, replica, turns) = (self.machines.clone(), self.replica.clone(), self.turns.clone());
         let carried_out = async move {
             let _turn = turns.acquire().await;
-            let outcome = helpers::unblock(move || disco_provider::carry_out(&*machines, &call)).await;
+            let outcome = helpers::unblock(move || machines.carry_out(&call, script.as_ref())).await;
             replica.report(Input::Provided { id, outcome });
         };
         self.spawner.0.spawn(carried_out).detach();

@@ -124,8 +124,13 @@ impl Pump {
             Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
             Effect::CopyVolume(order) => copies::carry_out(&self.api, *order),
             Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),
-            Effect::Provide { id, call } => match &self.provider {
-                Some(provider) => provider.carry_out(id, call),
+            Effect::Provide { id, call, script } => match &self.provider {
+                Some(provider) => {
+                    if script.is_some() {
+                        self.script.end_idle();
+                    }
+                    provider.carry_out(id, call, script);
+                }
                 None => self.handle.report(Input::Provided { id, outcome: Provider::absent() }),
             },
             // The work begins at once on a helper thread, so the returned future can be dropped.

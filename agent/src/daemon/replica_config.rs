@@ -8,6 +8,7 @@ use super::{
     upgrade::Program,
 };
 use disco_core::logic::{
+    plan::Pace,
     replica,
     replica::{Genesis, Timings},
 };
@@ -47,6 +48,11 @@ pub(crate) fn replica_config(
         assignment: saved.assignment(),
         on_stop_end_tasks: config.on_stop_end_tasks,
         has_provider: config.provider.is_some(),
+        pace: match &config.provider {
+            Some(ProviderConfig::Aws { .. }) => Pace::Cloud,
+            Some(ProviderConfig::Script { .. }) => Pace::Script,
+            Some(ProviderConfig::Local { .. }) | None => Pace::Free,
+        },
         // The nodes of the `local` provider have loopback addresses, which no certificate authority can reach.
         authority: match &config.provider {
             Some(ProviderConfig::Local { .. }) => None,

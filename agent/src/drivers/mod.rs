@@ -14,5 +14,6 @@ pub mod inbox;
 pub mod notify;
 pub mod peers;
 pub mod programs;
+pub(crate) mod provider_script;
 pub mod runtime;
 pub mod store;

@@ -22,9 +22,18 @@ pub struct Running {
 impl Running {
     /// Runs `scripts/cloud/up` with these options, and waits until the cloud is ready.
     pub fn start(options: &[&str]) -> Running {
-        let mut command = Command::new(UP);
+        Running::of(UP, options)
+    }
+
+    /// Like `start`, for the test cloud that stands in for Hetzner (`scripts/cloud/hetzner`).
+    pub fn hetzner(options: &[&str]) -> Running {
+        Running::of(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/cloud/hetzner"), options)
+    }
+
+    fn of(up: &str, options: &[&str]) -> Running {
+        let mut command = Command::new(up);
         command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot run {UP}, which makes the test cloud: {error}"));
+        let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot run {up}, which makes the test cloud: {error}"));
         let lines = BufReader::new(child.stdout.take().expect("the output is piped")).lines();
         let mut running = Running { input: child.stdin.take(), child, variables: BTreeMap::new() };
         for line in lines {
@@ -36,7 +45,7 @@ impl Running {
             }
         }
         let status = running.child.wait().expect("the process is a child of this process");
-        panic!("the test cloud did not start: {UP} ended with {status}; see its output above")
+        panic!("the test cloud did not start: {up} ended with {status}; see its output above")
     }
 
     pub fn variable(&self, name: &str) -> &str {

@@ -122,7 +122,7 @@ async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<ClusterBackup, Strin
 
 /// Describes the backup, for example: ``cluster `lab` with 2 services, 1 secret and 1 volume``
 pub(super) fn summary(ClusterBackup { state, .. }: &ClusterBackup) -> String {
-    let secrets = counted(state.secrets.iter().flatten().filter(|(name, _)| !name.is_backup_key()).count(), "secret");
+    let secrets = counted(state.secrets.iter().flatten().filter(|(name, _)| !name.is_reserved()).count(), "secret");
     let (services, volumes) = (counted(state.services.len(), "service"), counted(state.volumes().count(), "volume"));
     format!("cluster `{}` with {services}, {secrets} and {volumes}", plain(&state.name))
 }

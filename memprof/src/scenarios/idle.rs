@@ -13,9 +13,9 @@ pub(super) const FOLLOWER: &str = "idle-follower";
 pub(super) const LEADER: &str = "idle-leader";
 
 /// How long to wait before measuring. Nodes return memory to the kernel 10 s after the last request of the bootstrap.
-const SETTLE: Duration = Duration::from_secs(15);
+pub(super) const SETTLE: Duration = Duration::from_secs(15);
 /// Long enough to average the CPU time and the wake-ups of an idle node.
-const WINDOW: Duration = Duration::from_secs(15);
+pub(super) const WINDOW: Duration = Duration::from_secs(15);
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let cluster = Cluster::init(bin_dir)?;

@@ -2,7 +2,7 @@
 
 use super::{Outcome, ScenarioError, at_rest, file_error, while_scaling};
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, Node},
     ec2::{self, Ec2},
     load::{self, Identity},
     sampler::INTERVAL,
@@ -42,21 +42,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let ec2 = Ec2::with(&folder).map_err(|error| file_error("start the fake EC2 service for", &folder, &error))?;
 
     // Restart the node with the `aws` provider, which sends its requests to the fake EC2 service.
-    cluster.kill_if_owned(cluster.process_of(&first)?);
-    let path = folder.join("disco.toml");
-    let text = fs::read_to_string(&path).map_err(|error| file_error("read", &path, &error))?;
-    let text = text.split("[provider]").next().unwrap_or_default();
     let provider = format!("[provider]\nkind = \"aws\"\nregion = \"eu-central-1\"\nendpoint = \"{}\"\n", ec2.endpoint());
-    fs::write(&path, format!("{text}{provider}")).map_err(|error| file_error("write", &path, &error))?;
-    let began = Instant::now();
-    // Retry the start, because the data folder stays locked until the last thread of the killed process has ended.
-    while let Err(error) = ec2::start(&folder) {
-        if began.elapsed() > STARTS_WITHIN {
-            return Err(file_error("start the node of", &folder, &error));
-        }
-        thread::sleep(INTERVAL);
-    }
-    cluster.wait_for("the node to lead again", |now| now.has_ready(1))?;
+    restart_with(&cluster, &first, &provider)?;
 
     let mut launch: Vec<(String, String)> = LAUNCH.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
     launch.push(("endpoint".to_owned(), ec2.endpoint()));
@@ -72,4 +59,24 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let leader = seen.into_iter().filter(|(who, _, _)| *who == instance);
     let note = format!("{} machines at once", NODES - 1);
     Ok(leader.map(|(who, _, measured)| Outcome { phase: PHASE, who, measured, note: note.clone() }).collect())
+}
+
+/// Starts the only node of a local cluster again, with this section `[provider]`.
+pub(super) fn restart_with(cluster: &Cluster, first: &Node, provider: &str) -> Result<(), ScenarioError> {
+    let folder = cluster.dir().join(".disco/instances").join(first.instance.as_deref().unwrap_or_default());
+    cluster.kill_if_owned(cluster.process_of(first)?);
+    let path = folder.join("disco.toml");
+    let text = fs::read_to_string(&path).map_err(|error| file_error("read", &path, &error))?;
+    let text = text.split("[provider]").next().unwrap_or_default();
+    fs::write(&path, format!("{text}{provider}")).map_err(|error| file_error("write", &path, &error))?;
+    let began = Instant::now();
+    // Retry the start, because the data folder stays locked until the last thread of the killed process has ended.
+    while let Err(error) = ec2::start(&folder) {
+        if began.elapsed() > STARTS_WITHIN {
+            return Err(file_error("start the node of", &folder, &error));
+        }
+        thread::sleep(INTERVAL);
+    }
+    cluster.wait_for("the node to lead again", |now| now.has_ready(1))?;
+    Ok(())
 }

@@ -12,6 +12,7 @@ mod joins;
 mod launches;
 mod leader_changes;
 mod nine_nodes;
+mod provider;
 mod requests;
 mod script;
 mod snapshot;
@@ -222,6 +223,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "load", run: under_load::run },
     Scenario { name: "script", run: script::run },
     Scenario { name: "idle", run: idle::run },
+    Scenario { name: "provider", run: provider::run },
     Scenario { name: "tasks", run: tasks::run },
     Scenario { name: "launches", run: launches::run },
     Scenario { name: "visitors", run: visitors::run },

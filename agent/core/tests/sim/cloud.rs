@@ -1,5 +1,6 @@
 //! A simulated provider with the faults of real providers: it is slow, sometimes does not answer, and sometimes returns old data. Launches
-//! are idempotent: a repeated launch with the same operation id creates no second machine.
+//! are idempotent: a repeated launch with the same operation id creates no second machine. Some providers forget a launch
+//! once its machine has ended (`Options::cloud_forgets`).
 //!
 //! This module keeps the real state of the instances, which may differ from what the nodes assume. The checkers use the real state.
 //!
@@ -38,6 +39,9 @@ pub struct Cloud {
     refuses_until: u64,
     /// Machines that are missing from the provider's list, each with the time at which it reappears.
     unlisted: BTreeMap<String, u64>,
+    /// The machines that were made by the repetition of a forgotten launch.
+    pub late: BTreeSet<String>,
+    pub is_healed: bool,
 }
 
 pub enum Launch {
@@ -48,12 +52,17 @@ pub enum Launch {
 impl Cloud {
     /// Launches a machine. The same operation always gets the same machine, even if another leader repeats the launch. `forgetful` enables
     /// a mutant that creates a second machine for a repeated launch.
-    pub fn launch(&mut self, request: &LaunchRequest, host: usize, forgetful: bool) -> Launch {
+    pub fn launch(&mut self, request: &LaunchRequest, host: usize, forgetful: bool, forgets_ended: bool) -> Launch {
         let known = self.by_operation.get(&request.operation).filter(|_| !forgetful);
+        let is_late = known.is_some();
         if let Some((id, first)) = known {
             let same = first.ordinal == request.ordinal && first.token == request.token && first.parameters == request.parameters;
             assert!(same, "violation: operation {} was repeated with another request: {first:?} then {request:?}", request.operation);
-            return Launch::Known { id: id.clone(), address: self.instances[id].address.clone() };
+            let lives = |(_, i): &(&String, &Instance)| i.operation == Some(request.operation) && i.state != InstanceState::Terminated;
+            let id = if forgets_ended { self.instances.iter().find(lives).map(|(id, _)| id) } else { Some(id) };
+            if let Some(id) = id {
+                return Launch::Known { id: id.clone(), address: self.instances[id].address.clone() };
+            }
         }
         // After the loss of a majority, the cluster may unknowingly reuse an `ordinal` (the sequence number of a launch). The new machine
         // must still get a unique name and an unused address.
@@ -64,7 +73,11 @@ impl Cloud {
         let in_use = |address: &String| self.instances.values().any(|i| i.address == *address && i.state != InstanceState::Terminated);
         let mut addresses = (0..).map(|net: u32| format!("10.0.{net}.{}:5080", request.ordinal));
         let address = addresses.find(|address| !in_use(address)).expect("the range has no end");
-        self.by_operation.insert(request.operation, (id.clone(), request.clone()));
+        if is_late {
+            self.late.insert(id.clone());
+        } else {
+            self.by_operation.insert(request.operation, (id.clone(), request.clone()));
+        }
         self.add(id.clone(), Some(request.operation), address.clone(), host);
         Launch::New { id, address }
     }
@@ -91,14 +104,14 @@ impl Cloud {
 
     /// Makes the provider accept launches and list all machines again.
     pub fn heal(&mut self) {
-        self.refuses_until = 0;
+        (self.refuses_until, self.is_healed) = (0, true);
         self.unlisted.clear();
     }
 
-    /// Checks that no operation has two instances.
+    /// Checks that no operation has two instances, but for late repetitions.
     pub fn check_one_each(&self) {
         let mut operations = BTreeSet::new();
-        for (id, instance) in &self.instances {
+        for (id, instance) in self.instances.iter().filter(|(id, _)| !self.late.contains(*id)) {
             let first = instance.operation.is_none_or(|operation| operations.insert(operation));
             assert!(first, "violation: {id} is the second instance of one operation");
         }

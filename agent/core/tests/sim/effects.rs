@@ -128,7 +128,7 @@ impl World {
             Effect::DeleteFromBucket(..) | Effect::UploadBackup { .. } => unreachable!("no simulated script names a bucket"),
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),
             Effect::OrderDisk { id, to, order } => self.order_disk(host, life, id, to, *order),
-            Effect::Provide { id, call } => {
+            Effect::Provide { id, call, .. } => {
                 self.note(8, host as u64, || format!("n{host} asks the cloud: {call:?}"));
                 self.later(self.options.cloud_ms, Event::Cloud { host, life, id, call });
             }
@@ -282,7 +282,13 @@ impl World {
             ProviderCall::Attach { .. } => unreachable!("simulated clusters have no public address"),
             ProviderCall::Terminate { id } => {
                 self.check_has_no_seat(&id);
-                self.terminate_instance(&id)
+                let outcome = self.terminate_instance(&id);
+                let launch = self.cloud.by_operation.values().find(|(made, _)| *made == id).map(|(_, request)| request.clone());
+                // A repetition of the machine's launch has been on its way all the time.
+                if let Some(request) = launch.filter(|_| self.options.cloud_forgets && !self.cloud.is_healed && self.rng.chance(500)) {
+                    self.launch(request);
+                }
+                outcome
             }
         }
     }
@@ -301,7 +307,7 @@ impl World {
             }
             return Provided::Failed { why: "the account's limit of vCPUs is reached (VcpuLimitExceeded)".into(), final_: true };
         }
-        match self.cloud.launch(&request, host, self.mutant == Some(Mutant::LaunchWithoutClientToken)) {
+        match self.cloud.launch(&request, host, self.mutant == Some(Mutant::LaunchWithoutClientToken), self.options.cloud_forgets) {
             Launch::Known { id, address } => {
                 self.counts.add(Count::LaunchRepeats);
                 Provided::Launched { operation, id, address }

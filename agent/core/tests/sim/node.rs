@@ -329,6 +329,7 @@ impl Machine {
             seeds: identity.seeds.clone(),
             assignment: self.runtime.assignment.clone(),
             has_provider: true,
+            pace: Default::default(),
             authority: Some(Authority::address()),
             on_stop_end_tasks: false,
             clients_max: if forgets { FEW_CLIENTS } else { CLIENTS_MAX },

@@ -82,6 +82,8 @@ pub struct Options {
     pub cloud_lost: u64,
     pub cloud_failed: u64,
     pub cloud_twice: u64,
+    /// Whether the provider forgets a launch once its machine has ended, so that a late repetition makes another machine.
+    pub cloud_forgets: bool,
     pub describe_stale: u64,
     /// How often and for how long the provider refuses launches. `capacity`: the maximum number of machines until all faults end (0:
     /// no limit).
@@ -169,6 +171,7 @@ impl Options {
             options.draw_disks(&mut Rng::new(origin.seed.rotate_left(44) ^ !origin.seed));
             options.on_loss = Rng::new(origin.seed.rotate_left(53) ^ !origin.seed).chance(200);
             options.ebs = Rng::new(origin.seed.rotate_left(27) ^ !origin.seed).chance(200);
+            options.cloud_forgets = Rng::new(origin.seed.rotate_left(11) ^ !origin.seed).chance(250);
         }
         // The cluster refuses services with secrets until an upgrade is finished.
         options.secrets &= options.services && !options.older_build;
@@ -178,6 +181,8 @@ impl Options {
         options.containers &= !options.older_build;
         options.on_loss &= options.containers;
         options.ebs &= options.containers && !options.on_loss;
+        // Earlier releases know only clouds that remember, and such a cloud has no disks.
+        options.cloud_forgets &= !options.ebs && !options.older_build;
         if options.ebs {
             // EC2 never reports a machine as stopped because a process hangs. `ebs.rs` does not model copies of a machine's own disk.
             (options.hang_every_ms, options.old_disk_every_ms, options.double_every_ms) = (0, 0, 0);
@@ -246,6 +251,7 @@ impl Options {
             boot_ms: (50, rng.between(100, 2_000)),
             cloud_lost: sometimes(rng, 400, 20, 300),
             cloud_failed: sometimes(rng, 400, 20, 300),
+            cloud_forgets: false,
             cloud_twice: sometimes(rng, 400, 20, 300),
             describe_stale: sometimes(rng, 400, 50, 500),
             refuse_every_ms: 0,

@@ -128,7 +128,9 @@ impl Workload {
     }
 
     pub fn check_brakes(&self, cloud: &Cloud) {
-        let active = cloud.active();
+        // The cluster cannot prevent the machine of a late repetition. It must end it before it comes to rest.
+        let active = cloud.active()
+            - cloud.late.iter().filter(|id| cloud.instances[*id].state != disco_model::instance::InstanceState::Terminated).count();
         assert!(active <= self.max_nodes as usize, "violation: {active} instances are billed, but max_nodes is {}", self.max_nodes);
         let launches = cloud.by_operation.len();
         assert!(launches <= self.max_launches as usize, "violation: {launches} launches, but the limit is {}", self.max_launches);

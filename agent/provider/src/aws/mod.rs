@@ -15,6 +15,7 @@ mod user_data;
 
 pub(crate) use error::is_about_disks;
 pub use error::{is_denied, is_launch, is_too_early, remedy};
+pub(crate) use user_data::of_any_cloud;
 pub use user_data::{section, user_data};
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, first_operation};

@@ -18,12 +18,31 @@ const ADDRESS: &str = "@ADDRESS@";
 const INSTANCE: &str = "@INSTANCE@";
 
 const SCRIPT: &str = include_str!("user_data.sh");
+/// The part of the script that sets `address`, `instance` and `zone`.
+const IDENTIFY: &str = r#"# The address, the id and the zone of this machine, from its metadata service (IMDSv2).
+metadata=${AWS_EC2_METADATA_SERVICE_ENDPOINT:-http://169.254.169.254}
+ask() { curl --silent --show-error --fail --noproxy '*' --max-time 5 --retry 20 --retry-connrefused --retry-delay 1 "$@"; }
+session=$(ask -X PUT -H 'X-aws-ec2-metadata-token-ttl-seconds: 300' "$metadata/latest/api/token")
+address=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/local-ipv4"):5080
+instance=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/instance-id")
+zone=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/placement/availability-zone")"#;
 
 /// The script for one launch. Equal requests give equal scripts.
 ///
 /// # Errors
 /// A parameter is missing or invalid, or the script is larger than EC2 accepts.
 pub fn user_data(cluster: ClusterId, request: &LaunchRequest) -> Result<String, ProviderError> {
+    let value_of = |name: &str| request.parameters.get(name).map(String::as_str).unwrap_or_default();
+    of_any_cloud(cluster, request, section(value_of(parameter::REGION), value_of(parameter::ENDPOINT)), IDENTIFY)
+}
+
+/// Like [`user_data`], with this section `[provider]`. `identify` is shell code that sets the variables.
+pub(crate) fn of_any_cloud(
+    cluster: ClusterId,
+    request: &LaunchRequest,
+    provider: toml::Table,
+    identify: &str,
+) -> Result<String, ProviderError> {
     let value_of = |name: &str| request.parameters.get(name).map(String::as_str).unwrap_or_default();
     let seeds: Vec<String> = value_of(SEEDS).split(',').filter(|seed| !seed.is_empty()).map(str::to_owned).collect();
     if seeds.is_empty() || !seeds.iter().all(|seed| is_plain(seed)) {
@@ -42,9 +61,10 @@ pub fn user_data(cluster: ClusterId, request: &LaunchRequest) -> Result<String, 
         cluster,
         cluster_name: &request.cluster_name,
         beginning: Beginning::Join { seeds: &seeds, token: &request.token },
-        provider: section(value_of(parameter::REGION), value_of(parameter::ENDPOINT)),
+        provider,
     };
     let script = SCRIPT
+        .replace("@IDENTIFY@", identify)
         .replace("@CA@", pem::certificate_to_pem(&request.ca).trim_end())
         .replace("@PASS@", &token.fetch_pass().to_string())
         .replace("@SEEDS@", &seeds.join(" "))

@@ -23,13 +23,7 @@ case $(uname -m) in
 esac
 [ "$digest" != none ] || { say "there is no discod for $(uname -m)"; exit 1; }
 
-# The address, the id and the zone of this machine, from its metadata service (IMDSv2).
-metadata=${AWS_EC2_METADATA_SERVICE_ENDPOINT:-http://169.254.169.254}
-ask() { curl --silent --show-error --fail --noproxy '*' --max-time 5 --retry 20 --retry-connrefused --retry-delay 1 "$@"; }
-session=$(ask -X PUT -H 'X-aws-ec2-metadata-token-ttl-seconds: 300' "$metadata/latest/api/token")
-address=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/local-ipv4"):5080
-instance=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/instance-id")
-zone=$(ask -H "X-aws-ec2-metadata-token: $session" "$metadata/latest/meta-data/placement/availability-zone")
+@IDENTIFY@
 
 # Downloads the program from any manager: only a manager's certificate has the name manager.disco. The digest proves that it is the
 # right program.
@@ -66,8 +60,8 @@ cp "$work/$digest" /usr/local/bin/.discod.new
 {
     # Machines with loopback addresses share one network, so each must listen on its own address.
     case $address in 127.*) echo "listen = \"$address\"" ;; esac
-    sed -e "s/@ADDRESS@/$address/" -e "s/@INSTANCE@/$instance/" "$work/disco.toml"
-    printf '\n[labels]\nzone = "%s"\n' "$zone"
+    sed -e "s/@ADDRESS@/$address/" -e "s/@INSTANCE@/$instance/" -e '/^instance = ""$/d' "$work/disco.toml"
+    [ -z "$zone" ] || printf '\n[labels]\nzone = "%s"\n' "$zone"
 } >/etc/disco/.disco.toml.new
 @SETUP@
 if [ -f "$work/$other" ] && echo "$other  $work/$other" | sha256sum -c >/dev/null 2>&1; then

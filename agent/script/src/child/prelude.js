@@ -237,14 +237,43 @@
       options[field] = text(`the aws provider's \`${field}\``, o[field]);
     }
     if ((options.vpc === undefined) !== (options.subnet === undefined)) throw new TypeError("the aws provider needs both `vpc` and `subnet`, or neither");
-    if (o.allow !== undefined) {
-      if (!Array.isArray(o.allow) || o.allow.length === 0 || o.allow.length > 16) throw new TypeError(`the aws provider's \`allow\` must be a list of 1 to 16 ranges like "203.0.113.7/32", not ${show(o.allow)}`);
-      options.allow = o.allow.map((range) => {
-        if (typeof range !== "string" || !/^[0-9a-fA-F.:]+\/\d{1,3}$/.test(range)) throw new TypeError(`the aws provider's \`allow\` needs ranges like "203.0.113.7/32", not ${show(range)}`);
-        return range;
-      });
-    }
+    if (o.allow !== undefined) options.allow = ranges("the aws provider's `allow`", o.allow);
     return options;
+  }
+
+  function ranges(what, given) {
+    if (!Array.isArray(given) || given.length === 0 || given.length > 16) throw new TypeError(`${what} must be a list of 1 to 16 ranges like "203.0.113.7/32", not ${show(given)}`);
+    for (const range of given) if (typeof range !== "string" || !/^[0-9a-fA-F.:]+\/\d{1,3}$/.test(range)) throw new TypeError(`${what} needs ranges like "203.0.113.7/32", not ${show(range)}`);
+    return [...given];
+  }
+
+  let scriptOf;
+
+  class ScriptProvider {
+    #options;
+    constructor(given, made) {
+      if (made !== inner) throw new TypeError('use `await ScriptProvider.init({ name: "…", module: "./….js" })`');
+      const o = known("the script provider", given, ["name", "module", "token_variable", "allow", "options"]);
+      const of = (field) => `the script provider's \`${field}\``;
+      this.#options = { name: text(of("name"), o.name), module: text(of("module"), o.module), options: o.options ?? {} };
+      if (!is_object(this.#options.options)) throw new TypeError(`${of("options")} must be an object, not ${show(o.options)}`);
+      // The message leaves out the value, which may be the token itself.
+      if (o.token_variable !== undefined && !/^[A-Z_][A-Z0-9_]*$/.test(o.token_variable)) throw new TypeError(`${of("token_variable")} must be the name of a variable, like "HCLOUD_TOKEN"`);
+      this.#options.token_variable = o.token_variable;
+      if (o.allow !== undefined) this.#options.allow = ranges(of("allow"), o.allow);
+    }
+    static {
+      scriptOf = (provider) => provider.#options;
+    }
+    static async init(options) {
+      return new ScriptProvider(options, inner);
+    }
+    get name() {
+      return this.#options.name;
+    }
+    get kind() {
+      return "script";
+    }
   }
 
   let hostsOf;
@@ -333,9 +362,10 @@
       if (others !== undefined) throw new Error(`\`${others}\` is a cluster option: only the first project can set it, not project \`${native.project}\``);
       return Object.freeze(options);
     }
-    if (!(o.provider instanceof LocalProvider || o.provider instanceof HostsProvider || o.provider instanceof AwsProvider)) throw new TypeError(`\`provider\` of the cluster must be a provider, like \`await LocalProvider.init({ name: "…" })\`, not ${show(o.provider)}`);
+    if (!(o.provider instanceof LocalProvider || o.provider instanceof HostsProvider || o.provider instanceof AwsProvider || o.provider instanceof ScriptProvider)) throw new TypeError(`\`provider\` of the cluster must be a provider, like \`await LocalProvider.init({ name: "…" })\`, not ${show(o.provider)}`);
     options.provider = { kind: o.provider.kind, name: o.provider.name };
     if (o.provider instanceof AwsProvider) options.provider = { kind: "aws", ...awsOf(o.provider) };
+    if (o.provider instanceof ScriptProvider) options.provider = { kind: "script", ...scriptOf(o.provider) };
     if (o.provider instanceof HostsProvider) options.provider.hosts = hostsOf(o.provider);
     if (has("managers")) options.managers = oneOf("`managers`", o.managers, [1, 3, 5, 7]);
     if (has("min_nodes")) options.min_nodes = integer("`min_nodes`", o.min_nodes, 1, native.nodes_max);
@@ -350,8 +380,9 @@
     }
     if (options.replace_after === 0) throw new RangeError("`replace_after` must be more than 0; null means never");
     if (has("dns")) {
-      if (o.dns === null || o.dns === "route53") options.dns = o.dns;
-      else if (typeof o.dns !== "function" && typeof o.dns !== "object") throw new TypeError(`\`dns\` must be "route53", a function (name, addresses), or null for none, not ${show(o.dns)}`);
+      if (o.dns === "provider" && !(o.provider instanceof ScriptProvider)) throw new TypeError('`dns: "provider"` needs a ScriptProvider');
+      if (o.dns === null || o.dns === "route53" || o.dns === "provider") options.dns = o.dns;
+      else if (typeof o.dns !== "function" && typeof o.dns !== "object") throw new TypeError(`\`dns\` must be "route53", "provider", a function (name, addresses), or null for none, not ${show(o.dns)}`);
       else {
         dnsFunctions = typeof o.dns === "function" ? { addresses: o.dns } : known("`dns`", o.dns, ["addresses", "text"]);
         for (const name of Object.keys(dnsFunctions)) body_of(`\`${name}\` of \`dns\``, dnsFunctions[name]);
@@ -683,11 +714,11 @@
   for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...values);
 
   const ENV = Object.freeze(native.env());
-  const names = { Cluster, Provider, LocalProvider, AwsProvider, HostsProvider, FileStorage, console, delay, ask, ENV, fetch, run, setTimeout, clearTimeout, every, secret };
+  const names = { Cluster, Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider, FileStorage, console, delay, ask, ENV, fetch, run, setTimeout, clearTimeout, every, secret };
   for (const name of Object.keys(names)) Object.defineProperty(globalThis, name, { value: names[name], writable: true, configurable: true });
 
   return {
-    modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster } },
+    modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster } },
     options_of: (value) => { const options = optionsOf(value); return options && JSON.stringify(options); },
     encode: (value) => JSON.stringify(value),
     declared: () => {

@@ -94,6 +94,7 @@ fn settings(options: &Value) -> SettingsChange {
         launch: None,
         dns: options.get("dns").map(|dns| match dns.as_str() {
             Some("route53") => DnsProvider::Route53,
+            Some("provider") => DnsProvider::Provider,
             Some(_) => DnsProvider::Script,
             None => DnsProvider::People,
         }),

@@ -10,10 +10,12 @@ mod declared;
 mod executor;
 mod exports;
 mod options;
+mod provider;
 
 pub use declared::Declared;
 pub use exports::Exports;
 pub use options::{HostOps, Limits, ScriptOptions};
+pub use provider::{ProviderModule, ProviderScript};
 
 use std::{io, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
 

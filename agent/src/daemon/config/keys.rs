@@ -70,7 +70,7 @@ pub(crate) const KEYS: &[Key] = &[
     row("external_commands_max", "N", "programs that scripts may run at once (default 16)", "1 to 16"),
     row("log", "FILTER", "which messages to write to stderr (default info)", FILTER_ALLOWED),
     row("instance", "ID", "the provider's id of this machine", NAME),
-    row("provider.kind", "KIND", "where new machines come from", "local or aws"),
+    row("provider.kind", "KIND", "where new machines come from", "local, aws or script"),
     row("provider.root", "DIR", "local: the project's .disco folder", "a path"),
     row("provider.binary", "FILE", "local: the discod program for new instances", "a path"),
     row("provider.region", "NAME", "aws: where new machines are created", "a region, like eu-central-1"),

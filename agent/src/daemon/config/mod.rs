@@ -99,6 +99,8 @@ pub enum ProviderConfig {
     Local { root: PathBuf, binary: PathBuf },
     /// Credentials come from the places where Amazon's own tools look for them.
     Aws { region: String, endpoint: Option<String> },
+    /// The script and its token are a secret of the cluster. `own_address` is `advertise`, by which the leader finds itself in a list.
+    Script { own_address: Option<String> },
 }
 
 /// A value that must not be printed.
@@ -417,7 +419,7 @@ impl Sources {
     }
 
     fn provider(&self) -> Result<Option<ProviderConfig>, ConfigError> {
-        let kind = self.take("provider.kind", |raw| ["local", "aws"].into_iter().find(|kind| raw.text() == Some(kind)))?;
+        let kind = self.take("provider.kind", |raw| ["local", "aws", "script"].into_iter().find(|kind| raw.text() == Some(kind)))?;
         let (root, binary) = (self.take_path("provider.root")?, self.take_path("provider.binary")?);
         let (region, endpoint) = (self.take("provider.region", Raw::region)?, self.take("provider.endpoint", Raw::endpoint)?);
         let Some(kind) = kind else {
@@ -426,6 +428,9 @@ impl Sources {
             return stray.map_or(Ok(None), |setting| Err(ConfigError::Needs { origin: setting.origin.clone(), other: "provider.kind" }));
         };
         let needs = |other| ConfigError::Needs { origin: self.settings["provider.kind"].origin.clone(), other };
+        if kind == "script" {
+            return Ok(Some(ProviderConfig::Script { own_address: self.take("advertise", |raw| raw.text().map(str::to_owned))? }));
+        }
         if kind == "aws" {
             return Ok(Some(ProviderConfig::Aws { region: region.ok_or_else(|| needs("provider.region"))?, endpoint }));
         }

@@ -144,7 +144,7 @@ fn an_invalid_setting_is_refused_with_its_name() {
         (&[D, "--external-commands-max=17"], "", &["`--external-commands-max`"]),
         (&[D, "--log=loud"], "", &["`--log` cannot be `loud`", "debug"]),
         (&[D, "--token=DISCO1-a-b", "--token-file=/x"], "", &["do not go together"]),
-        (&[D, "--provider-kind=gcp"], "", &["`--provider-kind` cannot be `gcp`", "local or aws"]),
+        (&[D, "--provider-kind=gcp"], "", &["`--provider-kind` cannot be `gcp`", "local, aws or script"]),
         (&[D, "--provider-kind=aws"], "", &["`--provider-kind` needs `provider.region`"]),
         (&[D, "--provider-kind=aws", "--provider-region=EU"], "", &["`--provider-region` cannot be `EU`"]),
         (&[D, "--provider-endpoint=ftp://x"], "", &["`--provider-endpoint` cannot be `ftp://x`"]),

@@ -75,6 +75,11 @@ impl Script {
         }
     }
 
+    /// Ends the idle executors, because the provider's script is about to start one.
+    pub(super) fn end_idle(&self) {
+        let _ = self.0.try_send((None, LaneMessage::EndIfIdle));
+    }
+
     /// Ends all executors because the node needs their memory. Any running calls fail.
     pub(crate) fn shed(&self) {
         if self.0.is_empty() {
@@ -160,10 +165,10 @@ async fn dispatch<T>(
             Ok((Some(key), _)) => drop(lanes.remove(&key)),
             Ok((None, message)) => {
                 for lane in lanes.values() {
-                    let _ = lane.try_send(if matches!(message, LaneMessage::EndForMemory) {
-                        LaneMessage::EndForMemory
-                    } else {
-                        LaneMessage::End
+                    let _ = lane.try_send(match message {
+                        LaneMessage::EndForMemory => LaneMessage::EndForMemory,
+                        LaneMessage::EndIfIdle => LaneMessage::EndIfIdle,
+                        _ => LaneMessage::End,
                     });
                 }
             }

@@ -1,8 +1,9 @@
 //! Sets DNS records, either in Amazon's Route 53 or at another DNS provider. For another provider, this module calls functions defined in
-//! cluster.js.
+//! cluster.js, or in the script of the machines' provider.
 
 mod route53;
 
+use super::provider_script;
 use disco_model::dns::{DnsAccess, DnsCall, DnsProvider};
 use serde_json::json;
 use std::net::IpAddr;
@@ -19,6 +20,7 @@ pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), String> {
     match access.provider {
         DnsProvider::People => Err("the cluster sets no DNS records".into()),
         DnsProvider::Route53 => route53::set_addresses(access, name, addresses),
+        DnsProvider::Provider => of_provider(access, "set_addresses", name, addresses.iter().map(IpAddr::to_string).collect()),
         DnsProvider::Script => {
             let addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
             evaluate(format!("cluster.set_addresses({}, {})", json!(name), json!(addresses)))
@@ -34,9 +36,15 @@ pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool, eva
     match access.provider {
         DnsProvider::People => Err("the cluster sets no DNS records".into()),
         DnsProvider::Route53 => route53::set_text(access, name, text, is_wanted),
+        DnsProvider::Provider => of_provider(access, "set_text", name, is_wanted.then(|| text.to_owned()).into_iter().collect()),
         DnsProvider::Script => {
             let texts = if is_wanted { vec![text] } else { Vec::new() };
             evaluate(format!("cluster.set_text({}, {})", json!(name), json!(texts)))
         }
     }
+}
+
+fn of_provider(access: &DnsAccess, function: &str, name: &str, values: Vec<String>) -> Result<(), String> {
+    let called = provider_script::with(access.login.as_ref(), None, |script| script.call(function, vec![name.into(), values.into()]))??;
+    called.map(drop).ok_or_else(|| format!("the provider's script has no function `{function}`"))
 }

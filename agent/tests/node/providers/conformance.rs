@@ -5,7 +5,7 @@ use disco_model::{
     io::{Provided, ProviderCall},
     query::LaunchRequest,
 };
-use disco_provider::{FirstLaunch, Provider, ProviderError, carry_out, first_operation};
+use disco_provider::{FirstLaunch, Launched, Provider, ProviderError, carry_out, first_operation};
 use std::collections::BTreeMap;
 use testkit::wait::eventually;
 
@@ -26,6 +26,11 @@ pub trait Stage: Sync {
 
     /// Arranges that the next launch succeeds but its answer is lost.
     fn lose_next_answer(&self);
+
+    /// Whether the cloud forgets a launch once its machine has ended. The leader then ends the machine of a late repetition.
+    fn forgets_ended_launches(&self) -> bool {
+        false
+    }
 }
 
 /// Tests all guarantees, each in a new environment.
@@ -50,9 +55,23 @@ fn is(stage: &impl Stage, id: &str, state: InstanceState) {
     eventually(&format!("{id} is {state:?}"), || seen(stage, id).is_some_and(|seen| seen.state == state));
 }
 
+/// Repeats a launch until its answer has an address. Some clouds assign it a moment after the launch.
+fn with_address(launch: impl Fn() -> Result<Launched, ProviderError>) -> Launched {
+    let mut launched = launch().expect("the instance is launched");
+    let id = launched.id.clone();
+    eventually("the instance has an address", || {
+        if launched.address.is_empty() {
+            launched = launch().expect("the instance exists");
+        }
+        !launched.address.is_empty()
+    });
+    assert_eq!(launched.id, id);
+    launched
+}
+
 fn a_repeated_launch_creates_one_instance(stage: &impl Stage) {
-    let first = stage.provider().launch_first(&stage.first()).expect("the instance is launched");
-    let second = stage.provider().launch(&stage.request(2)).expect("the instance is launched");
+    let first = with_address(|| stage.provider().launch_first(&stage.first()));
+    let second = with_address(|| stage.provider().launch(&stage.request(2)));
     assert_ne!(first.id, second.id);
     assert_eq!(stage.provider().launch_first(&stage.first()).expect("the instance exists"), first);
     assert_eq!(stage.provider().launch(&stage.request(2)).expect("the instance exists"), second);
@@ -66,7 +85,7 @@ pub fn a_launch_whose_answer_was_lost_can_be_repeated(stage: &impl Stage) {
     // Repeat the launch until it is answered, as the leader does.
     eventually("the launch is answered", || {
         launched = stage.provider().launch(&request).ok();
-        launched.is_some()
+        launched.as_ref().is_some_and(|launched| !launched.address.is_empty())
     });
     assert_eq!(stage.provider().launch(&request).ok(), launched);
     eventually("one instance is billed", || stage.billed() == 1);
@@ -82,8 +101,8 @@ pub fn simultaneous_launches_create_one_instance(stage: &impl Stage) {
 }
 
 fn a_new_provider_lists_existing_instances(stage: &impl Stage) {
-    let first = stage.provider().launch_first(&stage.first()).expect("the instance is launched");
-    let second = stage.provider().launch(&stage.request(2)).expect("the instance is launched");
+    let first = with_address(|| stage.provider().launch_first(&stage.first()));
+    let second = with_address(|| stage.provider().launch(&stage.request(2)));
     is(stage, &first.id, InstanceState::Running);
     is(stage, &second.id, InstanceState::Running);
     let found = stage.provider().describe().expect("the provider answers");
@@ -103,6 +122,7 @@ fn a_new_provider_lists_existing_instances(stage: &impl Stage) {
 
 fn a_repeated_stop_or_start_succeeds(stage: &impl Stage) {
     let launched = stage.provider().launch(&stage.request(2)).expect("the instance is launched");
+    is(stage, &launched.id, InstanceState::Running);
     if !stage.provider().capabilities().stops {
         assert!(matches!(stage.provider().stop(&launched.id), Err(ProviderError::Unsupported { .. })));
         return;
@@ -127,7 +147,8 @@ fn a_terminated_instance_cannot_be_started(stage: &impl Stage) {
     }
     eventually("no instance is billed", || stage.billed() == 0);
     eventually("the instance has ended", || seen(stage, &launched.id).is_none_or(|seen| seen.state == InstanceState::Terminated));
-    for call in [ProviderCall::Launch(stage.request(2)), ProviderCall::Start { id: launched.id.clone() }] {
+    let again = (!stage.forgets_ended_launches()).then(|| ProviderCall::Launch(stage.request(2)));
+    for call in again.into_iter().chain([ProviderCall::Start { id: launched.id.clone() }]) {
         let outcome = carry_out(&*stage.provider(), &call);
         assert!(matches!(outcome, Provided::Failed { final_: true, .. }), "{call:?}: {outcome:?}");
     }

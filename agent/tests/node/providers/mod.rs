@@ -5,5 +5,6 @@ mod cloud;
 mod conformance;
 mod disks;
 mod dns;
+mod hetzner;
 mod hosts;
 mod local;

@@ -20,7 +20,7 @@ pub struct DnsRecords {
     made: Made,
 }
 
-/// The configuration that was used to set the records: the provider, the version of cluster.js, and the login for Route 53.
+/// The configuration that was used to set the records: the provider, the version of cluster.js, and the login.
 type Made = (Option<DnsProvider>, u64, Option<String>);
 
 #[derive(Clone, Debug, Default)]
@@ -36,7 +36,8 @@ impl DnsRecords {
     /// Called before each plan. Returns false if the DNS configuration has changed, for example because the user has corrected the function
     /// in cluster.js that sets DNS records. Then all records must be set again.
     pub(super) fn watch(&mut self, state: &State) -> bool {
-        let login = state.source_of(&SecretName::new(Project::FIRST, ROUTE53));
+        let secret = if state.settings.dns == Some(DnsProvider::Provider) { disco_model::secret::PROVIDER } else { ROUTE53 };
+        let login = state.source_of(&SecretName::new(Project::FIRST, secret));
         let made = (state.settings.dns, state.script.applied, login);
         let is_same = self.made == made;
         let is_known = |name: &String| state.dns_names.as_ref().is_some_and(|names| names.contains(name));

@@ -1,10 +1,10 @@
 //! Brings each machine into its desired state (running, stopped or terminated), and records what the provider reports.
 //!
 //! A machine that should run but has stopped is started again, not replaced. `machines.rs` decides which machines should exist. The
-//! decision to launch a machine is a command in the log. The launch has an operation id, so any leader may repeat the provider call without
-//! creating a second machine.
+//! decision to launch a machine is a command in the log. The launch has an operation id, so any leader may repeat the provider call. If
+//! a cloud makes a second machine for it, that machine is ended.
 
-use super::{Call, CallKey, Decision, Found, PlanInput, disks};
+use super::{Call, CallKey, Decision, Found, Pace, PlanInput, disks};
 use disco_model::{
     command::Command,
     ids::OperationId,
@@ -15,9 +15,8 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
-/// The intervals at which the leader asks the provider for its list of machines. `CALM` is the normal interval, `ALERT` applies if
+/// The intervals at which the leader asks the provider for its list of machines, if `Pace` allows it. `ALERT` applies if
 /// something is suspicious, and `URGENT` applies if a node is unreachable.
-const DESCRIBE_CALM_MS: u64 = 15_000;
 const DESCRIBE_ALERT_MS: u64 = 1_000;
 const DESCRIBE_URGENT_MS: u64 = 100;
 /// If a launch has no answer after this long, the provider's list of machines decides whether it succeeded.
@@ -31,6 +30,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
         pursue_desired_state(input, instance, decisions);
     }
     end_strays(input, decisions);
+    end_twins(input, decisions);
     describe(input, decisions);
 }
 
@@ -86,7 +86,11 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
         // The provider has answered already, and the machine's id or the refusal is being written to the log.
         let answered =
             input.observed.found(operation).is_some_and(|found| found.id.is_some() || found.state == Some(InstanceState::Failed));
-        if instance.desired != InstanceDesired::Terminated && may_repeat(input, instance) && !answered && !input.state.destroying {
+        // A script's cloud may not recognize a repeated launch. So wait until an earlier call has arrived, and its machine is listed.
+        let observed = input.observed;
+        let is_early = observed.pace == Pace::Script && !observed.launches.is_last_call(operation, input.now.mono, observed.since);
+        let is_wanted = instance.desired != InstanceDesired::Terminated && !input.state.destroying;
+        if is_wanted && may_repeat(input, instance) && !answered && !is_early {
             call(Call::Launch(operation));
         }
         return;
@@ -118,6 +122,16 @@ fn end_strays(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
+/// Terminates the second machine of a launch, once the state names the machine that stays.
+fn end_twins(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    let is_other = |(operation, id): &&(OperationId, String)| {
+        input.state.instances.get(operation).and_then(|instance| instance.id.as_ref()).is_some_and(|kept| kept != id)
+    };
+    let calls =
+        input.observed.twins().iter().filter(is_other).map(|(operation, id)| Call::EndTwin { operation: *operation, id: id.clone() });
+    decisions.extend(calls.filter(|call| input.observed.may_call(call.key(), input.now.mono)).take(1).map(Decision::Call));
+}
+
 /// Whether the machine that is tagged with this operation id is a stray of this cluster (see `end_strays`).
 fn is_stray(input: &PlanInput, operation: &OperationId) -> bool {
     let is_of_cluster = operation.cluster == input.state.cluster && operation.epoch <= input.state.epoch;
@@ -129,18 +143,20 @@ pub(super) fn billed_strays(input: &PlanInput) -> usize {
 }
 
 fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let mut every_ms = if input.observed.attachment.is_recent(input.now.mono) { DESCRIBE_ALERT_MS } else { DESCRIBE_CALM_MS };
+    let (calm_ms, alert_ms) = (input.observed.pace.calm_ms(), paced(input, DESCRIBE_ALERT_MS, 0));
+    let is_alert = input.observed.attachment.is_recent(input.now.mono) || input.observed.has_twins();
+    let mut every_ms = if is_alert { alert_ms.min(calm_ms) } else { calm_ms };
     for instance in input.state.instances.values().filter(|i| !i.ended()) {
         every_ms = every_ms.min(describe_interval_ms(input, instance));
     }
     // A disk may be waiting for a machine whose zone is not known yet.
     if input.state.needs_disks() && input.state.machines().any(|machine| machine.site.is_none()) {
-        every_ms = every_ms.min(DESCRIBE_ALERT_MS);
+        every_ms = every_ms.min(alert_ms);
     }
     // After a recovery from a lost majority, ask the provider at once, and ask often while there are machines to end.
     let is_blind = input.state.epoch > 0 && input.observed.described_at().is_none();
     if input.state.epoch > 0 && billed_strays(input) > 0 {
-        every_ms = every_ms.min(DESCRIBE_ALERT_MS);
+        every_ms = every_ms.min(alert_ms);
     }
     let nothing_to_see = input.state.instances.values().all(|i| i.ended()) && !is_blind;
     if nothing_to_see || !input.observed.may_call(CallKey::Describe, input.now.mono) {
@@ -153,6 +169,11 @@ fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
+/// The pause for a reason that asks for a list every `wanted_ms`, and has existed since `since`.
+fn paced(input: &PlanInput, wanted_ms: u64, since: u64) -> u64 {
+    input.observed.pace.alert_ms(wanted_ms, input.now.mono.saturating_sub(since.max(input.observed.stirred_at())))
+}
+
 /// How often the provider must be polled on account of this instance, as an interval in milliseconds.
 fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
     let agrees = match instance.desired {
@@ -160,15 +181,20 @@ fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
         InstanceDesired::Stopped => instance.state == InstanceState::Stopped,
         InstanceDesired::Terminated => false,
     };
-    let Some(node) = instance.node.and_then(|n| input.state.nodes.get(&n)) else { return DESCRIBE_ALERT_MS };
+    let Some(node) = instance.node.and_then(|n| input.state.nodes.get(&n)) else { return paced(input, DESCRIBE_ALERT_MS, 0) };
+    let (pace, heard_at) = (input.observed.pace, input.observed.heard_at(node.id));
+    // DNS records wait for the public address, and the next calm list is minutes away.
+    if pace == Pace::Script && input.observed.found(instance.operation).is_none_or(|found| found.public_address.is_none()) {
+        return paced(input, DESCRIBE_ALERT_MS, 0);
+    }
     if node.id == input.me {
-        return DESCRIBE_CALM_MS;
+        return pace.calm_ms();
     }
     if input.observed.is_unreachable(node.id) && node.state != NodeState::Lost {
-        return DESCRIBE_URGENT_MS;
+        return paced(input, DESCRIBE_URGENT_MS, heard_at);
     }
-    let silent = input.now.mono.saturating_sub(input.observed.heard_at(node.id)) > SUSPICIOUS_SILENCE_MS;
+    let silent = input.now.mono.saturating_sub(heard_at) > SUSPICIOUS_SILENCE_MS.max(pace.least_ms());
     // An instance that is stopped on purpose does not need frequent polling.
     let calm = agrees && (instance.desired == InstanceDesired::Stopped || !silent);
-    if calm { DESCRIBE_CALM_MS } else { DESCRIBE_ALERT_MS }
+    if calm { pace.calm_ms() } else { paced(input, DESCRIBE_ALERT_MS, if silent { heard_at } else { 0 }) }
 }

@@ -27,6 +27,7 @@ mod members;
 mod minimum;
 mod moves;
 mod observed;
+mod pace;
 pub mod placement;
 mod reach;
 mod reached;
@@ -51,6 +52,7 @@ pub use changes::changes;
 pub use disks::DISK_SLOW_MS;
 pub use members::can_change_role;
 pub use observed::{CallKey, Found, Known, Observed};
+pub use pace::Pace;
 pub use reach::unreachable;
 pub use reached::{Attempt, Reach};
 pub use services::{Unplaced, unplaced};
@@ -121,6 +123,11 @@ pub enum Call {
         operation: OperationId,
         id: String,
     },
+    /// Terminates a second machine of a launch. The launch itself goes on.
+    EndTwin {
+        operation: OperationId,
+        id: String,
+    },
     /// Moves the public address to the first of these machines, unless one of them already has it.
     Attach {
         ids: Vec<String>,
@@ -174,6 +181,7 @@ impl Call {
             Call::Describe => CallKey::Describe,
             Call::Start { operation, .. } => CallKey::Start(*operation),
             Call::Stop { operation, .. } => CallKey::Stop(*operation),
+            Call::EndTwin { operation, .. } => CallKey::EndTwin(*operation),
             Call::Terminate { operation, .. } => CallKey::Terminate(*operation),
             Call::Attach { .. } => CallKey::Attach,
             Call::AddMember { member, .. } => CallKey::AddMember(*member),

@@ -5,7 +5,7 @@
 
 use super::reached::{Attempt, Reach};
 use crate::logic::{
-    plan::{attachment::Attachment, disk_calls::DiskCalls, dns_records::DnsRecords, launches::Launches, tries::Tries},
+    plan::{attachment::Attachment, disk_calls::DiskCalls, dns_records::DnsRecords, launches::Launches, pace::Pace, tries::Tries},
     state::State,
 };
 use disco_model::{
@@ -40,6 +40,7 @@ pub enum CallKey {
     Start(OperationId),
     Stop(OperationId),
     Terminate(OperationId),
+    EndTwin(OperationId),
     Attach,
     AddMember(MemberId),
     RemoveMember(MemberId),
@@ -89,6 +90,8 @@ pub struct Known {
     /// True if the instance's node has sent messages recently, or if the provider has not answered the launch call yet. In either case, the
     /// instance's absence from the provider's answer proves nothing.
     pub expected: bool,
+    /// The address of the instance's node, once a node has joined from it.
+    pub node_address: Option<String>,
 }
 
 /// The launches that the provider has refused since the last successful launch.
@@ -130,6 +133,13 @@ pub struct Observed {
     added_members: BTreeSet<MemberId>,
     removed_members: BTreeSet<MemberId>,
     described_at: Option<u64>,
+    pub pace: Pace,
+    /// When a list last showed a change, or this leader began to change a machine.
+    stirred_at: u64,
+    /// The machines that were launched twice for one decision, each with the operation of that launch. See `twins()`.
+    twins: Vec<(OperationId, String)>,
+    /// Whether the last list had two machines of one launch, even if it is not known yet which of them stays.
+    has_twins: bool,
     pub attachment: Attachment,
     rolling: BTreeMap<String, Rolling>,
     /// Instances that are being billed, but had no live record in the state when the provider was last asked.
@@ -160,7 +170,7 @@ pub struct Observed {
 
 impl Observed {
     pub fn new(since: u64) -> Observed {
-        Observed { since, ..Observed::default() }
+        Observed { since, stirred_at: since, ..Observed::default() }
     }
 
     pub fn hear(&mut self, node: NodeId, now: u64) {
@@ -269,7 +279,14 @@ impl Observed {
 
     pub fn begin(&mut self, key: CallKey, now: u64) -> u64 {
         self.under_way.retain(|key, (_, since)| *since + key.forgotten_after_ms() > now);
+        let changes_machine =
+            matches!(key, CallKey::Launch(_) | CallKey::Start(_) | CallKey::Stop(_) | CallKey::Terminate(_) | CallKey::Attach);
+        // A call that fails again and again is no news.
+        if changes_machine && !self.tries.contains_key(&key) {
+            self.stirred_at = now;
+        }
         match key {
+            CallKey::EndTwin(operation) => self.twins.retain(|(twin, _)| *twin != operation),
             CallKey::Launch(operation) => self.launches.called(operation),
             CallKey::Terminate(operation) => self.strays.retain(|(stray, _)| *stray != operation),
             _ => {}
@@ -344,11 +361,22 @@ impl Observed {
         let billed = |seen: &&InstanceSeen| seen.state != InstanceState::Terminated && !is_known(seen);
         self.strays = seen.iter().filter(billed).filter_map(|seen| Some((seen.operation?, seen.id.clone()))).collect();
         self.unaccounted = self.strays.iter().map(|(operation, _)| *operation).collect();
-        for Known { operation, id, expected } in known {
+        (self.twins, self.has_twins) = (Vec::new(), false);
+        for Known { operation, id, expected, node_address } in known {
             let found = self.found.entry(*operation).or_default();
             let matches = |s: &&InstanceSeen| s.operation == Some(*operation) || (id.is_some() && Some(&s.id) == id.as_ref());
-            match seen.iter().find(matches) {
+            // A cloud without idempotency keys may have made two machines. Only one can join, and that one stays.
+            let alive = || seen.iter().filter(matches).filter(|seen| seen.state != InstanceState::Terminated);
+            let joined = alive().find(|seen| Some(&seen.address) == node_address.as_ref());
+            self.has_twins |= alive().count() > 1;
+            self.twins
+                .extend(alive().filter(|seen| joined.is_some_and(|kept| kept.id != seen.id)).map(|seen| (*operation, seen.id.clone())));
+            let recorded = || seen.iter().find(|seen| Some(&seen.id) == id.as_ref());
+            match joined.or_else(recorded).or_else(|| alive().next()).or_else(|| seen.iter().find(matches)) {
                 Some(seen) => {
+                    if found.state != Some(seen.state) {
+                        self.stirred_at = self.stirred_at.max(began);
+                    }
                     (found.absent, found.unlisted) = (0, false);
                     found.memory = seen.memory.or(found.memory);
                     found.zone.clone_from(&seen.zone);
@@ -376,6 +404,19 @@ impl Observed {
         &self.strays
     }
 
+    /// Second machines of launches whose node runs on another machine.
+    pub(super) fn twins(&self) -> &[(OperationId, String)] {
+        &self.twins
+    }
+
+    pub(super) fn has_twins(&self) -> bool {
+        self.has_twins
+    }
+
+    pub(super) fn stirred_at(&self) -> u64 {
+        self.stirred_at
+    }
+
     /// Machines that are being billed, but had no live record when the provider was last asked.
     pub(crate) fn unaccounted(&self) -> &[OperationId] {
         &self.unaccounted
@@ -396,6 +437,7 @@ impl Observed {
         self.tries.retain(|key, tries| match key {
             _ if tries.not_before > now => true,
             CallKey::Describe | CallKey::Attach | CallKey::Certificate | CallKey::Dns | CallKey::Disks => true,
+            CallKey::EndTwin(operation) => state.instances.contains_key(operation),
             CallKey::Disk(number, turn) => state.disk(*number).is_some_and(|disk| disk.turn == *turn),
             CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),
             CallKey::Test(node) => state.nodes.contains_key(node),

@@ -1,6 +1,9 @@
 //! Configuration of a replica: its node's identity, what its build understands, and its timings.
 
-use crate::logic::state::{Outcome, State};
+use crate::logic::{
+    plan::Pace,
+    state::{Outcome, State},
+};
 use disco_model::{
     certificate::CertificateAuthority,
     codec,
@@ -45,6 +48,8 @@ pub struct Config {
     pub assignment: Option<Orders>,
     /// Whether this node's provider can launch machines.
     pub has_provider: bool,
+    /// How often that provider may be asked for its machines.
+    pub pace: Pace,
     /// Where the cluster orders certificates if cluster.js names no authority. `None` means that no authority can reach this cluster, so no
     /// certificates are ordered by default.
     pub authority: Option<CertificateAuthority>,

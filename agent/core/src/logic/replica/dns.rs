@@ -1,10 +1,13 @@
 //! The leader's calls that set the DNS records of public names. `plan/dns.rs` decides which calls to make.
 
-use super::{Config, Replica, sealed::open_secret};
+use super::{
+    Config, Replica,
+    sealed::{open_provider, open_secret},
+};
 use crate::logic::{plan::CallKey, state::State};
 use core::net::IpAddr;
 use disco_model::{
-    dns::{DnsAccess, DnsCall, ROUTE53},
+    dns::{DnsAccess, DnsCall, DnsProvider, ROUTE53},
     io::Effect,
     project::Project,
     secret::SecretName,
@@ -31,6 +34,9 @@ impl Replica {
 pub(super) fn dns_access(state: &State, config: &Config) -> Option<DnsAccess> {
     let provider = state.settings.dns.filter(|_| state.sets_dns())?;
     let secret = SecretName::new(Project::FIRST, ROUTE53);
-    let login = state.secrets.as_ref().and_then(|secrets| open_secret(&secret, secrets.get(&secret)?, config));
+    let login = match provider {
+        DnsProvider::Provider => open_provider(state, config),
+        _ => state.secrets.as_ref().and_then(|secrets| open_secret(&secret, secrets.get(&secret)?, config)),
+    };
     Some(DnsAccess { provider, login, mark: format!("disco cluster {}", state.cluster) })
 }

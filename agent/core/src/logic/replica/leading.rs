@@ -70,6 +70,7 @@ pub(super) struct Leading {
 impl Leading {
     fn new(term: u64, set_back_at: u64, config: &Config, now: u64) -> Leading {
         let mut observed = Observed::new(now);
+        observed.pace = config.pace;
         observed.runs_tasks_as(config.node, config.task_users);
         Leading {
             term,
@@ -391,12 +392,13 @@ impl Replica {
             Call::Describe => ProviderCall::Describe { silent: silent.unwrap_or_default() },
             Call::Start { id, .. } => ProviderCall::Start { id: id.clone() },
             Call::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
-            Call::Terminate { id, .. } => ProviderCall::Terminate { id: id.clone() },
+            Call::Terminate { id, .. } | Call::EndTwin { id, .. } => ProviderCall::Terminate { id: id.clone() },
             Call::Attach { ids, address } => ProviderCall::Attach { ids: ids.clone(), address: address.clone() },
         };
         let Some(leading) = &mut self.leading else { return };
         let id = leading.observed.begin(call.key(), self.now.mono);
-        self.outbox.push(Effect::Provide { id: leading.call_id(id), call: provide });
+        let script = super::sealed::open_provider(&self.state, &self.config);
+        self.outbox.push(Effect::Provide { id: leading.call_id(id), call: provide, script });
     }
 
     pub(super) fn handle_provided(&mut self, id: u64, outcome: Provided) {
@@ -521,6 +523,7 @@ fn known_instances(state: &State, config: &Config, leading: Option<&Leading>, no
             operation: i.operation,
             id: i.id.clone(),
             expected: i.node.is_some_and(was_heard) || i.id.is_none() && i.desired != InstanceDesired::Terminated,
+            node_address: i.node.and_then(|node| state.nodes.get(&node)).map(|node| node.address.clone()),
         })
         .collect()
 }

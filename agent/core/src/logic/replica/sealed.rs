@@ -3,7 +3,7 @@
 use super::Config;
 use crate::logic::{
     seal::Sealer,
-    state::{SecretRecord, bounded},
+    state::{SecretRecord, State, bounded},
 };
 use disco_model::{
     codec,
@@ -11,7 +11,7 @@ use disco_model::{
     io::Keyring,
     limits::{NAME_BYTES_MAX, SECRET_BYTES_MAX},
     project::Project,
-    secret::{REGISTRY, SecretName, SecretValue, is_secret_name},
+    secret::{PROVIDER, REGISTRY, SecretName, SecretValue, is_secret_name},
     service::is_name,
     version::{Draft, SealedSecrets, StackSecret, Version},
 };
@@ -53,8 +53,17 @@ fn seal(sealer: &Sealer, key: &SecretName, value: &SecretValue) -> Result<Vec<u8
     Ok(sealer.seal(&codec::encode(key), value.as_bytes()))
 }
 
-/// Decrypts a secret for a node or a service. Returns `None` for the key of the cluster's backups, which nodes and services never get.
+/// Decrypts a secret for a node or a service. Returns `None` for the cluster's own secrets, which nodes and services never get.
 pub(super) fn open_secret(key: &SecretName, record: &SecretRecord, config: &Config) -> Option<SecretValue> {
-    let sealer = Sealer::new(&config.keyring.as_ref().filter(|_| !key.is_backup_key())?.secrets_key);
+    if key.is_reserved() { None } else { open(key, record, config) }
+}
+
+/// Decrypts the provider's script and token. Only a leader calls this, for a call of that script.
+pub(super) fn open_provider(state: &State, config: &Config) -> Option<SecretValue> {
+    open(&SecretName::new(Project::FIRST, PROVIDER), state.secret(&Project::FIRST, PROVIDER)?, config)
+}
+
+fn open(key: &SecretName, record: &SecretRecord, config: &Config) -> Option<SecretValue> {
+    let sealer = Sealer::new(&config.keyring.as_ref()?.secrets_key);
     sealer.open(&codec::encode(key), &record.sealed).map(SecretValue::new)
 }

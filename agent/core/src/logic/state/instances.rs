@@ -147,13 +147,14 @@ impl State {
         seen: InstanceState,
         problem: &str,
     ) -> Outcome {
-        let stamp = self.stamp_ms;
+        let (stamp, knows_twins) = (self.stamp_ms, self.allows(kinds::SCRIPT_PROVIDER));
         let Some(instance) = self.instances.get_mut(&operation) else {
             return Outcome::refused("not_found", format!("no operation {operation}"));
         };
         if instance.ended() {
             return Outcome::refused("stale", format!("operation {operation} has ended"));
         }
+        let is_twin = knows_twins && id.is_some() && instance.id.is_some() && id != instance.id;
         if id.is_some() {
             instance.id = id;
         }
@@ -169,7 +170,7 @@ impl State {
         let id = instance.id.clone();
         let name = id.clone().unwrap_or_else(|| instance.pending_name());
         if let Some(node) = instance.node.and_then(|n| self.nodes.get_mut(&n))
-            && node.instance.is_none()
+            && (node.instance.is_none() || is_twin)
         {
             node.instance = id;
         }

@@ -172,12 +172,14 @@ impl State {
         Ok(token.role)
     }
 
-    /// Uses a launch token. The token admits only one node, and is valid until its machine is marked for termination.
+    /// Uses a launch token. The token admits only one node, and is valid until its machine has ended or is marked for it.
     fn use_launch(&mut self, operation: OperationId, node: NodeId) -> Result<Role, Outcome> {
+        // A late repetition of an ended launch may make another machine, which is a stray.
+        let ends_with_machine = self.allows(kinds::SCRIPT_PROVIDER);
         let Some(instance) = self.instances.get_mut(&operation) else {
             return Err(Outcome::refused("token_unknown", "the launch this token belongs to is not known".into()));
         };
-        if instance.desired == InstanceDesired::Terminated {
+        if instance.desired == InstanceDesired::Terminated || ends_with_machine && instance.ended() {
             return Err(Outcome::refused("token_expired", "the instance of this token is being terminated".into()));
         }
         if instance.node.is_some() {

@@ -49,7 +49,8 @@ impl State {
     /// values encrypt to the same bytes.
     pub(super) fn secret_set(&mut self, project: &Project, name: String, sealed: Vec<u8>) -> Outcome {
         let key = SecretName { project: project.clone(), name };
-        if !is_secret_name(&key.name) && !key.is_backup_key() {
+        let is_reserved = key.is_backup_key() || key.is_reserved() && self.allows(kinds::SCRIPT_PROVIDER);
+        if !is_secret_name(&key.name) && !is_reserved {
             let name = bounded(&key.name, NAME_BYTES_MAX);
             return Outcome::refused(
                 "invalid",

@@ -9,7 +9,7 @@ use disco_model::{
     limits::SECRET_BYTES_MAX,
     project::Project,
     query::{Answer, Op, Principal, Query, Request, View, Written},
-    secret::{BACKUP_KEY, SecretValue},
+    secret::{BACKUP_KEY, PROVIDER, SecretValue},
     service::{Rollout, ServiceSpec},
     task::{Exit, TaskEvent},
 };
@@ -193,11 +193,12 @@ fn a_script_gets_only_the_secrets_of_its_own_project_and_no_client_gets_any() {
     let mut world = World::new();
     set(&mut world, "token", PLAIN);
     set(&mut world, BACKUP_KEY, PLAIN);
+    set(&mut world, PROVIDER, PLAIN);
     let term = world.term();
     let script = |project| Principal::Script { term, project: Project::parse(project).expect("the name is valid") };
     let mut ask = |principal, name: &str| world.request(principal, Request::ScriptSecret(name.into()));
     assert_eq!(ask(script("/"), "token"), Answer::ScriptSecret(Some(SecretValue::new(PLAIN.into()))));
-    for (project, name) in [("blog", "token"), ("blog", "/token"), ("/", BACKUP_KEY)] {
+    for (project, name) in [("blog", "token"), ("blog", "/token"), ("/", BACKUP_KEY), ("/", PROVIDER)] {
         assert_eq!(ask(script(project), name), Answer::ScriptSecret(None), "{project} {name}");
     }
     for client in [Principal::Admin, Principal::Deploy(Project::FIRST, None), Principal::Reader] {

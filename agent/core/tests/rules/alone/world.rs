@@ -78,6 +78,7 @@ pub fn config(originate: bool) -> Config {
         seeds: vec![],
         assignment: None,
         has_provider: false,
+        pace: Default::default(),
         authority: Some(CertificateAuthority::lets_encrypt()),
         on_stop_end_tasks: false,
         build: Default::default(),

@@ -141,7 +141,7 @@ pub fn values() -> Vec<(&'static str, Command)> {
     all.extend(values!(Credential: Token("t1".into()), Launch(operation)).map(|(name, value)| (name, join(value))));
     let below = |value| Command::Configure(SettingsChange { below_min: Some(value), ..SettingsChange::default() });
     let dns = |value| Command::Configure(SettingsChange { dns: Some(value), ..SettingsChange::default() });
-    all.extend(values!(DnsProvider: People, Route53, Script).map(|(name, value)| (name, dns(value))));
+    all.extend(values!(DnsProvider: People, Route53, Script, Provider).map(|(name, value)| (name, dns(value))));
     all.extend(values!(BelowMin: Stop, Pause, Keep).map(|(name, value)| (name, below(value))));
     let replicas = values!(Replicas: Count(2), EveryNode);
     all.extend(replicas.map(|(name, value)| (name, service_set(spec(value, RestartPolicy::Always)))));

@@ -120,6 +120,76 @@ fn the_provider_is_asked_about_machines_of_silent_nodes() {
     assert_eq!(silent(&play), [""; 0]);
 }
 
+fn running(id: &str, operation: OperationId, address: &str) -> InstanceSeen {
+    let (id, address, state) = (id.into(), address.into(), InstanceState::Running);
+    InstanceSeen { id, operation: Some(operation), address, state, public_address: String::new(), memory: None, zone: None }
+}
+
+/// The times of the lists that the leader asks for in an hour, in milliseconds from its beginning. `silent` sends nothing in that hour.
+fn lists_of_an_hour(pace: Pace, silent: Option<u64>) -> Vec<u64> {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
+    (play.observed.pace, play.state.settings.replace_after_ms) = (pace, None);
+    play.list_machines();
+    let seen: Vec<_> = play.state.instances.values().map(|i| running(i.id.as_deref().unwrap_or_default(), i.operation, "")).collect();
+    let known = |i: &InstanceRecord| Known { operation: i.operation, id: i.id.clone(), expected: false, node_address: None };
+    let known: Vec<_> = play.state.instances.values().map(known).collect();
+    let mut lists = Vec::new();
+    for ms in (0..3_600_000).step_by(500) {
+        play.now = Now { mono: NOW.mono + ms, wall: NOW.wall + ms };
+        (1..=3).filter(|id| Some(*id) != silent).for_each(|id| play.observed.hear(NodeId(id), play.now.mono));
+        if play.decide().contains(&Decision::Call(Call::Describe)) {
+            play.observed.described(&seen, &known, play.now.mono);
+            lists.push(ms);
+        }
+    }
+    lists
+}
+
+#[test]
+fn an_hour_with_a_silent_node_takes_few_requests_and_the_first_list_comes_soon() {
+    // The largest cluster needs two of Hetzner's pages, and the script asks once more for a silent machine that the list lacks.
+    let requests_a_list = disco_model::limits::NODES_MAX.div_ceil(50) + 1;
+    for (pace, calm, first_ms) in [(Pace::Cloud, 239, 2_000), (Pace::Script, 11, 6_000)] {
+        assert_eq!(lists_of_an_hour(pace, None).len(), calm, "{pace:?}");
+        let lists = lists_of_an_hour(pace, Some(3));
+        println!("{pace:?}: {} lists, {} requests", lists.len(), lists.len() * requests_a_list);
+        assert!(lists.len() * requests_a_list < 900 && lists[0] <= first_ms, "{pace:?}: {lists:?}");
+        assert!(lists.windows(2).all(|pair| pair[1] - pair[0] <= 30_000), "{pace:?}: {lists:?}");
+    }
+}
+
+#[test]
+fn of_two_machines_of_one_launch_the_one_that_has_not_joined_is_ended() {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
+    let (operation, joined) = (play.instance(2).operation, play.state.nodes[&NodeId(2)].address.clone());
+    let listed = |play: &mut Play, node_address: Option<&String>| {
+        let known = Known { operation, id: play.instance(2).id.clone(), expected: true, node_address: node_address.cloned() };
+        play.observed.described(&[running("i-2", operation, "10.9.9.9:5080"), running("i-twin", operation, &joined)], &[known], NOW.mono);
+        let ended = |decision| match decision {
+            Decision::Call(Call::EndTwin { id, .. } | Call::Terminate { id, .. }) => Some(id),
+            _ => None,
+        };
+        (play.observed.found(operation).and_then(|found| found.id.clone()), play.decide().into_iter().filter_map(ended).collect::<Vec<_>>())
+    };
+    assert_eq!(listed(&mut play, None), (Some("i-2".into()), vec![]), "either of them may still join");
+    assert_eq!(listed(&mut play, Some(&joined)), (Some("i-twin".into()), vec![]), "the state must name the other machine first");
+    play.instance(2).id = Some("i-twin".into());
+    assert_eq!(listed(&mut play, Some(&joined)), (Some("i-twin".into()), vec!["i-2".to_owned()]));
+}
+
+#[test]
+fn a_script_repeats_an_unanswered_launch_only_when_its_machine_would_be_listed() {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
+    play.state.nodes.remove(&NodeId(2));
+    (play.instance(2).id, play.instance(2).node) = (None, None);
+    let operation = play.instance(2).operation;
+    for (pace, ago_ms, repeats) in [(Pace::Cloud, 1_000, true), (Pace::Script, 29_000, false), (Pace::Script, 30_000, true)] {
+        play.observed.pace = pace;
+        play.observed.launches.unanswered(operation, NOW.mono - ago_ms);
+        assert_eq!(play.decide().contains(&Decision::Call(Call::Launch(operation))), repeats, "{pace:?} {ago_ms}");
+    }
+}
+
 #[test]
 fn a_machine_goes_to_the_emptiest_zone_that_works() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1, 2], &[]);

@@ -27,7 +27,7 @@ fn a_silent_node_is_lost_after_a_while_and_one_on_a_stopped_machine_at_once() {
         memory: None,
         zone: None,
     };
-    play.observed.described(&[seen], &[Known { operation, id: Some("i-2".into()), expected: true }], NOW.mono - 100);
+    play.observed.described(&[seen], &[Known { operation, id: Some("i-2".into()), expected: true, node_address: None }], NOW.mono - 100);
     assert_eq!(lost(&play), Some((2, "its machine is stopped".into())));
 }
 

@@ -163,7 +163,7 @@ fn a_machine_that_the_provider_does_not_list_is_lost_but_not_terminated() {
     play.observed.hear(NodeId(3), NOW.mono - 20_000);
     let operation = play.instance(3).operation;
     for ago in [15_000, 10_000, 5_000] {
-        play.observed.described(&[], &[Known { operation, id: Some("i-3".into()), expected: false }], NOW.mono - ago);
+        play.observed.described(&[], &[Known { operation, id: Some("i-3".into()), expected: false, node_address: None }], NOW.mono - ago);
     }
     let decisions = play.decide();
     let lost = |d: &Decision| matches!(d, Decision::Propose(Command::NodeState { node: NodeId(3), state: NodeState::Lost, .. }));

@@ -11,7 +11,7 @@ mod volumes;
 
 use disco_core::logic::{
     clock::ClusterClock,
-    plan::{self, Attempt, Call, Decision, Known, Observed, PlanInput},
+    plan::{self, Attempt, Call, Decision, Known, Observed, Pace, PlanInput},
     raft::{Change, Membership},
     state::State,
 };
@@ -162,7 +162,7 @@ impl Play {
             memory: memory(i),
             zone: None,
         };
-        let known = |i: &InstanceRecord| Known { operation: i.operation, id: i.id.clone(), expected: true };
+        let known = |i: &InstanceRecord| Known { operation: i.operation, id: i.id.clone(), expected: true, node_address: None };
         let seen: Vec<InstanceSeen> = self.state.instances.values().map(seen).collect();
         let known: Vec<Known> = self.state.instances.values().map(known).collect();
         self.observed.described(&seen, &known, NOW.mono);

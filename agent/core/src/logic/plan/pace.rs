@@ -1,0 +1,42 @@
+//! Limits how often the leader asks the provider for its list of machines.
+//!
+//! A cloud counts requests, and the user's own tools share the allowance. A node may stay silent for days, so the pause between two lists
+//! grows while nothing happens.
+
+/// The pause is this fraction of the time for which nothing has happened. So a change is noticed at most a quarter later than it came.
+const QUIET_PARTS: u64 = 4;
+
+/// What a list costs with this node's provider.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Pace {
+    /// Nothing: the machines are processes.
+    #[default]
+    Free,
+    /// A request to a cloud.
+    Cloud,
+    /// A request to a cloud, and the start of a script. Such a cloud may not recognize a repeated launch.
+    Script,
+}
+
+impl Pace {
+    /// The pause while every machine is as it should be.
+    pub(super) fn calm_ms(self) -> u64 {
+        if self == Pace::Script { 300_000 } else { 15_000 }
+    }
+
+    pub(super) fn least_ms(self) -> u64 {
+        match self {
+            Pace::Free => 0,
+            Pace::Cloud => 1_000,
+            Pace::Script => 5_000,
+        }
+    }
+
+    /// The pause for a reason that asks for a list every `wanted_ms`, when nothing has happened for `quiet_ms`.
+    pub(super) fn alert_ms(self, wanted_ms: u64, quiet_ms: u64) -> u64 {
+        match self {
+            Pace::Free => wanted_ms,
+            Pace::Cloud | Pace::Script => (quiet_ms / QUIET_PARTS).clamp(self.least_ms(), 30_000),
+        }
+    }
+}
