@@ -32,6 +32,11 @@ const AWS: Files = &[
     ("client.js", include_str!("../../../scripts/examples/aws/client.js")),
     ("cluster.js", include_str!("../../../scripts/examples/aws/cluster.js")),
 ];
+const HETZNER: Files = &[
+    ("client.js", include_str!("../../../scripts/examples/hetzner/client.js")),
+    ("cluster.js", include_str!("../../../scripts/examples/hetzner/cluster.js")),
+    ("hetzner.js", include_str!("../../../scripts/examples/hetzner/hetzner.js")),
+];
 const HOSTS: Files = &[
     ("client.js", include_str!("../../../scripts/examples/hosts/client.js")),
     ("cluster.js", include_str!("../../../scripts/examples/hosts/cluster.js")),
@@ -104,6 +109,7 @@ pub fn files(global: &Global, provider: &str) -> Result<Prepared, Failure> {
     }
     let (own, next) = match provider {
         "aws" => (AWS, "set the region in client.js; then `disco bootstrap` creates the cluster, which costs money"),
+        "hetzner" => (HETZNER, "set HCLOUD_TOKEN; then `disco plan` shows the price, and `disco bootstrap` creates the cluster"),
         "hosts" => (HOSTS, "list your machines in hosts.js; then `disco bootstrap` creates the cluster"),
         "local" => (LOCAL, "`disco bootstrap` creates the cluster"),
         other => return Err(Failure::error(format!("there are no example files for the provider `{}`", plain(other)))),

@@ -22,6 +22,8 @@ pub struct Examination {
     pub account: Option<String>,
     pub region: Option<String>,
     pub findings: Vec<Finding>,
+    /// Replaces `Site::bill`, if the cloud itself names the prices.
+    pub bill: Option<String>,
 }
 
 /// One thing that is wrong, or that could not be checked.

@@ -6,6 +6,7 @@ mod inventory;
 mod local;
 mod ownership;
 mod revive;
+mod script;
 
 use crate::{
     folder::context::{ClusterFile, Context},
@@ -26,6 +27,7 @@ pub fn site_of(kind: &str) -> Result<&'static dyn Site, Failure> {
         "" | "local" => Ok(&local::Local),
         "aws" => Ok(&aws::Aws),
         "hosts" => Ok(&hosts::Hosts),
+        "script" => Ok(&script::Script),
         other => Err(Failure::error(format!("this version of disco does not know the provider `{}`", plain(other)))
             .hint("use the version of disco that made this folder, or a newer one")),
     }

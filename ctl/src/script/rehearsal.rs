@@ -119,7 +119,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
             json!({ "code": finding.code, "stops": finding.stops, "message": message, "hint": hint })
         });
         let mut plan = json!({ "cluster": options.name, "provider": options.provider, "nodes": asked.nodes });
-        if found.region.is_some() {
+        if found.region.is_some() || found.bill.is_some() {
             (plan["account"], plan["region"], plan["findings"]) = (json!(found.account), json!(found.region), findings.collect());
         }
         return out.document(&plan).map(|()| Exit::Changes);
@@ -128,7 +128,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
     if let Some(region) = &found.region {
         out.data(format!("  in account {}, region {}\n", found.account.as_deref().unwrap_or("(unknown)"), plain(region)))?;
     }
-    match site.bill(&asked.wish, asked.nodes) {
+    match found.bill.or_else(|| site.bill(&asked.wish, asked.nodes)) {
         Some(bill) => out.data(bill)?,
         None => out.data(format!("+ {} nodes on the {} provider, at no cost\n", asked.nodes, options.provider))?,
     }

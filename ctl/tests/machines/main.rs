@@ -2,3 +2,4 @@
 
 mod hosts;
 mod on_aws;
+mod on_hetzner;

@@ -8,7 +8,7 @@ const PROVIDER: Flag = Flag {
     long: "provider",
     short: None,
     value: Some("KIND"),
-    choices: &["local", "aws", "hosts"],
+    choices: &["local", "aws", "hetzner", "hosts"],
     required: false,
     help: "which provider creates the machines (default: local)",
 };

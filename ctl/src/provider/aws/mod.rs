@@ -16,7 +16,7 @@ mod end;
 mod first;
 mod login;
 mod notes;
-mod preconditions;
+pub(super) mod preconditions;
 mod prices;
 mod take_over;
 

@@ -30,7 +30,7 @@ pub fn type_with_program(context: &Context) -> Option<&'static str> {
 }
 
 /// The path of the private key and the text of the public key that `cluster.set_key_pair` names.
-pub(super) fn key_pair(context: &Context, private: &str, public: &str) -> Result<(PathBuf, String), Failure> {
+pub fn key_pair(context: &Context, private: &str, public: &str) -> Result<(PathBuf, String), Failure> {
     let key = context.private_key(private)?;
     if public.starts_with("ssh-") {
         return Ok((key, public.to_owned()));
@@ -41,7 +41,7 @@ pub(super) fn key_pair(context: &Context, private: &str, public: &str) -> Result
 }
 
 /// Checks that `disco` can log in with this private key to a machine that accepts this public key.
-pub(super) async fn can_log_in(private: &Path, public: &str) -> Result<(), Failure> {
+pub async fn can_log_in(private: &Path, public: &str) -> Result<(), Failure> {
     let failure = Failure::error(format!("cannot log in to new machines with the key {}", private.display()));
     login::check_pair(private, public, Keys::agent_of_environment()).await.map_err(|unusable| match unusable {
         Unusable::CannotSign(why) => failure

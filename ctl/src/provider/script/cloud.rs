@@ -1,0 +1,181 @@
+//! A cloud as `disco` reaches it: through the provider's script, with the token from the environment.
+//!
+//! `.disco/script.json` has a copy of the script, so that `disco destroy` works whatever has happened to the project's files. It never has
+//! the token.
+
+use crate::{
+    folder::context::Context,
+    project::options::Options,
+    terminal::{message::Failure, text::plain},
+};
+use disco_model::{ids::ClusterId, open_port::OpenPort};
+use disco_provider::script::ScriptProvider;
+use disco_script::{ProviderModule, ProviderScript, read_file, resolve};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+use std::{collections::BTreeMap, env, path::PathBuf, sync::Arc};
+
+pub const FILE: &str = "script.json";
+/// The script travels in a secret, which also has room for its escapes, the options and the token.
+const SCRIPT_BYTES_MAX: usize = 48 * 1024;
+const SSH: u16 = 22;
+
+/// The options of `ScriptProvider.init({…})`.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScriptOptions {
+    pub module: String,
+    pub token_variable: Option<String>,
+    pub allow: Vec<String>,
+    pub options: Value,
+}
+
+/// The content of [`FILE`].
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Notes {
+    pub given: ScriptOptions,
+    /// The text of the script.
+    pub text: String,
+    /// The path of the private key and the text of the public key, from `set_key_pair`.
+    pub key: Option<(PathBuf, String)>,
+    /// The user to log in as on the first machine.
+    pub user: String,
+    /// The parameters of all launches; empty until `set_up` has ended.
+    pub parameters: BTreeMap<String, String>,
+    /// The private and the public host key in the first machine's user data; `None` once that key has been replaced.
+    pub host_key: Option<(String, String)>,
+    /// The host keys that `disco` accepts from the first machine.
+    pub pinned: Vec<String>,
+    /// The id of the first machine.
+    pub first: Option<String>,
+    /// The ranges that may reach the nodes' port.
+    pub callers: Vec<String>,
+    /// Whether these may reach port 22, too. It is set before the port is opened, and cleared after it is closed.
+    pub has_ssh: bool,
+    /// The ports that are open to everybody, each with whether it is for UDP.
+    pub ports: Vec<(u16, bool)>,
+    /// `disco destroy` has ended every machine.
+    pub ended: bool,
+}
+
+impl Notes {
+    pub fn read(context: &Context) -> Result<Notes, Failure> {
+        Ok(context.json(FILE)?.unwrap_or_default())
+    }
+
+    /// Changes the stored notes. Returns the new ones.
+    pub fn change(context: &Context, change: impl FnOnce(&mut Notes)) -> Result<Notes, Failure> {
+        let before = Notes::read(context)?;
+        let mut notes = before.clone();
+        change(&mut notes);
+        if notes != before {
+            context.write_secret_json(FILE, &notes)?;
+        }
+        Ok(notes)
+    }
+
+    /// These notes with the options of client.js, and the script as it is in the folder now.
+    pub fn with(self, context: &Context, options: &Options) -> Result<Notes, Failure> {
+        let given: ScriptOptions = options.of_provider().ok_or_else(|| Failure::error("client.js has no options of a ScriptProvider"))?;
+        Ok(Notes { text: read_script(context, &given.module)?, given, ..self })
+    }
+
+    pub fn open_ports(&self) -> impl Iterator<Item = OpenPort> {
+        self.ports.iter().map(|&(port, udp)| OpenPort { port, udp })
+    }
+}
+
+pub fn read_script(context: &Context, module: &str) -> Result<String, Failure> {
+    let cannot = || Failure::error(format!("cannot use {} as the provider's script", plain(module)));
+    let name = resolve(module, Some("client.js".as_ref())).map_err(|why| cannot().because(why))?;
+    let text = read_file(&context.folder, &name).map_err(|why| cannot().because(why))?;
+    if text.len() > SCRIPT_BYTES_MAX {
+        return Err(cannot().because(format!("it has more than {} KiB", SCRIPT_BYTES_MAX / 1024)));
+    }
+    Ok(text)
+}
+
+#[derive(Clone)]
+pub struct Cloud {
+    pub module: ProviderModule,
+    script: Arc<ProviderScript>,
+    cluster: ClusterId,
+    /// The variable that should have the token, if it is not set. Only a call fails for that, because most commands make none.
+    unset: Option<String>,
+}
+
+impl Cloud {
+    pub fn new(notes: &Notes, cluster: ClusterId) -> Cloud {
+        let ScriptOptions { module, token_variable, options, .. } = notes.given.clone();
+        let token = token_variable.as_ref().and_then(|name| env::var(name).ok()).unwrap_or_default().trim().to_owned();
+        let unset = token_variable.filter(|_| token.is_empty());
+        let file = module.trim_start_matches("./").to_owned();
+        let module = ProviderModule { file, text: notes.text.clone(), cluster: cluster.to_string(), options, token };
+        Cloud { script: Arc::new(ProviderScript::new(module.clone(), |line| eprintln!("{}", plain(line)))), module, cluster, unset }
+    }
+
+    /// The cloud of the cluster that this folder has made, if any.
+    pub fn of_folder(context: &Context) -> Result<Option<(Cloud, Notes)>, Failure> {
+        let Some(id) = context.own_cluster()?.and_then(|cluster| cluster.cluster_id()) else { return Ok(None) };
+        let notes = Notes::read(context)?;
+        Ok(Some((Cloud::new(&notes, id), notes)))
+    }
+
+    pub fn machines(&self) -> ScriptProvider {
+        let cloud = self.clone();
+        ScriptProvider::new(Box::new(move |function, args| cloud.call_plainly(function, args)), self.cluster, None)
+    }
+
+    fn call_plainly(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, String> {
+        match &self.unset {
+            Some(name) => Err(format!("the variable {name} is not set; set it to the cloud's token")),
+            None => self.script.call(function, args),
+        }
+    }
+
+    /// Calls a function of the script. `None`: the script lacks it, or it returns nothing. `what` is the purpose, after "cannot".
+    pub fn call<T: DeserializeOwned>(&self, function: &str, args: Vec<Value>, what: &str) -> Result<Option<T>, Failure> {
+        let cannot = |why: String| Failure::error(format!("cannot {what}")).because(plain(&why));
+        let value = self.call_plainly(function, args).map_err(cannot)?.unwrap_or_default();
+        serde_json::from_value(value).map_err(|why| cannot(format!("the result of {function}() in {} is wrong: {why}", self.module.file)))
+    }
+
+    pub fn has(&self, function: &str) -> Result<bool, Failure> {
+        self.script.has(function).map_err(|why| Failure::error("cannot load the provider's script").because(plain(&why)))
+    }
+
+    /// Checks that the script has the functions that every provider needs, and that there is a token.
+    pub fn check_is_usable(&self) -> Result<(), Failure> {
+        for function in ["list", "launch", "terminate"] {
+            if !self.has(function)? {
+                return Err(Failure::error(format!("{} does not export `{function}`", self.module.file))
+                    .hint("docs/clouds.md describes the functions of a provider"));
+            }
+        }
+        match &self.unset {
+            Some(name) => Err(Failure::error(format!("the variable {name} is not set")).hint("set it to the cloud's token")),
+            None => Ok(()),
+        }
+    }
+
+    /// The ranges that may reach the nodes: those that client.js allows, or only this machine's.
+    pub fn callers(&self, notes: &Notes) -> Result<Vec<String>, Failure> {
+        if !notes.given.allow.is_empty() || !self.has("set_firewall")? {
+            return Ok(notes.given.allow.clone());
+        }
+        let what = "find out the address from which you will connect to the nodes";
+        let own = self.call("caller", Vec::new(), what).and_then(|own| own.ok_or_else(|| Failure::error(format!("cannot {what}"))));
+        own.map(|own| vec![own]).map_err(|failure| failure.hint("set it: `ScriptProvider.init({ …, allow: [\"203.0.113.7/32\"] })`"))
+    }
+
+    /// Makes the firewall let in what these notes say, and nothing else.
+    pub fn set_firewall(&self, notes: &Notes) -> Result<(), Failure> {
+        let own = [disco_model::node::PORT].into_iter().chain(notes.has_ssh.then_some(SSH));
+        let own = own.map(|port| json!({ "port": port, "protocol": "tcp", "from": notes.callers }));
+        let public = notes.open_ports().map(
+            |OpenPort { port, udp }| json!({ "port": port, "protocol": if udp { "udp" } else { "tcp" }, "from": ["0.0.0.0/0", "::/0"] }),
+        );
+        self.call::<Value>("set_firewall", vec![own.chain(public).collect()], "set the rules of the firewall").map(drop)
+    }
+}

@@ -1,0 +1,348 @@
+//! The `script` provider: the steps of client.js in any cloud for which the project has a script (docs/clouds.md).
+//!
+//! As on AWS, `disco` sets up what the machines share and installs the first one, and the leader launches the others. `cloud` calls the
+//! script, `offer` checks a wish before it costs money, and `first` makes the first node.
+
+mod cloud;
+mod first;
+mod offer;
+
+use crate::{
+    cluster::{
+        client::{Roster, distinct},
+        ready,
+    },
+    folder::{
+        context::{ClusterFile, Context},
+        programs::Program,
+    },
+    project::{
+        Project, Site,
+        intent::{Examination, Finding, Intent},
+        options::Options,
+        reached_at,
+    },
+    provider::{
+        aws::preconditions::{can_log_in, key_pair},
+        revive::{self, Again},
+    },
+    terminal::{
+        message::Failure,
+        text::{host_of, plain},
+    },
+};
+use cloud::{Cloud, Notes};
+use disco_model::{ids::ClusterId, instance::InstanceSeen, open_port::OpenPort, planned::PlannedChange, secret};
+use disco_os::digest::Digest;
+use disco_provider::Provider;
+use offer::Offer;
+use proto::{
+    v1::{self, project_write::Change, write_request},
+    wire::to_proto::planned,
+};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+/// The pause between two lists. Clouds count requests.
+const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// The time limit for removing everything.
+const REMOVED_MAX: Duration = Duration::from_secs(600);
+/// `disco destroy` gives up after this many rounds in a row that have failed.
+const FAILURES_MAX: u32 = 4;
+
+/// The step's name in the journal.
+const SSH_INSTALL: &str = "ssh_install";
+
+pub struct Script;
+
+#[tonic::async_trait(?Send)]
+impl Site for Script {
+    fn machines(&self, context: &Context, id: ClusterId, _: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
+        if !context.file(cloud::FILE).exists() {
+            return Err(Failure::error(format!("{} is missing", context.file(cloud::FILE).display()))
+                .because("disco cannot find the cluster's machines without it"));
+        }
+        Ok(Box::new(Cloud::new(&Notes::read(context)?, id).machines()))
+    }
+
+    /// Stores nothing if the script is unusable, or does not find the cluster that the stored one has made.
+    fn take_options(&self, context: &Context, options: &Options) -> Result<(), Failure> {
+        let new = Notes::read(context)?.with(context, options)?;
+        let cloud = Cloud::new(&new, context.own_cluster()?.and_then(|cluster| cluster.cluster_id()).unwrap_or(ClusterId(0)));
+        cloud.check_is_usable()?;
+        if new.ended {
+            return Err(
+                Failure::negative("`disco destroy` has terminated this cluster's machines").hint("run `disco destroy` again to finish it")
+            );
+        }
+        check_is_visible(&cloud, &new)?;
+        Notes::change(context, |notes| *notes = new).map(drop)
+    }
+
+    /// Also does what client.js leaves out if the cluster is healthy: closes port 22 after an interruption, and lets this
+    /// machine's present address in.
+    async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
+        project.take_options(options)?;
+        if project.client()?.is_none() {
+            return Ok(());
+        }
+        first::let_us_in(project)?;
+        if !project.settled()?.journal.is_unfinished(SSH_INSTALL) {
+            return Ok(());
+        }
+        let closed = first::close_ssh(project);
+        project.end(SSH_INSTALL, closed, |()| String::new())
+    }
+
+    fn is_half_removed(&self, context: &Context) -> Result<bool, Failure> {
+        context.is_half_removed()
+    }
+
+    /// Nodes report their private addresses, which this machine cannot reach.
+    fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
+        let is_manager = |seen: &InstanceSeen| {
+            status.nodes.iter().any(|node| node.address == seen.address && managers.ids.iter().any(|id| id.to_string() == node.id))
+        };
+        Ok(distinct(project.seen()?.into_iter().filter(is_manager).map(reached_at)))
+    }
+
+    async fn set_key_pair(&self, project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
+        // A folder with a certificate logs in no more.
+        if project.client()?.is_some() {
+            return Ok(());
+        }
+        let (private, public) = key_pair(&project.context, private, public)?;
+        can_log_in(&private, &public).await?;
+        Notes::change(&project.context, |notes| notes.key = Some((private, public.trim().to_owned()))).map(drop)
+    }
+
+    async fn start_instance(&self, project: &mut Project, args: &Value) -> Result<Value, Failure> {
+        project.begin("start_instance")?;
+        let outcome = first::start(project, args).await;
+        let seen = project.end("start_instance", outcome, |seen| seen.id.clone())?;
+        let address = reached_at(seen.clone());
+        Ok(json!({ "id": seen.id, "address": host_of(&address), "private_address": host_of(&seen.address), "state": seen.state.as_str() }))
+    }
+
+    async fn ssh_install(&self, project: &mut Project) -> Result<(), Failure> {
+        project.begin(SSH_INSTALL)?;
+        let outcome = first::ssh_install(project).await;
+        project.end(SSH_INSTALL, outcome, |()| String::new())
+    }
+
+    fn attach_ip(&self, project: &mut Project) -> Result<String, Failure> {
+        Ok(host_of(&reached_at(project.first_instance()?)).to_owned())
+    }
+
+    async fn scale(&self, project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+        scale(project, options, nodes).await
+    }
+
+    async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
+        let hint = "if managers are lost for good, `disco recover` continues without them";
+        revive::run(project, Again { answers_within: Duration::from_secs(180), hint }, start_again).await
+    }
+
+    async fn check_is_visible(&self, project: &mut Project) -> Result<(), Failure> {
+        let (cloud, notes) = cloud(project)?;
+        check_is_visible(&cloud, &notes)
+    }
+
+    async fn destroy(&self, project: &mut Project) -> Result<Vec<String>, Failure> {
+        let outcome = destroy(project).await;
+        if let Some(billed) = outcome.is_err().then(|| self.billed(project)).filter(|billed| !billed.is_empty()) {
+            project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
+        }
+        outcome.map(|()| Vec::new())
+    }
+
+    /// Only returns advice, because `disco` knows only the first machine's host key.
+    async fn renew_runner(&self, _: &Context, _: &v1::Node, _: &Digest, _: Option<&Program>) -> Result<Option<String>, Failure> {
+        Ok(Some("`disco instance terminate ID` replaces a machine".into()))
+    }
+
+    fn drift(&self, context: &Context) -> Result<Vec<String>, Failure> {
+        let Some((cloud, notes)) = Cloud::of_folder(context)? else { return Ok(Vec::new()) };
+        if cloud::read_script(context, &notes.given.module)? == notes.text {
+            return Ok(Vec::new());
+        }
+        Err(Failure::error(format!("{} has changed, and only `disco bootstrap` gives it to the cluster", cloud.module.file)))
+    }
+
+    fn port_changes(&self, context: &Context, ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
+        let Some((cloud, notes)) = Cloud::of_folder(context)? else { return Ok(Vec::new()) };
+        let (open, wanted): (BTreeSet<_>, BTreeSet<_>) = (notes.open_ports().collect(), wanted_ports(ports).collect());
+        if open == wanted || !cloud.has("set_firewall")? {
+            return Ok(Vec::new());
+        }
+        let opened = wanted.difference(&open).map(|&OpenPort { port, udp }| PlannedChange::PortOpened { port, udp });
+        let closed = open.difference(&wanted).map(|&OpenPort { port, udp }| PlannedChange::PortClosed { port, udp });
+        Ok(opened.chain(closed).map(|change| planned(&change)).collect())
+    }
+
+    fn change_ports(&self, context: &Context, ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
+        let changes = self.port_changes(context, ports)?;
+        if let Some((cloud, notes)) = Cloud::of_folder(context)?.filter(|_| !changes.is_empty()) {
+            let ports: Vec<_> = wanted_ports(ports).map(|open| (open.port, open.udp)).collect();
+            cloud.set_firewall(&Notes { ports: ports.clone(), ..notes })?;
+            Notes::change(context, |notes| notes.ports = ports)?;
+        }
+        Ok(changes)
+    }
+
+    async fn examine(&self, context: &Context, options: &Options, intent: &Intent) -> Examination {
+        let key = match intent.key_pair.as_ref().map(|(private, public)| key_pair(context, private, public)) {
+            Some(Ok((private, public))) => can_log_in(&private, &public).await,
+            Some(Err(failure)) => Err(failure),
+            None => Err(first::no_key()),
+        };
+        let mut findings = Vec::from_iter(key.err().map(|failure| Finding::stop("ssh_key", failure)));
+        let offer = Notes::default().with(context, options).and_then(|notes| {
+            let cloud = Cloud::new(&notes, ClusterId(0));
+            cloud.check_is_usable()?;
+            cloud.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))?;
+            Offer::ask(&cloud, &intent.wish)
+        });
+        let bill = offer.as_ref().unwrap_or(&Offer::default()).bill(intent.nodes);
+        match offer {
+            Ok(offer) => {
+                findings.extend(offer.check_program(context).err().map(|failure| Finding::stop("program", failure)));
+                findings.extend(offer.warnings.iter().map(|warning| Finding::warning("provider_warns", Failure::error(plain(warning)))));
+            }
+            Err(failure) => findings.push(Finding::stop("provider_fails", failure)),
+        }
+        Examination { findings, bill: Some(bill), ..Examination::default() }
+    }
+
+    fn billed(&self, project: &mut Project) -> Vec<String> {
+        let notes = Notes::read(&project.context).unwrap_or_default();
+        // Nothing is bought before `set_up` has ended.
+        if notes.parameters.is_empty() || notes.ended {
+            return Vec::new();
+        }
+        match (project.seen(), notes.first) {
+            (Ok(seen), _) if !seen.is_empty() => seen.iter().map(|seen| format!("instance {}", seen.id)).collect(),
+            // A new machine may be missing from the list.
+            (Ok(_), first) => Vec::from_iter(first.map(|id| format!("instance {id}"))),
+            (Err(_), _) => vec!["each instance that was launched (the cloud does not list them now)".to_owned()],
+        }
+    }
+
+    fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
+        let notes = Notes::change(context, |notes| {
+            for (arch, sha256) in programs {
+                notes.parameters.entry(program_parameter(arch)).and_modify(|digest| digest.clone_from(sha256));
+            }
+        })?;
+        Ok(Some(notes.parameters))
+    }
+}
+
+fn cloud(project: &Project) -> Result<(Cloud, Notes), Failure> {
+    Cloud::of_folder(&project.context)?.ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
+}
+
+/// The launch parameter with the SHA-256 of the program for this architecture, as the user data reads it.
+fn program_parameter(arch: &str) -> String {
+    use disco_provider::aws::parameter::{PROGRAM_SHA256_ARM64, PROGRAM_SHA256_X86_64};
+    if arch == "aarch64" { PROGRAM_SHA256_ARM64 } else { PROGRAM_SHA256_X86_64 }.to_owned()
+}
+
+fn wanted_ports(ports: Option<&v1::OpenPorts>) -> impl Iterator<Item = OpenPort> {
+    ports.into_iter().flat_map(|ports| &ports.ports).filter_map(|open| Some(OpenPort { port: open.port.try_into().ok()?, udp: open.udp }))
+}
+
+/// With the token of another account the cloud shows nothing, as if all were gone. Then `disco` would forget machines that still cost
+/// money, or launch them a second time.
+fn check_is_visible(cloud: &Cloud, notes: &Notes) -> Result<(), Failure> {
+    if notes.ended || notes.parameters.is_empty() {
+        return Ok(());
+    }
+    let is_there = match cloud.call("is_set_up", Vec::new(), "look for the cluster in the cloud")? {
+        Some(true) => true,
+        None if notes.first.is_none() => true,
+        _ => !cloud.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))?.is_empty(),
+    };
+    if is_there {
+        return Ok(());
+    }
+    Err(Failure::negative("the cloud shows nothing of this cluster")
+        .hint("use the token of the cluster's account; if you have removed everything by hand, remove .disco"))
+}
+
+/// Gives the cluster what it needs to launch machines. `options`: its settings from client.js.
+async fn hand_over(project: &mut Project, options: Option<&Options>) -> Result<(), Failure> {
+    let (cloud, notes) = cloud(project)?;
+    // Only a cluster without secrets accepts a backup. The scaling that follows the restore sends the script.
+    let takes_secrets = project.backup.is_none();
+    let client = project.cluster_client()?;
+    let configure =
+        v1::ConfigureRequest { launch: notes.parameters.into_iter().collect(), ..options.map(Options::configure).unwrap_or_default() };
+    client.write(write_request::Op::Configure(configure)).await.map_err(|e| e.failure("the cluster does not accept its options"))?;
+    if takes_secrets {
+        let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");
+        let set = Change::SecretSet(v1::SecretSet { name: secret::PROVIDER.into(), value });
+        let sent = client.change(&disco_model::project::Project::FIRST, set).await;
+        sent.map_err(|e| e.failure("the cluster does not accept the provider's script"))?;
+    }
+    Ok(())
+}
+
+async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
+    hand_over(project, options).await?;
+    let progress = project.progress;
+    let client = project.cluster_client()?;
+    let reply = ready::set(client, nodes).await.map_err(|e| e.failure(format!("cannot scale to {nodes}")))?;
+    let reached = ready::until_ready(client, nodes, |words| progress.line(words)).await;
+    project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
+    Ok(reply)
+}
+
+async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<(), Failure> {
+    for seen in round {
+        first::until_running(project, &seen.id).await?;
+        project.progress.line(format!("instance {} runs again", seen.id));
+    }
+    project.forget_client();
+    Ok(())
+}
+
+/// Ends the machines, which cost money, and then removes what they shared.
+async fn destroy(project: &mut Project) -> Result<(), Failure> {
+    let ((cloud, _), started, mut failures, mut told) = (cloud(project)?, Instant::now(), 0, BTreeSet::new());
+    loop {
+        match remove_more(project, &cloud, &mut told) {
+            Ok(true) => return Ok(()),
+            Ok(false) => failures = 0,
+            Err(failure) if failures + 1 == FAILURES_MAX => return Err(failure.hint("run `disco destroy` again")),
+            Err(_) => failures += 1,
+        }
+        if started.elapsed() > REMOVED_MAX {
+            return Err(Failure::negative("not everything is deleted yet").hint("run `disco destroy` again"));
+        }
+        async_io::Timer::after(LOOK_AGAIN).await;
+    }
+}
+
+/// Returns whether nothing is left. A launch that was under way may add a machine at any time, so each round lists again. `told`: the
+/// machines whose end the user has seen.
+fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>) -> Result<bool, Failure> {
+    let (seen, mut outcome) = (project.seen()?, Ok(false));
+    for InstanceSeen { id, .. } in &seen {
+        // One machine that cannot be ended must not keep the others running.
+        match project.settled()?.provider.terminate(id) {
+            Ok(()) if told.insert(id.clone()) => project.progress.line(format!("terminated instance {id}")),
+            Ok(()) => {}
+            Err(error) => outcome = Err(Failure::error(format!("cannot terminate instance {id}")).caused_by(&error)),
+        }
+    }
+    if !seen.is_empty() {
+        return outcome;
+    }
+    // From here on the cloud may show nothing of the cluster.
+    Notes::change(&project.context, |notes| notes.ended = true)?;
+    Ok(cloud.call("clean_up", Vec::new(), "remove what the machines shared")?.unwrap_or(true))
+}

@@ -1,0 +1,69 @@
+//! Asks the cloud what a cluster would get and cost, and checks all that can be checked before anything is bought.
+
+use super::cloud::Cloud;
+use crate::{
+    folder::context::Context,
+    terminal::{message::Failure, text::plain},
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+/// The result of the script's `check`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Offer {
+    /// As `uname -m` names it; x86_64 if it is absent.
+    architecture: Option<String>,
+    /// The user to log in as; root if it is absent.
+    pub user: Option<String>,
+    /// For `set_up` and `launch`.
+    pub settings: Value,
+    /// What each machine costs.
+    prices: Vec<Price>,
+    currency: String,
+    /// What the prices include.
+    note: String,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Price {
+    what: String,
+    monthly: f64,
+}
+
+impl Offer {
+    /// `wish`: the arguments of `start_instance`. Changes nothing in the cloud.
+    pub fn ask(cloud: &Cloud, wish: &Value) -> Result<Offer, Failure> {
+        if let Some(option) = ["spot", "disk"].into_iter().find(|option| !wish[option].is_null()) {
+            return Err(Failure::error(format!("start_instance() has no option `{option}` with a ScriptProvider"))
+                .hint("leave it out; the provider's `options` reach its script"));
+        }
+        let wish = json!({ "instance_type": wish["instance_type"], "image": wish["image"] });
+        let offer = cloud.call("check", vec![wish.clone()], "get the machines that client.js asks for")?;
+        Ok(offer.unwrap_or(Offer { settings: wish, ..Offer::default() }))
+    }
+
+    /// Checks that there is a `discod` for the machines.
+    pub fn check_program(&self, context: &Context) -> Result<(), Failure> {
+        context.places().locate(self.architecture.as_deref().unwrap_or("x86_64")).map(drop).map_err(|failure| {
+            failure.inside("cannot install a node on such a machine").hint(
+                "choose another `instance_type` in client.js, or put the discod for this architecture beside disco (docs/installing.md)",
+            )
+        })
+    }
+
+    /// One line for each item, and the sum.
+    pub fn bill(&self, nodes: u32) -> String {
+        if self.prices.is_empty() {
+            return format!("+ {nodes} machines, at an unknown price\n");
+        }
+        let money = |monthly: f64| format!("{:.2} {} a month", monthly * f64::from(nodes), plain(&self.currency));
+        let mut lines: Vec<String> =
+            self.prices.iter().map(|price| format!("+ {nodes} x {}: {}", plain(&price.what), money(price.monthly))).collect();
+        lines.push(format!("= about {}", money(self.prices.iter().map(|price| price.monthly).sum())));
+        lines.extend((!self.note.is_empty()).then(|| format!("  {}", plain(&self.note))));
+        lines.join("\n") + "\n"
+    }
+}
