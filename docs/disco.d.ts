@@ -93,7 +93,8 @@ declare class AwsProvider {
 }
 interface AwsOptions {
   name: string;
-  region: string;
+  /** default: the region of this folder's cluster; for a new cluster that of the `aws` command, or else "eu-central-1" */
+  region?: string;
   /** a profile in ~/.aws; default: AWS_PROFILE, or the environment */
   profile?: string;
   /** the URL of an EC2 service to use instead of Amazon's, for tests */

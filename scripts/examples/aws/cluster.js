@@ -1,7 +1,7 @@
 // The cluster's leader runs this file. `disco bootstrap` and `disco apply` send it to the cluster.
 
 export async function init() {
-  const provider = await AwsProvider.init({ name: "aws", region: "eu-central-1" });
+  const provider = await AwsProvider.init({ name: "aws" });
   return new Cluster({ name: "example", provider });
 }
 

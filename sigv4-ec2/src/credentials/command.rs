@@ -4,7 +4,7 @@
 //! answer is by definition what it would use itself.
 
 use super::{Credentials, CredentialsError, environment::Environment};
-use crate::{error::shortened, time::parse_with_offset};
+use crate::time::parse_with_offset;
 use std::{
     io::ErrorKind,
     process::{Command, Stdio},
@@ -54,7 +54,7 @@ fn run(environment: &Environment, profile: Option<&str>, setting: &str) -> Resul
         said if said.is_empty() => failed(output.status.to_string()),
         // An old version does not know the subcommand. Its exit code for that has other meanings too.
         said if said.to_lowercase().contains("invalid choice") => missing(),
-        said => failed(shortened(said)),
+        said => failed(format!("{said:.1000}")),
     })
 }
 

@@ -228,8 +228,9 @@
 
   function aws_of(given) {
     const o = known("the aws provider", given, awsFields);
-    const options = { name: text("the aws provider's `name`", o.name), region: text("the aws provider's `region`", o.region) };
-    if (!/^[a-z0-9-]{1,32}$/.test(options.region)) throw new TypeError(`the aws provider's \`region\` must be a name like "eu-central-1", not ${show(o.region)}`);
+    const options = { name: text("the aws provider's `name`", o.name) };
+    if (o.region !== undefined) options.region = text("the aws provider's `region`", o.region);
+    if (o.region !== undefined && !/^[a-z0-9-]{1,32}$/.test(options.region)) throw new TypeError(`the aws provider's \`region\` must be a name like "eu-central-1", not ${show(o.region)}`);
     for (const field of ["profile", "endpoint", "role"]) if (o[field] !== undefined) options[field] = text(`the aws provider's \`${field}\``, o[field]);
     for (const field of ["vpc", "subnet"]) {
       if (o[field] === undefined) continue;

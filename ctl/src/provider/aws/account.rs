@@ -20,7 +20,7 @@ use disco_provider::{
         site::{Quota, Refusal},
     },
 };
-use sigv4_ec2::{Error, ErrorCode};
+use sigv4_ec2::{Environment, Error, ErrorCode};
 use std::{collections::BTreeMap, time::Duration};
 
 /// The time limit of a call that only advises.
@@ -37,7 +37,13 @@ pub(super) async fn examine(context: &Context, options: &Options, intent: &Inten
     }
     let Some(given) = options.of_provider::<AwsOptions>() else { return found };
     let mut notes = Notes::default();
-    notes.set(given);
+    match Notes::read(context).and_then(|known| given.with_region(&known, Environment::of_process())) {
+        Ok(given) => notes.set(given),
+        Err(failure) => {
+            found.findings.push(Finding::stop("aws_settings", failure));
+            return found;
+        }
+    }
     found.region = Some(notes.region.clone());
     let cluster = context.own_cluster().ok().flatten().and_then(|cluster| cluster.cluster_id()).unwrap_or(ClusterId(0));
     let aws = match AwsProvider::new(&notes.config(), cluster, options.name.clone()) {

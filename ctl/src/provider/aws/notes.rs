@@ -5,7 +5,8 @@ use crate::{folder::context::Context, terminal::message::Failure};
 use disco_model::instance::parameter as shared;
 use disco_provider::{AwsConfig, aws::parameter};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, path::PathBuf};
+use sigv4_ec2::{Chain, Environment, SystemClock};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 /// This file tells `disco` how to find the cluster's resources on AWS. Without it, `disco` finds none of them.
 pub const FILE: &str = "aws.json";
@@ -13,9 +14,14 @@ pub const FILE: &str = "aws.json";
 /// its parameters, so that it is not mistaken for a repetition of the first launch.
 const ON_DEMAND: &str = "on-demand";
 
+/// The region if nothing names one.
+const REGION: &str = "eu-central-1";
+
 /// The options of `AwsProvider.init({…})`.
 #[derive(Deserialize)]
 pub struct AwsOptions {
+    /// Empty if client.js names none: see [`AwsOptions::with_region`].
+    #[serde(default)]
     pub region: String,
     pub profile: Option<String>,
     pub endpoint: Option<String>,
@@ -25,6 +31,25 @@ pub struct AwsOptions {
     pub subnet: Option<String>,
     #[serde(default)]
     pub allow: Vec<String>,
+}
+
+impl AwsOptions {
+    /// Chooses the region if client.js names none. A folder keeps the region that it `knows`. A new one takes that of the `aws` command.
+    ///
+    /// # Errors
+    /// The profile does not exist, or cannot be read.
+    pub fn with_region(mut self, known: &Notes, environment: Environment) -> Result<AwsOptions, Failure> {
+        if self.region.is_empty() {
+            self.region.clone_from(&known.region);
+        }
+        if self.region.is_empty() {
+            let found = Chain::new(environment, self.profile.clone(), Arc::new(SystemClock::new())).region().map_err(|error| {
+                Failure::error("cannot find out the region").caused_by(&error).hint("correct the profile, or set `region` in client.js")
+            })?;
+            self.region = found.unwrap_or_else(|| REGION.into());
+        }
+        Ok(self)
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,6 +156,7 @@ impl Notes {
     /// The region or network in client.js has changed (a cluster cannot move), or a file cannot be written.
     pub fn take(context: &Context, options: AwsOptions) -> Result<(), Failure> {
         let known = Notes::read(context)?;
+        let options = options.with_region(&known, Environment::of_process())?;
         if !known.region.is_empty() && known.region != options.region {
             return Err(Failure::error(format!("this folder's cluster is in {}, but client.js says {}", known.region, options.region))
                 .hint("a cluster cannot change its provider, region or account; end it first with `disco destroy`"));
@@ -167,6 +193,26 @@ impl Notes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_cluster_goes_to_the_region_of_the_aws_command_and_stays_there() {
+        let config = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(&config, "[profile work]\nregion = of-profile\n").expect("the disk works");
+        let file = ("AWS_CONFIG_FILE", config.path().to_str().expect("the text is ASCII"));
+        for (options, known, variable, expected) in [
+            ("{}", "", "", Some(REGION)),
+            (r#"{ "profile": "work" }"#, "", "", Some("of-profile")),
+            (r#"{ "profile": "work" }"#, "", "of-variable", Some("of-variable")),
+            (r#"{ "profile": "work" }"#, "of-folder", "of-variable", Some("of-folder")),
+            (r#"{ "region": "of-script" }"#, "of-folder", "of-variable", Some("of-script")),
+            (r#"{ "profile": "missing" }"#, "", "", None),
+        ] {
+            let given: AwsOptions = serde_json::from_str(options).expect("the options are valid");
+            let environment = [file, ("AWS_DEFAULT_REGION", variable)].into_iter().collect();
+            let chosen = given.with_region(&Notes { region: known.into(), ..Notes::default() }, environment);
+            assert_eq!(chosen.ok().map(|options| options.region).as_deref(), expected, "{options} {known} {variable}");
+        }
+    }
 
     #[test]
     fn the_first_machine_alone_is_on_demand_when_there_was_no_spot_capacity_for_it() {
