@@ -11,6 +11,7 @@ mod compat;
 pub mod connect;
 pub mod copy;
 pub mod destroy;
+mod doctor;
 pub mod eval;
 pub mod events;
 pub mod exec;
@@ -74,6 +75,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Restore { file, yes } => restore::run(&global, out, spawner, &file, yes).await,
         Command::Destroy { yes } => destroy::run(&global, out, spawner, yes).await,
         Command::Status { watch, stale } => status::run(session()?, spawner, watch, stale).await,
+        Command::Doctor => doctor::run(&global, out, spawner).await,
         Command::Scale(nodes) => scale::run(&global, out, spawner, nodes).await,
         Command::Node(command) => node::run(session()?, command).await,
         // Exit code 2 of `disco plan` means "there are changes", so its errors exit with 1.

@@ -4,6 +4,7 @@
 
 pub mod admission;
 pub mod disks;
+pub mod fitness;
 pub mod intent;
 pub mod load;
 pub mod options;
@@ -21,7 +22,7 @@ use crate::{
     },
     install::socket_forward,
     project::{
-        intent::{Examination, Intent},
+        intent::{Examination, Finding, Intent},
         options::Options,
         take_over::Consent,
     },
@@ -193,6 +194,11 @@ pub trait Site: Sync {
     /// Checks all that can be checked before the first bootstrap, on this machine and in the provider's account. Changes nothing.
     async fn examine(&self, _context: &Context, _options: &Options, _intent: &Intent) -> Examination {
         Examination::default()
+    }
+
+    /// For `disco doctor`: checks the machines that exist before a bootstrap. It may log in to them, but changes nothing.
+    async fn examine_machines(&self, _context: &Context, _spawner: &Spawner, _options: &Options, _intent: &Intent) -> Vec<Finding> {
+        Vec::new()
     }
 
     /// Whether the first bootstrap needs [`Project::intent`].

@@ -7,15 +7,24 @@ use crate::{
         ready::{self, NotReady},
     },
     folder::context::{ClusterFile, Context},
-    project::{Project, Site, admission, options::Options},
+    project::{
+        Project, Site, admission,
+        fitness::{Facts, MEMORY_CONTROLLER},
+        intent::{Finding, Intent},
+        options::Options,
+    },
     terminal::{message::Failure, text::host_of},
 };
 use disco_model::{
     ids::ClusterId,
     instance::{InstanceSeen, InstanceState},
 };
+use disco_os::{room, syscall, user_namespace};
 use disco_provider::{FirstLaunch, LocalProvider, Provider, ProviderError};
-use proto::v1::{self, write_request};
+use proto::{
+    Spawner,
+    v1::{self, write_request},
+};
 use serde_json::{Value, json};
 use std::{path::PathBuf, time::Duration};
 
@@ -23,6 +32,8 @@ use std::{path::PathBuf, time::Duration};
 const LOG_LINES_SHOWN: usize = 3;
 /// How many times `scale` restarts stopped instances before it returns an error.
 const REVIVALS_MAX: usize = 3;
+
+const THIS_MACHINE: &str = "this machine";
 
 pub struct Local;
 
@@ -38,7 +49,21 @@ impl Site for Local {
     }
 
     async fn start_instance(&self, project: &mut Project, _args: &Value) -> Result<Value, Failure> {
+        for finding in Facts::of_this_machine().findings(THIS_MACHINE).iter().filter(|finding| finding.code == MEMORY_CONTROLLER) {
+            project.progress.line(format!("warning: {}", finding.line()));
+        }
         start_instance(project).await
+    }
+
+    async fn examine_machines(&self, context: &Context, _: &Spawner, _: &Options, _: &Intent) -> Vec<Finding> {
+        let disk_free = room::size(&context.folder).ok().map(|(_, free)| free);
+        let mut found = Facts { disk_free, ..Facts::of_this_machine() }.findings(THIS_MACHINE);
+        found.extend(context.discod().err().map(|failure| Finding::stop("program", failure)));
+        // Both reasons name the command that helps.
+        let why = user_namespace::forbidden().or_else(|| user_namespace::Ids::find().err().map(String::from));
+        let why = why.filter(|_| syscall::effective_uid() != 0);
+        found.extend(why.map(|why| Finding::warning("needs_root", Failure::negative("you cannot run containers here").hint(why))));
+        found
     }
 
     async fn ssh_install(&self, project: &mut Project) -> Result<(), Failure> {

@@ -4,6 +4,7 @@ mod bootstrap;
 mod ca;
 mod codes;
 mod declared;
+mod doctor;
 mod faults;
 mod grows;
 mod image;

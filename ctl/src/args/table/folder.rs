@@ -96,6 +96,15 @@ Without a terminal, --yes is not enough for this: add --take-over with the clust
         parse: |w| Ok(Command::Status { watch: w.switch("watch"), stale: w.switch("stale") }),
     },
     Spec {
+        words: &["doctor"],
+        operands: &[],
+        flags: &[],
+        summary: "check this machine, the account and the hosts, or the cluster's nodes",
+        about: "Changes nothing. Each finding has a code and a remedy (docs/doctor.md), and the output holds no secret, so it can go into
+a bug report. The exit status is 1 if there is an error, and 0 if there are at most warnings.",
+        parse: |_| Ok(Command::Doctor),
+    },
+    Spec {
         words: &["plan"],
         operands: &[],
         flags: &[],
@@ -209,6 +218,7 @@ mod tests {
             ("status", Command::Status { watch: false, stale: false }),
             ("status --watch --stale", Command::Status { watch: true, stale: true }),
             ("plan", Command::Plan),
+            ("doctor", Command::Doctor),
             ("apply", Command::Apply { version: None, yes: false, rollback: false, wait: true, overwrite: false }),
             (
                 "apply --yes --rollback --no-wait",

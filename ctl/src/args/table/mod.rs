@@ -91,6 +91,7 @@ pub enum Command {
         stale: bool,
     },
     Plan,
+    Doctor,
     History {
         stale: bool,
     },

@@ -7,7 +7,7 @@
 //! On machines where Disco is installed as a system service, the runner (the process that runs the tasks) belongs to root. The runner's
 //! program is replaced at the end (`runner.rs`). The nodes renew their other processes themselves (`residents.rs`).
 
-mod node;
+pub(super) mod node;
 mod residents;
 mod runner;
 

@@ -4,6 +4,7 @@
 //! checks what is installed on the hosts. As a result, an interrupted bootstrap resumes where it stopped, and a host that lost its disk
 //! gets a new node.
 
+mod examine;
 mod existing;
 mod host;
 mod moved;
@@ -16,7 +17,11 @@ use crate::{
         programs::Program,
     },
     install::ssh_config::HostConfig,
-    project::{Project, Site, options::Options},
+    project::{
+        Project, Site,
+        intent::{Finding, Intent},
+        options::Options,
+    },
     provider::{
         inventory::{Entry, HostsOptions, Inventory, check_login},
         ownership,
@@ -30,7 +35,7 @@ use disco_provider::{
     unit::{Beginning, NodeConfig, Table},
 };
 use host::{admit, cluster_of, connect, connect_to, install, look, uninstall, visit};
-use proto::v1;
+use proto::{Spawner, v1};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -48,17 +53,7 @@ impl Site for Hosts {
 
     fn take_options(&self, context: &Context, options: &Options) -> Result<(), Failure> {
         let before = Inventory::read(context)?;
-        let mut inventory = before.clone();
-        let mut listed = options.of_provider::<HostsOptions>().map_or(Vec::new(), |given| given.hosts);
-        for host in &mut listed {
-            if let Some(user) = &host.user {
-                check_login(&host.address, user)?;
-            }
-            let config = HostConfig::of(&host.address, host.user.as_deref(), host.port)?;
-            host.host_name = Some(config.host).filter(|name| *name != host.address);
-        }
-        inventory.take(&listed);
-        ownership::check_addresses(&inventory.listed())?;
+        let inventory = with_options(before.clone(), options)?;
         if inventory != before { inventory.write(context) } else { Ok(()) }
     }
 
@@ -76,6 +71,10 @@ impl Site for Hosts {
 
     fn attach_ip(&self, project: &mut Project) -> Result<String, Failure> {
         first_address(project)
+    }
+
+    async fn examine_machines(&self, context: &Context, spawner: &Spawner, options: &Options, intent: &Intent) -> Vec<Finding> {
+        examine::all(context, spawner, options, intent).await
     }
 
     fn scales_from_here(&self) -> bool {
@@ -112,6 +111,21 @@ impl Site for Hosts {
         let machine = connect_to(entry, inventory.target(entry)?).await?;
         machine.renew_runner(digest, program).await.map(|()| None)
     }
+}
+
+/// The inventory with the hosts that client.js lists.
+fn with_options(mut inventory: Inventory, options: &Options) -> Result<Inventory, Failure> {
+    let mut listed = options.of_provider::<HostsOptions>().map_or(Vec::new(), |given| given.hosts);
+    for host in &mut listed {
+        if let Some(user) = &host.user {
+            check_login(&host.address, user)?;
+        }
+        let config = HostConfig::of(&host.address, host.user.as_deref(), host.port)?;
+        host.host_name = Some(config.host).filter(|name| *name != host.address);
+    }
+    inventory.take(&listed);
+    ownership::check_addresses(&inventory.listed())?;
+    Ok(inventory)
 }
 
 /// `cluster.set_key_pair({ private, public })`: the key with which `disco` logs in to the hosts.
@@ -174,6 +188,7 @@ async fn install_first(project: &mut Project) -> Result<(), Failure> {
     };
     let config = found.cluster.is_none().then(|| config.text());
     install(project, &first, &machine, &found, config).await?;
+    examine::warn(project, &first, &machine).await;
     admit(project, &first, &machine).await
 }
 

@@ -1,6 +1,7 @@
 //! Changes the number of nodes on listed hosts: nodes are installed on new hosts and join with a token, and surplus nodes are removed.
 
 use super::{
+    examine,
     host::{Visit, cluster_of, look, print_result, touch, uninstall, visit},
     moved, ssh_install,
 };
@@ -91,6 +92,7 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
         match install.work.await {
             Ok(installed) => {
                 print_result(project, &install.entry, &install.machine, installed);
+                examine::warn(project, &install.entry, &install.machine).await;
                 joining.extend(install.joins.then_some((install.entry, install.machine)));
             }
             Err(failure) => failures.push(failure),

@@ -17,6 +17,15 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
         let host = format!("{{ address: '{}', user: '{user}'{host_key} }}", lab.address(number));
         lab.project.write("hosts.js", &format!("export const hosts = [{host}];"));
     };
+    let errors = || -> Vec<String> {
+        let report: serde_json::Value = serde_json::from_slice(&lab.disco(&["doctor", "--json"]).stdout).expect("the doctor prints JSON");
+        let errors = report["findings"].as_array().into_iter().flatten().filter(|finding| finding["severity"] == "error");
+        errors.filter_map(|finding| finding["code"].as_str().map(String::from)).collect()
+    };
+    // The third machine has no way to become root, and the fourth no systemd.
+    let other_program = std::net::TcpListener::bind(format!("{}:5080", lab.address(2))).expect("the port is free");
+    assert_eq!(errors(), ["port_in_use", "host_login", "host_lacks"]);
+    drop(other_program);
     let ends = |lab: &Lab, number: usize| {
         lab.ok(&["destroy", "--yes"]);
         lab.is_clean(number);
@@ -36,7 +45,9 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     write_one(1, "admin", Some(lab.host_key(1)));
     let words = lab.refused(&["bootstrap", "--yes"]);
     assert!(words.contains("has a user `disco` that disco did not create") && words.contains("its home is /home/disco"), "{words}");
+    assert_eq!(errors(), ["host_user"]);
     write_one(1, "disco", Some(lab.host_key(1)));
+    assert_eq!(errors(), ["hosts_settings"]);
     let words = lab.refused(&["bootstrap", "--yes"]);
     assert!(words.contains(&format!("cannot log in to host {} as `disco`", lab.address(1))), "{words}");
     lab.ok(&["destroy", "--yes"]);

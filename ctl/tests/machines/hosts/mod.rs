@@ -25,9 +25,17 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     // These machines run Debian's own systemd, so this test also checks that our unit file works with the real systemd.
     let lab = Lab::new(&[&["--systemd", "real"] as &[_]; 3]);
     let began = Instant::now();
-    lab.ok(&["bootstrap", "--yes"]);
+    let words = lab.ok(&["bootstrap", "--yes"]);
     println!("bootstrapped in {:.1?}", began.elapsed());
     lab.are_nodes(3);
+    // The machines have the memory controller only if this machine has it in cgroup v2.
+    let lacks = !lab.machine(&["run", "m1", "grep", "-qw", "memory", "/sys/fs/cgroup/cgroup.controllers"]).status.success();
+    for said in [words, text(&lab.disco(&["doctor"]).stdout)] {
+        assert_eq!(said.matches("cgroup_enable=memory").count(), if lacks { 3 } else { 0 }, "{said}");
+    }
+    let names_all = |line: &str| line.contains("cgroup_enable=memory") && ["n1", "n2", "n3"].iter().all(|name| line.contains(name));
+    let is_right = || text(&lab.disco(&["status"]).stdout).lines().any(names_all) == lacks;
+    wait_until(SOON, "the status to name the nodes without the controller", is_right, || lab.tell());
     let unit = lab.machine_ok(&[
         "run",
         "m2",

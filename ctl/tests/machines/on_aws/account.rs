@@ -4,7 +4,7 @@ use crate::on_aws::cloud::{Cloud, Project};
 use serde_json::Value;
 
 /// A project whose bootstrap ends before the login, so that it needs no machine.
-fn without_login(cloud: &Cloud) -> Project<'_> {
+pub(super) fn without_login(cloud: &Cloud) -> Project<'_> {
     let project = Project::new(cloud);
     project.write("client.js", &project.read("client.js").replace("await cluster.ssh_install();", "if (ip != '0.0.0.0') return;"));
     std::fs::remove_file(project.path("cluster.js")).expect("the example has the file");

@@ -3,6 +3,7 @@
 
 mod account;
 mod cloud;
+mod credentials;
 mod disks;
 mod first;
 mod killed;

@@ -1,0 +1,141 @@
+//! Logs in to each listed host and checks it, without changing it or the folder.
+
+use super::{host::look, with_options};
+use crate::{
+    folder::{context::Context, programs::Places},
+    install::{error::SshError, machine::Machine, target::Target},
+    project::{
+        Project,
+        fitness::{Facts, PROBE},
+        intent::{Finding, Intent},
+        options::Options,
+    },
+    provider::{
+        inventory::{Entry, Inventory},
+        ownership,
+    },
+    terminal::{message::Failure, out::now_ms},
+};
+use disco_model::{ids::ClusterId, node::PORT};
+use proto::Spawner;
+use std::{
+    io::{self, ErrorKind},
+    net::{TcpStream, ToSocketAddrs as _},
+    time::Duration,
+};
+
+const CONNECT_MAX: Duration = Duration::from_secs(3);
+
+pub(super) async fn all(context: &Context, spawner: &Spawner, options: &Options, intent: &Intent) -> Vec<Finding> {
+    let begin = || {
+        let mut inventory = with_options(Inventory::read(context)?, options)?;
+        if let Some((private, _)) = &intent.key_pair {
+            inventory.key = Some(context.private_key(private)?);
+        }
+        let cluster = context.own_cluster()?.and_then(|cluster| cluster.cluster_id());
+        let check = |entry: Entry| Ok(spawner.0.spawn(one(inventory.target(&entry)?, entry, context.places(), cluster)));
+        inventory.listed().into_iter().map(check).collect::<Result<Vec<_>, Failure>>()
+    };
+    let mut found = Vec::new();
+    match begin() {
+        Ok(checks) => {
+            for check in checks {
+                found.extend(check.await);
+            }
+        }
+        Err(failure) => found.push(Finding::stop("hosts_settings", failure)),
+    }
+    found
+}
+
+async fn one(target: Target, entry: Entry, places: Places, cluster: Option<ClusterId>) -> Vec<Finding> {
+    let what = format!("cannot log in to host {}", entry.address);
+    let visit = async {
+        let machine = Machine::connect(target, Duration::ZERO).await.map_err(|error| match error {
+            // The command may contain a password.
+            SshError::Proxy { .. } => Failure::error(&what).because("its ProxyCommand or ProxyJump fails"),
+            error => error.failure(&what),
+        })?;
+        Ok((facts(&machine).await.map_err(|error| error.failure(&what))?, look(&machine).await?, machine.arch))
+    };
+    let (facts, installed, arch) = match visit.await {
+        Ok(seen) => seen,
+        Err(failure) => {
+            let remedy = format!("`ssh {} sudo -n true` must work without a password", entry.address);
+            let failure: Failure = failure;
+            return vec![Finding::stop("host_login", if failure.remedy().is_some() { failure } else { failure.hint(remedy) })];
+        }
+    };
+    let mut found = facts.findings(&format!("host {}", entry.address));
+    let checks = [
+        ("program", places.locate(&arch).map(drop).map_err(|failure| failure.inside(format!("cannot install host {}", entry.address)))),
+        ("host_user", ownership::check_user(&entry, &installed)),
+        ("host_taken", ownership::check_owner(&entry, &installed, cluster.unwrap_or(ClusterId(0)))),
+    ];
+    found.extend(checks.into_iter().filter_map(|(code, checked)| Some(Finding::stop(code, checked.err()?))));
+    let address = entry.node_address();
+    found.extend(port(&entry.address, installed.configured, smol::unblock(move || connect(&address)).await));
+    found
+}
+
+async fn facts(machine: &Machine) -> Result<Facts, SshError> {
+    let before = now_ms();
+    let output = machine.as_user("check the machine", PROBE).await?;
+    Ok(Facts::parse(&output, &(before..=now_ms())))
+}
+
+/// Prints what a host lacks that has just got its node. The node works anyway, so a failed check is no error.
+pub(super) async fn warn(project: &Project, entry: &Entry, machine: &Machine) {
+    for finding in facts(machine).await.unwrap_or_default().findings(&format!("host {}", entry.address)) {
+        project.progress.line(format!("warning: {}", finding.line()));
+    }
+}
+
+/// A name may have several addresses. The result is that of the first one at which a machine answers.
+fn connect(address: &str) -> io::Result<()> {
+    let mut result = Err(ErrorKind::NotFound.into());
+    for address in address.to_socket_addrs()? {
+        result = TcpStream::connect_timeout(&address, CONNECT_MAX).map(drop);
+        if result.as_ref().map_or_else(|error| error.kind() == ErrorKind::ConnectionRefused, |()| true) {
+            break;
+        }
+    }
+    result
+}
+
+/// Judges an attempt to connect to the node's port. A machine without a node refuses the connection; a firewall usually drops it.
+fn port(host: &str, has_node: bool, connected: io::Result<()>) -> Option<Finding> {
+    let (code, what, remedy) = match connected {
+        Ok(()) if has_node => return None,
+        Ok(()) => {
+            ("port_in_use", format!("another program uses port {PORT} of host {host}"), "`ss -ltnp` there shows the program; stop it")
+        }
+        Err(error) if error.kind() != ErrorKind::ConnectionRefused => (
+            "port_blocked",
+            format!("cannot reach port {PORT} of host {host}: {error}"),
+            "open this TCP port in the firewall, for this machine and for the other hosts",
+        ),
+        Err(_) if has_node => ("node_down", format!("the node on host {host} does not listen"), "`disco bootstrap` starts it again"),
+        Err(_) => return None,
+    };
+    Some(Finding::stop(code, Failure::negative(what).hint(remedy)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_port_is_free_before_the_installation_and_open_after_it() {
+        for (has_node, error, code) in [
+            (false, Some(ErrorKind::ConnectionRefused), None),
+            (true, None, None),
+            (false, None, Some("port_in_use")),
+            (true, Some(ErrorKind::ConnectionRefused), Some("node_down")),
+            (false, Some(ErrorKind::TimedOut), Some("port_blocked")),
+            (true, Some(ErrorKind::HostUnreachable), Some("port_blocked")),
+        ] {
+            assert_eq!(port("pi", has_node, error.map_or(Ok(()), |kind| Err(kind.into()))).map(|finding| finding.code), code);
+        }
+    }
+}
