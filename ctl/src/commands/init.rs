@@ -108,7 +108,7 @@ pub fn files(global: &Global, provider: &str) -> Result<Prepared, Failure> {
         ));
     }
     let (own, next) = match provider {
-        "aws" => (AWS, "set the region in client.js; then `disco bootstrap` creates the cluster, which costs money"),
+        "aws" => (AWS, "`disco plan` shows account and region; then `disco bootstrap` creates the cluster, which costs money"),
         "hetzner" => (HETZNER, "set HCLOUD_TOKEN; then `disco plan` shows the price, and `disco bootstrap` creates the cluster"),
         "hosts" => (HOSTS, "list your machines in hosts.js; then `disco bootstrap` creates the cluster"),
         "local" => (LOCAL, "`disco bootstrap` creates the cluster"),
