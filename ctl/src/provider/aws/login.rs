@@ -21,7 +21,7 @@ use crate::{
 };
 use disco_model::instance::InstanceSeen;
 use disco_provider::AwsProvider;
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 /// How long the SSH server may take to answer. The port was opened a moment ago, and the machine may still be booting.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
@@ -36,9 +36,16 @@ ask() { curl --silent --show-error --fail --noproxy '*' --max-time 5 "$@"; }
 token=$(ask -X PUT -H 'X-aws-ec2-metadata-token-ttl-seconds: 60' "$at/api/token") &&
 ask -H "X-aws-ec2-metadata-token: $token" "$at/meta-data/managed-ssh-keys/active-keys/$(id -un)/""#;
 
+/// `key_pair`: the private key of the cluster's key pair, if this folder knows it.
+///
 /// # Errors
 /// AWS or the machine refuses the key, or another machine answers at the instance's address.
-pub async fn through_account(context: &Context, aws: &AwsProvider, instance: &InstanceSeen) -> Result<Machine, Failure> {
+pub async fn through_account(
+    context: &Context,
+    aws: &AwsProvider,
+    instance: &InstanceSeen,
+    key_pair: Option<PathBuf>,
+) -> Result<Machine, Failure> {
     let cannot = format!("cannot log in to instance {}", instance.id);
     let user = aws.user_of(&instance.id).map_err(failed(&cannot))?;
     let address = host(&reached_at(instance.clone())).to_owned();
@@ -59,7 +66,11 @@ pub async fn through_account(context: &Context, aws: &AwsProvider, instance: &In
         .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
     // Some images lack EC2 Instance Connect. Such machines accept the key pair that they were launched with, and the user may still have
     // that key.
-    let keys = Keys { usual: [vec![path.clone()], Keys::usual_files()].concat(), only_files: true, ..Keys::of_this_user(None) };
+    let keys = Keys {
+        usual: [vec![path.clone()], Vec::from_iter(key_pair), Keys::usual_files()].concat(),
+        only_files: true,
+        ..Keys::of_this_user(None)
+    };
     let machine = Machine::connect(Target { trust: Trust::Given(vec![host_key]), keys, ..target }, LOGIN_MAX).await;
     // Ignore an error here, because the key expires after a minute.
     let _ = std::fs::remove_file(path);

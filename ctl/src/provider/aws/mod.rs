@@ -18,6 +18,7 @@ mod login;
 mod notes;
 pub(super) mod preconditions;
 mod prices;
+mod runner;
 mod take_over;
 
 pub use preconditions::type_with_program;
@@ -197,9 +198,14 @@ impl Site for Aws {
         end::destroy(project).await
     }
 
-    /// Only returns advice, because `disco` cannot log in: port 22 is closed, and `disco` knows only the first machine's host key.
-    async fn renew_runner(&self, _: &Context, _: &v1::Node, _: &Digest, _: Option<&Program>) -> Result<Option<String>, Failure> {
-        Ok(Some("`disco instance terminate ID` replaces a machine".into()))
+    async fn renew_runner(
+        &self,
+        context: &Context,
+        node: &v1::Node,
+        digest: &Digest,
+        program: Option<&Program>,
+    ) -> Result<Option<String>, Failure> {
+        runner::renew(context, node, digest, program).await
     }
 
     fn drift(&self, context: &Context) -> Result<Vec<String>, Failure> {

@@ -136,7 +136,7 @@ async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Fai
     let mut nodes = Vec::new();
     for instance in project.seen()?.into_iter().filter(|seen| seen.state == InstanceState::Running) {
         let visit = async {
-            let machine = login::through_account(&project.context, aws, &instance).await?;
+            let machine = login::through_account(&project.context, aws, &instance, None).await?;
             let keys = machine.cluster_keys().await.map_err(|e| e.failure(format!("instance {} has no node", instance.id)))?;
             Ok::<_, Failure>((machine, keys))
         };

@@ -195,7 +195,7 @@ fn a_killed_and_repeated_bootstrap_succeeds() {
 }
 
 /// Prints the SHA-256 of the runner's program, the runner's process id, and its tasks. (The pattern does not match the `grep` itself.)
-const RUNNER: &str = "runner=$(grep -lazx -e '--socke[t]' /proc/[0-9]*/cmdline | cut -d/ -f3); sha256sum </proc/$runner/exe | cut -d' ' -f1; \
+pub const RUNNER: &str = "runner=$(grep -lazx -e '--socke[t]' /proc/[0-9]*/cmdline | cut -d/ -f3); sha256sum </proc/$runner/exe | cut -d' ' -f1; \
                       echo $runner; grep -lx \"PPid:.$runner\" /proc/[0-9]*/status | while read file; do \
                       ! grep -qx 'Name:.sh' $file || echo $file; done";
 

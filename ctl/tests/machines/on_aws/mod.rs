@@ -12,6 +12,7 @@ mod links;
 mod lost;
 mod restored;
 mod site;
+mod upgraded;
 
 use cloud::{Cloud, Project};
 use sigv4_ec2::{Peer, Rule};
