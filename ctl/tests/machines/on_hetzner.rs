@@ -127,7 +127,10 @@ impl Project {
     fn killed_at_each_step(&self, args: &[&str]) {
         let step = || {
             let rules = self.things("firewalls").first().map(|firewall| firewall["rules"].to_string());
-            format!("{:?} {rules:?} {} {}", self.counts(), self.read(".disco/script.json"), self.read(".disco/admin.crt"))
+            // Each interrupted exchange of the host key adds another key, but is the same step.
+            let mut notes: Value = serde_json::from_str(&self.read(".disco/script.json")).unwrap_or_default();
+            notes["pinned"] = json!(notes["pinned"].get(1).is_some());
+            format!("{:?} {rules:?} {notes} {}", self.counts(), self.read(".disco/admin.crt"))
         };
         let (began, mut steps) = (Instant::now(), BTreeSet::from([step()]));
         loop {

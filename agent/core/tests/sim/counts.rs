@@ -103,6 +103,7 @@ counts! {
     CloudCallsFailed "other cloud calls failed",
     CloudRepliesLost "other cloud replies lost",
     CloudCallsTwice "cloud calls that came twice",
+    LaunchesForgotten "machines from late repetitions of ended launches",
     DescribesStale "stale describes",
     InstancesDied "instances that died by themselves",
     InstancesVanished "instances that vanished with their disk",

@@ -313,7 +313,7 @@ impl World {
                 Provided::Launched { operation, id, address }
             }
             Launch::New { id, address } => {
-                self.counts.add(Count::Launches);
+                self.counts.add(if self.cloud.late.contains(&id) { Count::LaunchesForgotten } else { Count::Launches });
                 let secret = request.token.splitn(3, '-').nth(2).expect("a token has three parts").to_string();
                 let host = self.add_machine(address.clone(), Some(id.clone()), secret, request.seeds);
                 self.machines[host].lie = self.rng.chance(self.options.lies).then_some(Lie::Memory);
