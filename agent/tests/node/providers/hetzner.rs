@@ -179,6 +179,24 @@ fn dns_records_are_set_in_the_longest_zone_and_only_the_clusters_own_are_changed
 }
 
 #[test]
+fn rules_that_others_have_added_stay_and_so_does_a_key_that_another_cluster_uses() {
+    let there = There::new();
+    let rules = |port: u16| json!([{ "port": port, "protocol": "tcp", "from": ["203.0.113.7/32"] }]);
+    let person = script_of(ProviderModule { text: SCRIPT.replace("RULE = \"disco\"", "RULE = \"mine\""), ..there.module.clone() });
+    person.call("set_firewall", vec![rules(8000)]).expect("the firewall exists");
+    [22, 5080].into_iter().for_each(|port| drop(there.call("set_firewall", [rules(port)]).expect("the firewall exists")));
+    let ports: Vec<_> = there.state()["firewalls"][0]["rules"].as_array().into_iter().flatten().map(|rule| rule["port"].clone()).collect();
+    assert_eq!(ports, ["8000", "5080"]);
+
+    let other = script_of(ProviderModule { cluster: ClusterId(1).to_string(), ..there.module.clone() });
+    let given = json!({ "settings": { "zone": "eu-central" }, "public_key": "ssh-ed25519 AAAA another comment" });
+    other.call("set_up", vec![given]).expect("the project's key is used");
+    let keys = || there.state()["ssh_keys"].as_array().map(Vec::len);
+    assert_eq!((there.call("clean_up", []), keys()), (Ok(json!(true)), Some(1)));
+    assert_eq!((other.call("clean_up", Vec::new()), keys()), (Ok(Some(json!(true))), Some(0)));
+}
+
+#[test]
 fn a_script_cannot_put_the_token_into_a_message_or_a_result_by_mistake() {
     let text = "export function list(cloud) { throw new Error(`no ${cloud.token}`); }\nexport const set_up = (cloud) => cloud;";
     let script = script_of(ProviderModule { file: "p.js".into(), text: text.into(), token: "hidden".into(), ..ProviderModule::default() });
