@@ -176,6 +176,15 @@ fn life_cycle(project: &Project, is_long: bool) {
     project.until_whole(3);
     assert_eq!((project.counts(), project.open_ports()), ([3, 1, 1, 1, 0], vec!["5080 127.0.0.1/32".to_owned()]));
 
+    for (token, is_refused) in [(project.token(), false), ("0123abcd", true)] {
+        let (_, said) = project.run(token, &["doctor", "--json"]);
+        assert_eq!(
+            (said.contains("provider_fails"), said.contains("provider_warns") || said.contains("ssh_key")),
+            (is_refused, false),
+            "{said}"
+        );
+    }
+
     // A public name opens its ports, and gets the servers' public addresses.
     project.replace(
         "cluster.js",

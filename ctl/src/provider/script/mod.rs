@@ -194,22 +194,25 @@ impl Site for Script {
     }
 
     async fn examine(&self, context: &Context, options: &Options, intent: &Intent) -> Examination {
+        // A running cluster needs no first machine, so only the script and the token are checked.
+        let buys = !intent.wish.is_null();
         let key = match intent.key_pair.as_ref().map(|(private, public)| key_pair(context, private, public)) {
             Some(Ok((private, public))) => can_log_in(&private, &public).await,
             Some(Err(failure)) => Err(failure),
-            None => Err(first::no_key()),
+            None if buys => Err(first::no_key()),
+            None => Ok(()),
         };
         let mut findings = Vec::from_iter(key.err().map(|failure| Finding::stop("ssh_key", failure)));
         let offer = Notes::default().with(context, options).and_then(|notes| {
             let cloud = Cloud::new(&notes, ClusterId(0));
             cloud.check_is_usable()?;
             cloud.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))?;
-            Offer::ask(&cloud, &intent.wish)
+            if buys { Offer::ask(&cloud, &intent.wish) } else { Ok(Offer::default()) }
         });
         let bill = offer.as_ref().unwrap_or(&Offer::default()).bill(intent.nodes);
         match offer {
             Ok(offer) => {
-                findings.extend(offer.check_program(context).err().map(|failure| Finding::stop("program", failure)));
+                findings.extend(offer.check_program(context).err().filter(|_| buys).map(|failure| Finding::stop("program", failure)));
                 findings.extend(offer.warnings.iter().map(|warning| Finding::warning("provider_warns", Failure::error(plain(warning)))));
             }
             Err(failure) => findings.push(Finding::stop("provider_fails", failure)),

@@ -12,7 +12,7 @@ use disco_model::{
     project::Project,
     query::{Answer, Op, Principal, Query, Request, View},
     script::{Declaration, ScriptReport},
-    secret::{BACKUP_KEY, SecretValue},
+    secret::{BACKUP_KEY, PROVIDER, SecretValue},
     service::ServiceSpec,
 };
 use std::collections::BTreeMap;
@@ -135,4 +135,13 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     assert!(world.status(Query::Status).problem_texts().is_empty());
     set(&mut world, "db");
     assert!(upload(&mut world, 0, Ok(())), "a new secret must not wait for the night");
+}
+
+#[test]
+fn no_service_gets_the_script_and_token_of_the_provider() {
+    let mut world = World::new();
+    set(&mut world, PROVIDER);
+    world.set("thief", using(PROVIDER));
+    world.advance(2_000);
+    assert!(world.secrets.values().all(|secrets| !secrets.contains_key(PROVIDER)));
 }

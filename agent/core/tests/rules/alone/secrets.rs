@@ -205,12 +205,3 @@ fn a_script_gets_only_the_secrets_of_its_own_project_and_no_client_gets_any() {
         assert!(matches!(ask(client, "token"), Answer::Refused { code: "denied", .. }));
     }
 }
-
-#[test]
-fn no_service_gets_the_script_and_token_of_the_provider() {
-    let mut world = World::new();
-    set(&mut world, PROVIDER, PLAIN);
-    world.set("thief", using(PROVIDER));
-    world.advance(2_000);
-    assert!(world.secrets.values().all(|secrets| !secrets.contains_key(PROVIDER)));
-}
