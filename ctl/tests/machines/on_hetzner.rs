@@ -265,6 +265,9 @@ fn nothing_is_bought_at_hetzner_before_all_is_checked_and_a_later_error_names_th
         let (code, said) = project.run(token, &["bootstrap", "--yes"]);
         assert!(code != Some(0) && said.contains(part) && !said.contains("money") && project.counts() == [0; 5], "{part}:\n{said}");
     };
+    assert_eq!(project.run(project.token(), &["doctor"]).0, Some(0));
+    let (code, said) = project.run("0123abcd", &["doctor"]);
+    assert!(code == Some(1) && said.contains("error provider_fails: ") && said.contains("the token is wrong"), "{said}");
     refused("", "HCLOUD_TOKEN is not set");
     refused("0123abcd", "the token is wrong");
     refused(project.cloud.variable("READ_TOKEN"), "Read & Write");
