@@ -30,8 +30,6 @@ const VERSION: &str = env!("DISCO_VERSION");
 const REHEARSAL_MAX: Duration = Duration::from_secs(10);
 /// How the codes of problems begin whose sentence comes only from Disco or the provider.
 const OWN_WORDS: [&str; 8] = ["no_leader", "node_", "leader_", "writes_", "second_", "too_few_", "ca_", "disk"];
-/// The findings about what only the installation of the first machine needs.
-const FOR_FIRST_MACHINE: [&str; 2] = ["ssh_key", "program"];
 /// An environment variable with one of these in its name is a secret, if its value has at least `SECRET_BYTES_MIN` bytes.
 const SECRET_NAMES: [&str; 4] = ["SECRET", "TOKEN", "PASSWORD", "API_KEY"];
 const SECRET_BYTES_MIN: usize = 8;
@@ -93,8 +91,7 @@ impl Diagnosis {
             Err(failure) => return self.findings.push(Finding::stop("client_js", failure)),
         };
         // A running cluster buys nothing more, so only the credentials matter.
-        let mut found = site.examine(context, &options, &if has_cluster { Intent::default() } else { intent.clone() }).await;
-        found.findings.retain(|finding| !has_cluster || !FOR_FIRST_MACHINE.contains(&finding.code));
+        let found = site.examine(context, &options, &if has_cluster { Intent::default() } else { intent.clone() }).await;
         if has_cluster && found.findings.is_empty() {
             let changed = |line| Failure::negative(line).hint("`disco apply` corrects what it can");
             let drift = site.drift(context).map_or_else(|failure| vec![failure], |lines| lines.into_iter().map(changed).collect());
