@@ -53,7 +53,8 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: 
         project.leave_no_trace();
         return Err(failure);
     }
-    (project.consent, project.backup) = (Consent { yes, take_over: None }, Some(Backup { name: backup.state.name.clone(), content }));
+    (project.consent, project.backup) =
+        (Consent { yes, take_over: None }, Some(Backup { id: backup.state.cluster, name: backup.state.name.clone(), content }));
     let mut project = bootstrap::run_scripts(project, false).await?;
     // Make sure that the backup is sent: `scale()` sends it, but client.js may not have called `scale()`.
     project.send_backup(1).await?;

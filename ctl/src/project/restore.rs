@@ -9,7 +9,8 @@ const STEP: &str = "restore";
 
 #[derive(Clone)]
 pub struct Backup {
-    /// The name of the cluster that was backed up.
+    /// The id and the name of the cluster that was backed up.
+    pub id: disco_model::ids::ClusterId,
     pub name: String,
     /// The decrypted file.
     pub content: Vec<u8>,

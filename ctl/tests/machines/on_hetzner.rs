@@ -9,7 +9,10 @@ use std::{
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
-use testkit::cloud::Running;
+use testkit::{
+    cloud::Running,
+    input::{PASSPHRASE, with_line},
+};
 
 const MACHINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/cloud/machine");
 /// Time limit for one step. It allows for a machine that is ten times slower than an idle one.
@@ -248,10 +251,21 @@ fn life_cycle(project: &Project, is_long: bool) {
         }
     }
 
+    with_line(project.command(&["backup", "cluster.age"]), PASSPHRASE).expect("the cluster answers");
+    let restore = |folder: &str| with_line(project.command(&["--dir", folder, "restore", "cluster.age", "--yes"]), PASSPHRASE);
+    project.ok(&["--dir", "new", "init", "--provider", "hetzner"]);
+    assert!(restore("new").is_err_and(|said| said.contains("must not run twice")));
+
     let (code, said) = project.run(project.cloud.variable("OTHER_TOKEN"), &["destroy", "--yes"]);
     assert!(code == Some(1) && said.contains("shows nothing of this cluster"), "{said}");
     project.killed_at_each_step(&["destroy", "--yes"]);
     assert_eq!((project.counts(), project.folder.path().join(".disco").exists()), ([0; 5], false));
+    if is_long {
+        restore(".").expect("the old cluster is gone");
+        project.until_whole(3);
+        project.ok(&["destroy", "--yes"]);
+        assert_eq!(project.counts(), [0; 5]);
+    }
 }
 
 #[test]

@@ -32,7 +32,13 @@ use crate::{
     },
 };
 use cloud::{Cloud, Notes};
-use disco_model::{ids::ClusterId, instance::InstanceSeen, open_port::OpenPort, planned::PlannedChange, secret};
+use disco_model::{
+    ids::ClusterId,
+    instance::{InstanceSeen, InstanceState},
+    open_port::OpenPort,
+    planned::PlannedChange,
+    secret,
+};
 use disco_os::digest::Digest;
 use disco_provider::Provider;
 use offer::Offer;
@@ -85,6 +91,9 @@ impl Site for Script {
     /// Also does what client.js leaves out if the cluster is healthy: closes port 22 after an interruption, and lets this
     /// machine's present address in.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
+        if let Some(backup) = project.backup.as_ref().filter(|_| project.settled.is_none()) {
+            check_has_ended(&Cloud::new(&Notes::default().with(&project.context, options)?, backup.id))?;
+        }
         project.take_options(options)?;
         if project.client()?.is_none() {
             return Ok(());
@@ -274,6 +283,18 @@ fn check_is_visible(cloud: &Cloud, notes: &Notes) -> Result<(), Failure> {
     }
     Err(Failure::negative("the cloud shows nothing of this cluster")
         .hint("use the token of the cluster's account; if you have removed everything by hand, remove .disco"))
+}
+
+/// Before a restore: checks that the cluster of the backup has no machine in this account.
+fn check_has_ended(former: &Cloud) -> Result<(), Failure> {
+    let seen = former.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))?;
+    let ids: Vec<_> = seen.into_iter().filter(|seen| seen.state != InstanceState::Terminated).map(|seen| seen.id).collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::negative(format!("the cluster of the backup still has the instances {}", ids.join(", ")))
+        .because("a restore needs new machines, and the services of that cluster must not run twice")
+        .hint("they may have newer data than the copies: save the folders of their volumes, then terminate them"))
 }
 
 /// Gives the cluster what it needs to launch machines. `options`: its settings from client.js.
