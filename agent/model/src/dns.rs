@@ -1,6 +1,7 @@
 //! The DNS records that the cluster itself sets for public names (the option `dns`). Without that option, the user sets the records by
 //! hand.
 
+use super::ids::ClusterId;
 use super::secret::SecretValue;
 use alloc::{string::String, vec::Vec};
 use core::net::IpAddr;
@@ -45,8 +46,14 @@ pub struct DnsAccess {
     /// See [`ROUTE53`]. `None`: the driver looks for the login in the same places as Amazon's own tools. For `DnsProvider::Provider`, the
     /// value of `secret::PROVIDER`.
     pub login: Option<SecretValue>,
+    pub cluster: ClusterId,
+}
+
+impl DnsAccess {
     /// A text by which the cluster recognizes its own records.
-    pub mark: String,
+    pub fn mark(&self) -> String {
+        alloc::format!("disco cluster {}", self.cluster)
+    }
 }
 
 /// Tells the driver to give a name exactly these addresses. `Input::DnsSet` answers it.

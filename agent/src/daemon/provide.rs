@@ -40,7 +40,7 @@ impl Machines {
             Machines::BuiltIn(provider) => return disco_provider::carry_out(&**provider, call),
             Machines::Script { cluster, own_address } => (*cluster, own_address.clone()),
         };
-        let outcome = provider_script::with(script, Some(cluster), |script| {
+        let outcome = provider_script::with(script, cluster, |script| {
             let provider = ScriptProvider::new(Box::new(move |function, args| script.call(function, args)), cluster, own_address);
             disco_provider::carry_out(&provider, call)
         });

@@ -12,16 +12,10 @@ static TURN: Mutex<()> = Mutex::new(());
 ///
 /// # Errors
 /// The cluster has no script. The message is for the user.
-pub(crate) fn with<T>(
-    secret: Option<&SecretValue>,
-    cluster: Option<ClusterId>,
-    work: impl FnOnce(ProviderScript) -> T,
-) -> Result<T, String> {
+pub(crate) fn with<T>(secret: Option<&SecretValue>, cluster: ClusterId, work: impl FnOnce(ProviderScript) -> T) -> Result<T, String> {
     let module = secret.and_then(|secret| serde_json::from_slice::<ProviderModule>(secret.as_bytes()).ok());
     let mut module = module.ok_or("the cluster does not have the provider's script; `disco bootstrap` sends it")?;
-    if let Some(cluster) = cluster {
-        module.cluster = cluster.to_string();
-    }
+    module.cluster = cluster.to_string();
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     Ok(work(ProviderScript::new(module, |line| log::info!("the provider's script: {line}"))))
 }

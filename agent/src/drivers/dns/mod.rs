@@ -45,6 +45,7 @@ pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool, eva
 }
 
 fn of_provider(access: &DnsAccess, function: &str, name: &str, values: Vec<String>) -> Result<(), String> {
-    let called = provider_script::with(access.login.as_ref(), None, |script| script.call(function, vec![name.into(), values.into()]))??;
+    let called =
+        provider_script::with(access.login.as_ref(), access.cluster, |script| script.call(function, vec![name.into(), values.into()]))??;
     called.map(drop).ok_or_else(|| format!("the provider's script has no function `{function}`"))
 }

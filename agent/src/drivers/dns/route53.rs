@@ -35,10 +35,10 @@ pub(crate) fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]
         name: marker_name.clone(),
         kind: "TXT".into(),
         ttl: TTL_SECS,
-        values: vec![quoted(&format!("{} {}", access.mark, digest(sets)))],
+        values: vec![quoted(&format!("{} {}", access.mark(), digest(sets)))],
     };
     let markers = client.record_sets(&zone, &marker_name).map_err(shown)?;
-    let marker = markers.into_iter().find(|set| set.kind == "TXT" && set.values.iter().any(|value| value.contains(&access.mark)));
+    let marker = markers.into_iter().find(|set| set.kind == "TXT" && set.values.iter().any(|value| value.contains(&access.mark())));
     let is_own = marker.as_ref().is_some_and(|marker| marker.values == marker_of(&known).values);
     let wanted = sets_of(name, addresses);
     let mut changes = Vec::new();

@@ -173,7 +173,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
         panic!("creating an account key must not need the authority")
     };
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
-    let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, mark: String::new() });
+    let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, cluster: disco_model::ids::ClusterId(1) });
     // The closure `script` stands in for the DNS function that cluster.js would provide.
     let set = RefCell::new(Vec::new());
     let script = |expression: String| {

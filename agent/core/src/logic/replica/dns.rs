@@ -38,5 +38,5 @@ pub(super) fn dns_access(state: &State, config: &Config) -> Option<DnsAccess> {
         DnsProvider::Provider => open_provider(state, config),
         _ => state.secrets.as_ref().and_then(|secrets| open_secret(&secret, secrets.get(&secret)?, config)),
     };
-    Some(DnsAccess { provider, login, mark: format!("disco cluster {}", state.cluster) })
+    Some(DnsAccess { provider, login, cluster: state.cluster })
 }
