@@ -1,6 +1,6 @@
 //! The ports that must be reachable for visitors from anywhere. On a cloud with a firewall, `disco` opens them.
 
-use super::service::ServiceSpec;
+use super::{node::PORT, service::ServiceSpec};
 use alloc::collections::BTreeSet;
 use core::fmt;
 
@@ -13,6 +13,11 @@ pub struct OpenPort {
 impl OpenPort {
     pub const fn tcp(port: u16) -> OpenPort {
         OpenPort { port, udp: false }
+    }
+
+    /// Whether a service may have this port opened. The ports of the nodes and of SSH belong to the machines themselves.
+    pub fn is_for_services(&self) -> bool {
+        ![PORT, 22].contains(&self.port)
     }
 }
 

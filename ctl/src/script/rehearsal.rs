@@ -119,7 +119,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
             json!({ "code": finding.code, "stops": finding.stops, "message": message, "hint": hint })
         });
         let mut plan = json!({ "cluster": options.name, "provider": options.provider, "nodes": asked.nodes });
-        if found.region.is_some() || found.bill.is_some() {
+        if found.region.is_some() || found.bill.is_some() || !found.findings.is_empty() {
             (plan["account"], plan["region"], plan["findings"]) = (json!(found.account), json!(found.region), findings.collect());
         }
         return out.document(&plan).map(|()| Exit::Changes);

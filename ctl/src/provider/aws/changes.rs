@@ -14,20 +14,32 @@ use std::collections::BTreeSet;
 pub fn drift(context: &Context) -> Result<Vec<String>, Failure> {
     let Some((aws, notes)) = of_folder(context)? else { return Ok(Vec::new()) };
     let found = aws.drift(&notes.parameters);
-    Ok(lines(found.map_err(failed("cannot find out what others have changed in AWS"))?))
+    Ok([lines(found.map_err(failed("cannot find out what others have changed in AWS"))?), lacks(&notes)].concat())
 }
 
 pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
     let Some((aws, notes)) = of_folder(context)? else { return Ok(Vec::new()) };
     let cannot = "cannot repair what others have changed in AWS";
-    limit_role(&aws, &notes).map_err(failed(cannot))?;
-    Ok(lines(site::repair(&aws, &notes.parameters).map_err(failed(cannot))?))
+    // Earlier releases gave the role other rights than it needs.
+    if sets_role(&notes) {
+        aws.limit_role(&notes.parameters).map_err(failed(cannot))?;
+    }
+    let gained = lacks(&notes);
+    if !gained.is_empty() {
+        Notes::change(context, |notes| notes.pulls_images = true)?;
+    }
+    Ok([lines(site::repair(&aws, &notes.parameters).map_err(failed(cannot))?), gained].concat())
 }
 
-/// Reduces the rights of the nodes' role, because earlier releases gave the role more rights than it needs.
-fn limit_role(aws: &AwsProvider, notes: &Notes) -> Result<(), ProviderError> {
-    let is_ours = notes.role.is_none() && !notes.keeps_role && notes.parameters.contains_key(parameter::INSTANCE_PROFILE);
-    if is_ours { aws.limit_role(&notes.parameters) } else { Ok(()) }
+/// Whether this folder decides on the rights of the nodes' role.
+fn sets_role(notes: &Notes) -> bool {
+    notes.role.is_none() && !notes.keeps_role && notes.parameters.contains_key(parameter::INSTANCE_PROFILE)
+}
+
+/// What the next repair adds to the role of a cluster that an earlier release has made.
+fn lacks(notes: &Notes) -> Vec<String> {
+    let line = "the nodes' role lacks the right to pull the images in the account's ECR";
+    Vec::from_iter((sets_role(notes) && !notes.pulls_images).then(|| line.to_owned()))
 }
 
 fn lines(found: Vec<Drift>) -> Vec<String> {

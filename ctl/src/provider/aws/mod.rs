@@ -436,6 +436,7 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Note
     Notes::change(&context, |notes| {
         notes.parameters.insert(parameter::GROUP.into(), group);
         notes.parameters.insert(parameter::INSTANCE_PROFILE.into(), profile);
+        notes.pulls_images = true;
         if notes.host_key.is_none() && notes.pinned.is_empty() {
             let key = crate::install::host_key::HostKey::new();
             notes.pinned = vec![key.public.clone()];

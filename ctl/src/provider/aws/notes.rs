@@ -92,6 +92,9 @@ pub struct Notes {
     /// permissions of the nodes' role from such parameters.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_role: bool,
+    /// The nodes' role may pull images from ECR. The release f15b0fb3 did not allow that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pulls_images: bool,
     /// The nodes' role was allowed to create disks at some time. `disco destroy` must then be able to list them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub had_disks: bool,

@@ -17,7 +17,7 @@ pub async fn renew(context: &Context, node: &v1::Node, digest: &Digest, program:
         let ways = "docs/upgrades.md says what the login needs, and `disco instance terminate ID` replaces a machine without data";
         Ok(Some(format!("{}; {ways}", failure.in_one_line())))
     };
-    let (aws, notes, instance, group) = match open(context, node) {
+    let Opened { aws, notes, instance, group, from } = match open(context, node) {
         Ok(opened) => opened,
         Err(failure) => return advice(failure),
     };
@@ -25,11 +25,19 @@ pub async fn renew(context: &Context, node: &v1::Node, digest: &Digest, program:
         Ok(machine) => machine.renew_runner(digest, program).await.map(|()| None),
         Err(failure) => advice(failure),
     };
-    aws.close_ssh(&group).map_err(failed("cannot close port 22; `disco apply` closes it")).and(renewed)
+    aws.close_ssh_for(&group, &from).map_err(failed("cannot close port 22; `disco apply` closes it")).and(renewed)
+}
+
+struct Opened {
+    aws: AwsProvider,
+    notes: Notes,
+    instance: InstanceSeen,
+    group: String,
+    from: Vec<String>,
 }
 
 /// Finds the node's instance, and opens port 22 of its security group for this machine.
-fn open(context: &Context, node: &v1::Node) -> Result<(AwsProvider, Notes, InstanceSeen, String), Failure> {
+fn open(context: &Context, node: &v1::Node) -> Result<Opened, Failure> {
     let (aws, notes) = of_folder(context)?.ok_or_else(|| Failure::negative("this folder did not make the cluster"))?;
     let seen = aws.describe().map_err(failed("cannot list the instances"))?;
     let instance = seen.into_iter().find(|seen| node.instance.as_ref() == Some(&seen.id) && seen.state == InstanceState::Running);
@@ -38,5 +46,5 @@ fn open(context: &Context, node: &v1::Node) -> Result<(AwsProvider, Notes, Insta
     };
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| callers(&aws, &notes))?;
     aws.open_ssh(&group, &from).map_err(failed("cannot open port 22"))?;
-    Ok((aws, notes, instance, group))
+    Ok(Opened { aws, notes, instance, group, from })
 }

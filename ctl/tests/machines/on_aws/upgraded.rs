@@ -8,6 +8,7 @@ use crate::{
     },
 };
 use disco_os::digest::Digest;
+use sigv4_ec2::{Peer, Rule};
 use std::path::Path;
 use testkit::project::variant;
 
@@ -33,8 +34,17 @@ fn an_upgrade_reaches_the_runners_and_replaces_no_machine_and_no_task() {
     assert!(said.contains("does not have the program yet") && said.contains("AccessDenied"), "{said}");
     let said = project.ok(&["upgrade", &newer.to_string_lossy()]);
     assert_eq!(look(), (both(&newer), processes.clone()), "{said}");
+    assert!(project.ok(&["plan"]).contains("nothing to change"), "port 22 must be closed again");
+    let (group, own) = (project.instances()[0].security_groups[0].clone(), Rule::tcp(22, Peer::Ipv4("203.0.113.7/32".into())));
+    cloud.client().authorize_ingress(&group, std::slice::from_ref(&own)).expect("EC2 opens the port");
     let said = project.ok(&["upgrade", "--back"]);
     assert_eq!(look(), (both(&older), processes), "{said}");
-    assert!(project.ok(&["plan"]).contains("nothing to change"), "port 22 must be closed again");
+    let groups = cloud.client().describe_security_groups(&[group], &[]).expect("EC2 answers");
+    assert_eq!(Vec::from_iter(groups[0].ingress.iter().filter(|rule| rule.lets_in_tcp(22))), [&own], "a rule of the user must stay");
+
+    // The folder of an earlier release learns that the nodes' role gets a new permission.
+    project.write(".disco/aws.json", &project.read(".disco/aws.json").replace("\"pulls_images\": true", "\"pulls_images\": false"));
+    let tells = || project.ok(&["apply", "--yes"]).contains("ECR");
+    assert_eq!([tells(), tells()], [true, false]);
     project.ok(&["destroy", "--yes"]);
 }

@@ -34,7 +34,7 @@ pub struct PortChanges {
 impl PortChanges {
     fn new(group: &SecurityGroup, wanted: &BTreeSet<OpenPort>) -> PortChanges {
         let is_open = |port: &&OpenPort| for_everybody(**port).iter().all(|rule| group.ingress.contains(rule));
-        let open = wanted.iter().filter(|port| is_for_services(port) && !is_open(port)).copied().collect();
+        let open = wanted.iter().filter(|port| port.is_for_services() && !is_open(port)).copied().collect();
         let close = group.ingress.iter().filter_map(service_port).filter(|port| !wanted.contains(port)).collect();
         PortChanges { open, close }
     }
@@ -134,6 +134,12 @@ impl AwsProvider {
         Ok(format!("{address}/32"))
     }
 
+    /// Takes back what `open_ssh` has allowed for these addresses. Other rules stay.
+    pub fn close_ssh_for(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
+        let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect();
+        until_known(|| self.client.revoke_ingress(group, &rules)).map_err(|e| aws_error("close port 22", e))
+    }
+
     /// Closes port 22 for all addresses.
     pub fn close_ssh(&self, group: &str) -> Result<(), ProviderError> {
         let found = until_known(|| self.client.describe_security_groups(&[group.to_owned()], &[]));
@@ -211,12 +217,7 @@ pub(super) fn is_for_everybody(rule: &Rule) -> bool {
 pub(super) fn service_port(rule: &Rule) -> Option<OpenPort> {
     let (port, last) = rule.ports?;
     let port = OpenPort { port: u16::try_from(port).ok().filter(|_| port == last)?, udp: rule.protocol == "udp" };
-    (is_for_services(&port) && for_everybody(port).contains(rule)).then_some(port)
-}
-
-/// Whether a service may use this port. The nodes' port and the SSH port are reserved for the machines themselves.
-fn is_for_services(open: &OpenPort) -> bool {
-    ![PORT, SSH].contains(&open.port)
+    (port.is_for_services() && for_everybody(port).contains(rule)).then_some(port)
 }
 
 pub(super) fn peer(range: &str) -> Peer {
