@@ -9,6 +9,8 @@ Json = dict[str, Any]
 
 # How long an action runs, a new server is missing from lists by label, and a deleted one stays.
 BUSY_S = 1
+# How often a network is still refused as being in use after its last server is gone.
+IN_USE_REFUSALS = 4
 PER_PAGE = 2
 USER_DATA_MAX = 32 * 1024
 ZONES = {"fsn1": "eu-central", "nbg1": "eu-central", "hel1": "eu-central", "ash": "us-east"}
@@ -51,10 +53,12 @@ class Project:
         self.servers = self.things["servers"]
         self.actions: dict[int, Json] = {}
         self.busy_until: dict[Any, float] = {}
+        self.still_in_use = 0
 
     def handle(self, name: str, parameters: tuple[str, ...], query: dict[str, str], body: Any) -> Json | None:
         for server in [server for server in self.servers.values() if server["status"] == "deleting" and not self.is_busy(server)]:
             del self.servers[server["id"]]
+            self.still_in_use = IN_USE_REFUSALS
         method, path = name.split()
         kind = path.split("/")[1]
         if kind == "zones" and parameters:
@@ -165,6 +169,9 @@ class Project:
             raise NotImplementedError(name)
         if any(thing["id"] in server["networks"] or {"firewall": thing["id"]} in server["firewalls"] for server in self.servers.values()):
             raise Refusal(422, "resource_in_use", "a server still uses it")
+        if kind == "networks" and self.still_in_use > 0:
+            self.still_in_use -= 1
+            raise Refusal(422, "resource_in_use", "a deleted server still uses it")
         del self.things[kind][thing["id"]]
         return None
 

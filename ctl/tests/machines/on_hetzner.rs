@@ -179,7 +179,7 @@ fn life_cycle(project: &Project, is_long: bool) {
     project.until_whole(3);
     assert_eq!((project.counts(), project.open_ports()), ([3, 1, 1, 1, 0], vec!["5080 127.0.0.1/32".to_owned()]));
 
-    for (token, is_refused) in [(project.token(), false), ("0123abcd", true)] {
+    for (token, is_refused) in [(project.token(), false), ("0123abcd", true), (project.cloud.variable("OTHER_TOKEN"), true)] {
         let (_, said) = project.run(token, &["doctor", "--json"]);
         assert_eq!(
             (said.contains("provider_fails"), said.contains("provider_warns") || said.contains("ssh_key")),
@@ -188,11 +188,11 @@ fn life_cycle(project: &Project, is_long: bool) {
         );
     }
 
-    // A public name opens its ports, and gets the servers' public addresses.
+    // A public name opens its ports, and gets the servers' public addresses. No service opens the port of SSH.
     project.replace(
         "cluster.js",
         "// PAGE",
-        r#"cluster.service("page", { command: ["true"], replicas: 0, ports: [80], public: "a.example.org" });"#,
+        r#"cluster.service("page", { command: ["true"], replicas: 0, ports: [80, { port: 22, public: 22 }], public: "a.example.org" });"#,
     );
     project.ok(&["apply", "--yes"]);
     assert_eq!(project.open_ports(), ["5080 127.0.0.1/32", "80 0.0.0.0/0", "443 0.0.0.0/0"]);

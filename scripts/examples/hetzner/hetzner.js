@@ -219,7 +219,8 @@ export async function clean_up(cloud) {
     for (const { id } of await ours(cloud, path)) {
       // Another cluster of the project may launch its machines with this key.
       if (path === "/ssh_keys" && (await pass_key_on(cloud, id))) continue;
-      await unless(api(cloud, "DELETE", `${path}/${id}`), "not_found");
+      // Hetzner frees them only a while after their last server is gone.
+      if (!(await unless(unless(api(cloud, "DELETE", `${path}/${id}`), "not_found").then(() => true), "resource_in_use"))) return false;
     }
   }
   for (const zone of await all(cloud, "/zones", { mode: "primary" }))

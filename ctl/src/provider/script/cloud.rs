@@ -100,7 +100,7 @@ pub fn read_script(context: &Context, module: &str) -> Result<String, Failure> {
 pub struct Cloud {
     pub module: ProviderModule,
     script: Arc<ProviderScript>,
-    cluster: ClusterId,
+    pub cluster: ClusterId,
     /// The variable that should have the token, if it is not set. Only a call fails for that, because most commands make none.
     unset: Option<String>,
 }

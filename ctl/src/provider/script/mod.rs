@@ -59,6 +59,9 @@ const REMOVED_MAX: Duration = Duration::from_secs(600);
 /// `disco destroy` gives up after this many rounds in a row that have failed.
 const FAILURES_MAX: u32 = 4;
 
+/// A machine that was just launched may be missing from a list. So `disco destroy` believes only this many empty lists in a row.
+const EMPTY_LOOKS: u32 = 4;
+
 /// The step's name in the journal.
 const SSH_INSTALL: &str = "ssh_install";
 
@@ -150,9 +153,11 @@ impl Site for Script {
         scale(project, options, nodes).await
     }
 
+    /// Also gives the cluster the present module and token, because client.js may have no step to do in a healthy cluster.
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
         let hint = "if managers are lost for good, `disco recover` continues without them";
-        revive::run(project, Again { answers_within: Duration::from_secs(180), hint }, start_again).await
+        revive::run(project, Again { answers_within: Duration::from_secs(180), hint }, start_again).await?;
+        if project.client()?.is_some() { hand_over(project, None).await } else { Ok(()) }
     }
 
     async fn check_is_visible(&self, project: &mut Project) -> Result<(), Failure> {
@@ -212,9 +217,12 @@ impl Site for Script {
             None => Ok(()),
         };
         let mut findings = Vec::from_iter(key.err().map(|failure| Finding::stop("ssh_key", failure)));
-        let offer = Notes::default().with(context, options).and_then(|notes| {
-            let cloud = Cloud::new(&notes, ClusterId(0));
+        let offer = Cloud::of_folder(context).and_then(|known| {
+            let (id, notes) = known.map_or((ClusterId(0), Notes::default()), |(cloud, notes)| (cloud.cluster, notes));
+            let notes = notes.with(context, options)?;
+            let cloud = Cloud::new(&notes, id);
             cloud.check_is_usable()?;
+            check_is_visible(&cloud, &notes)?;
             cloud.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))?;
             if buys { Offer::ask(&cloud, &intent.wish) } else { Ok(Offer::default()) }
         });
@@ -264,7 +272,8 @@ fn program_parameter(arch: &str) -> String {
 }
 
 fn wanted_ports(ports: Option<&v1::OpenPorts>) -> impl Iterator<Item = OpenPort> {
-    ports.into_iter().flat_map(|ports| &ports.ports).filter_map(|open| Some(OpenPort { port: open.port.try_into().ok()?, udp: open.udp }))
+    let port = |open: &v1::OpenPort| Some(OpenPort { port: open.port.try_into().ok()?, udp: open.udp });
+    ports.into_iter().flat_map(|ports| &ports.ports).filter_map(port).filter(OpenPort::is_for_services)
 }
 
 /// With the token of another account the cloud shows nothing, as if all were gone. Then `disco` would forget machines that still cost
@@ -337,8 +346,9 @@ async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<()
 /// Ends the machines, which cost money, and then removes what they shared.
 async fn destroy(project: &mut Project) -> Result<(), Failure> {
     let ((cloud, _), started, mut failures, mut told) = (cloud(project)?, Instant::now(), 0, BTreeSet::new());
+    let mut empty = 0;
     loop {
-        match remove_more(project, &cloud, &mut told) {
+        match remove_more(project, &cloud, &mut told, &mut empty) {
             Ok(true) => return Ok(()),
             Ok(false) => failures = 0,
             Err(failure) if failures + 1 == FAILURES_MAX => return Err(failure.hint("run `disco destroy` again")),
@@ -352,8 +362,8 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
 }
 
 /// Returns whether nothing is left. A launch that was under way may add a machine at any time, so each round lists again. `told`: the
-/// machines whose end the user has seen.
-fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>) -> Result<bool, Failure> {
+/// machines whose end the user has seen. `empty`: how many lists in a row had no machine.
+fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>, empty: &mut u32) -> Result<bool, Failure> {
     let (seen, mut outcome) = (project.seen()?, Ok(false));
     for InstanceSeen { id, .. } in &seen {
         // One machine that cannot be ended must not keep the others running.
@@ -363,7 +373,9 @@ fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>
             Err(error) => outcome = Err(Failure::error(format!("cannot terminate instance {id}")).caused_by(&error)),
         }
     }
-    if !seen.is_empty() {
+    *empty = if seen.is_empty() { *empty + 1 } else { 0 };
+    let needed = if Notes::read(&project.context)?.ended { 1 } else { EMPTY_LOOKS };
+    if *empty < needed {
         return outcome;
     }
     // From here on the cloud may show nothing of the cluster.
