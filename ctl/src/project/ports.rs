@@ -17,7 +17,7 @@ pub fn change(site: Result<&dyn Site, Failure>, context: &Context, ports: Option
     };
     let lines = match site.and_then(|site| site.change_ports(context, ports)) {
         Ok(changes) => changes.into_iter().map(line).collect(),
-        Err(failure) => vec![format!("warning: {}", failure.in_one_line())],
+        Err(failure) => vec![format!("warning: {}; the ports stay as they are until `disco apply` can change them", failure.in_one_line())],
     };
     lines.into_iter().for_each(say);
 }

@@ -312,3 +312,24 @@ fn nothing_is_bought_at_hetzner_before_all_is_checked_and_a_later_error_names_th
     project.ok(&["destroy", "--yes"]);
     assert_eq!(project.counts(), [0; 5]);
 }
+
+#[test]
+fn a_machine_that_a_faulty_script_hides_is_ended_or_named() {
+    for is_mended in [true, false] {
+        let project = Project::new(&[]);
+        let sound = project.read("hetzner.js");
+        project.replace("hetzner.js", "id: String(server.id)", "id: server.id");
+        project.replace("hetzner.js", "=> server.labels[OPERATION]).map", "=> server.labels.operation).map");
+        project.replace("hetzner.js", "function clean_up", "function unused");
+        let (code, said) = project.run(project.token(), &["bootstrap", "--yes"]);
+        assert!(code != Some(0) && said.contains("costs money") && project.servers().len() == 1, "{said}");
+        if is_mended {
+            fs::write(project.folder.path().join("hetzner.js"), sound).expect("this test made the folder");
+            let said = project.ok(&["destroy", "--yes"]);
+            assert!(said.contains("is destroyed") && project.counts() == [0; 5], "{said}");
+        } else {
+            let said = project.ok(&["destroy", "--yes"]);
+            assert!(!said.contains("is destroyed") && said.contains("may have made a machine"), "{said}");
+        }
+    }
+}

@@ -71,6 +71,10 @@ impl Chain {
     /// The order is that of botocore's `create_credential_resolver`. `None`: only the machine's role is left.
     fn way(&self) -> Result<Option<Way>, CredentialsError> {
         let is_set = |name: &&str| self.environment.value(name).is_some();
+        // A mistyped profile must not lead to the account of other keys.
+        if self.named_profile().is_some() {
+            self.read_profile()?;
+        }
         if self.profile.is_none() {
             if let Some(found) = self.variables()? {
                 return Ok(Some(Way::Keys(found)));
@@ -167,6 +171,7 @@ mod tests {
         let texts = [
             (refused(&[home], Some("none")), "there is no profile `none`"),
             (refused(&[home], Some("work2")), "there is no profile `work2`"),
+            (refused(&[keys[0], keys[1], home, ("AWS_PROFILE", "wrok")], None), "there is no profile `wrok`"),
             (refused(&[home], Some("half")), "aws_secret_access_key of profile `half` is not"),
             (refused(&[home, ("PATH", "/nowhere")], Some("sso")), "sso_role_name of profile `sso` needs the `aws` command"),
             (refused(&[("AWS_ACCESS_KEY_ID", "E"), home], None), "AWS_SECRET_ACCESS_KEY is not"),

@@ -108,7 +108,12 @@ impl ProviderScript {
     }
 
     fn without_token(&self, text: &str) -> String {
-        if self.module.token.is_empty() { text.to_owned() } else { text.replace(&self.module.token, "(the token)") }
+        let token = &self.module.token;
+        // As `encodeURIComponent` writes it.
+        let escape =
+            |b: u8| if b.is_ascii_alphanumeric() || b"-_.!~*'()".contains(&b) { char::from(b).into() } else { format!("%{b:02X}") };
+        let in_url: String = token.bytes().map(escape).collect();
+        if token.is_empty() { text.to_owned() } else { text.replace(token, "(the token)").replace(&in_url, "(the token)") }
     }
 }
 

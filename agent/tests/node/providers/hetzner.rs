@@ -198,9 +198,10 @@ fn rules_that_others_have_added_stay_and_so_does_a_key_that_another_cluster_uses
 
 #[test]
 fn a_script_cannot_put_the_token_into_a_message_or_a_result_by_mistake() {
-    let text = "export function list(cloud) { throw new Error(`no ${cloud.token}`); }\nexport const set_up = (cloud) => cloud;";
-    let script = script_of(ProviderModule { file: "p.js".into(), text: text.into(), token: "hidden".into(), ..ProviderModule::default() });
-    assert!(script.call("list", Vec::new()).is_err_and(|why| why.starts_with("p.js:1:") && why.ends_with("no (the token)")));
+    let text = "export function list(cloud) { throw new Error(`no ${cloud.token} ${encodeURIComponent(cloud.token)}`); }\nexport const set_up = (cloud) => cloud;";
+    let script =
+        script_of(ProviderModule { file: "p.js".into(), text: text.into(), token: "hid/den=".into(), ..ProviderModule::default() });
+    assert!(script.call("list", Vec::new()).is_err_and(|why| why.starts_with("p.js:1:") && why.ends_with("no (the token) (the token)")));
     assert_eq!(script.call("set_up", Vec::new()), Err("p.js: set_up() must not return the token".into()));
     assert_eq!(script.call("start", Vec::new()), Ok(None));
 }

@@ -226,7 +226,7 @@ impl Client {
         };
         let (Some(identity), addresses) = (context.identity()?, context.addresses()?) else {
             return Err(Failure::negative(format!("the creation of cluster `{}` was interrupted", cluster.name))
-                .hint("`disco bootstrap` continues"));
+                .hint("`disco bootstrap` continues; `disco destroy` ends its machines, which in a cloud cost money"));
         };
         let client = Client::with_certificate(&identity, &addresses, spawner)?;
         Ok(if cluster.is_elsewhere() { client.called_from_outside() } else { client })

@@ -49,6 +49,8 @@ pub struct Notes {
     pub pinned: Vec<String>,
     /// The id of the first machine.
     pub first: Option<String>,
+    /// A launch of the first machine was sent, and neither a refusal nor a machine has been seen since.
+    pub is_launching: bool,
     /// The ranges that may reach the nodes' port.
     pub callers: Vec<String>,
     /// Whether these may reach port 22, too. It is set before the port is opened, and cleared after it is closed.

@@ -26,7 +26,7 @@ use disco_model::{
     limits::LAUNCH_PARAMETER_BYTES_MAX,
 };
 use disco_provider::{
-    FirstLaunch,
+    FirstLaunch, ProviderError,
     script::{SETTINGS, section},
     unit::{Beginning, NodeConfig},
 };
@@ -64,9 +64,14 @@ fn launch(project: &mut Project, cloud: &Cloud, mut notes: Notes, wish: &Value) 
         notes = set_up(project, cloud, &notes, wish)?;
     }
     let user_data = notes.host_key.map(|(private, public)| HostKey { private, public }.user_data()).unwrap_or_default();
+    Notes::change(&project.context, |notes| notes.is_launching = true)?;
     let launched = project.settled()?.provider.launch_first(&FirstLaunch { parameters: notes.parameters, user_data });
+    if matches!(launched, Err(ProviderError::Refused { .. })) {
+        // A refusal says nothing about an earlier launch.
+        Notes::change(&project.context, |now| now.is_launching = notes.is_launching)?;
+    }
     let id = launched.map_err(|error| Failure::error("cannot launch the first instance").caused_by(&error))?.id;
-    Notes::change(&project.context, |notes| notes.first = Some(id.clone()))?;
+    Notes::change(&project.context, |notes| (notes.first, notes.is_launching) = (Some(id.clone()), false))?;
     project.progress.line(format!("launched instance {id}"));
     Ok(id)
 }

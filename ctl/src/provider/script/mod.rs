@@ -62,6 +62,8 @@ const FAILURES_MAX: u32 = 4;
 /// A machine that was just launched may be missing from a list. So `disco destroy` believes only this many empty lists in a row.
 const EMPTY_LOOKS: u32 = 4;
 
+const UNSURE: &str = "a launch without a clear answer may have made a machine that the script does not list";
+
 /// The step's name in the journal.
 const SSH_INSTALL: &str = "ssh_install";
 
@@ -161,6 +163,7 @@ impl Site for Script {
     }
 
     async fn check_is_visible(&self, project: &mut Project) -> Result<(), Failure> {
+        take_mended_script(project)?;
         let (cloud, notes) = cloud(project)?;
         check_is_visible(&cloud, &notes)
     }
@@ -170,7 +173,9 @@ impl Site for Script {
         if let Some(billed) = outcome.is_err().then(|| self.billed(project)).filter(|billed| !billed.is_empty()) {
             project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
         }
-        outcome.map(|()| Vec::new())
+        outcome?;
+        let doubt = format!("warning: {UNSURE}; look for it in the cloud's console, and end it there");
+        Ok(Vec::from_iter(Notes::read(&project.context)?.is_launching.then_some(doubt)))
     }
 
     /// Only returns advice, because `disco` knows only the first machine's host key.
@@ -245,6 +250,7 @@ impl Site for Script {
         }
         match (project.seen(), notes.first) {
             (Ok(seen), _) if !seen.is_empty() => seen.iter().map(|seen| format!("instance {}", seen.id)).collect(),
+            (Ok(_), None) if notes.is_launching => vec![format!("perhaps an instance ({UNSURE})")],
             // A new machine may be missing from the list.
             (Ok(_), first) => Vec::from_iter(first.map(|id| format!("instance {id}"))),
             (Err(_), _) => vec!["each instance that was launched (the cloud does not list them now)".to_owned()],
@@ -304,6 +310,21 @@ fn check_has_ended(former: &Cloud) -> Result<(), Failure> {
     Err(Failure::negative(format!("the cluster of the backup still has the instances {}", ids.join(", ")))
         .because("a restore needs new machines, and the services of that cluster must not run twice")
         .hint("they may have newer data than the copies: save the folders of their volumes, then terminate them"))
+}
+
+/// Stores the script that is in the folder now, if it lists at least as many machines as the stored one.
+fn take_mended_script(project: &mut Project) -> Result<(), Failure> {
+    let (stored, notes) = cloud(project)?;
+    let Some(text) = cloud::read_script(&project.context, &notes.given.module).ok().filter(|text| *text != notes.text) else {
+        return Ok(());
+    };
+    let mended = Cloud::new(&Notes { text: text.clone(), ..notes }, stored.cluster);
+    let listed = |cloud: &Cloud| cloud.machines().describe().map(|seen| seen.len()).ok();
+    if listed(&mended) >= listed(&stored).or(Some(0)) {
+        Notes::change(&project.context, |notes| notes.text = text)?;
+        project.settled()?.provider = Box::new(mended.machines());
+    }
+    Ok(())
 }
 
 /// Gives the cluster what it needs to launch machines. `options`: its settings from client.js.
@@ -372,6 +393,9 @@ fn remove_more(project: &mut Project, cloud: &Cloud, told: &mut BTreeSet<String>
             Ok(()) => {}
             Err(error) => outcome = Err(Failure::error(format!("cannot terminate instance {id}")).caused_by(&error)),
         }
+    }
+    if !seen.is_empty() {
+        Notes::change(&project.context, |notes| notes.is_launching = false)?;
     }
     *empty = if seen.is_empty() { *empty + 1 } else { 0 };
     let needed = if Notes::read(&project.context)?.ended { 1 } else { EMPTY_LOOKS };
