@@ -62,7 +62,8 @@ fn the_error_of_a_script_names_its_line_and_the_cluster_does_not_change() {
 fn a_script_over_its_limits_is_stopped_and_reported_while_the_node_answers() {
     let node = leader();
     load(&node, &script(""));
-    let before = status_kb(node.pid(), "VmRSS");
+    // Not VmRSS: how much of the program's code is mapped depends on the page cache, and on when the node last gave pages back.
+    let before = status_kb(node.pid(), "RssAnon");
     let table = [
         (
             "every('100ms', () => { for (;;); });",
@@ -92,8 +93,8 @@ fn a_script_over_its_limits_is_stopped_and_reported_while_the_node_answers() {
         println!("the slowest answer took {slowest:?}: {rest}");
     }
     load(&node, &script(""));
-    let after = status_kb(node.pid(), "VmRSS");
-    assert!(after < before + 3 * 1024, "RSS went from {before} to {after} KiB");
+    let after = status_kb(node.pid(), "RssAnon");
+    assert!(after < before + 2 * 1024, "anonymous memory went from {before} to {after} KiB");
 }
 
 #[test]
