@@ -3,7 +3,7 @@
 //!
 //! The replicated state does not record the uploads. So a new leader uploads the backup again, which does no harm.
 
-use super::{Config, Replica, outbox::Outbox, sealed::open_secret, time::Time};
+use super::{Config, Replica, outbox::Outbox, sealed::open_named, time::Time};
 use crate::logic::{
     plan::period_begin,
     seal::Sealer,
@@ -85,7 +85,7 @@ impl Replica {
         }
         // A missing access key for the bucket is not reported here, because the plan reports it.
         let name = SecretName::new(Project::FIRST, &bucket.key);
-        let Some(key) = self.state.secrets.as_ref().and_then(|secrets| open_secret(&name, secrets.get(&name)?, &self.config)) else {
+        let Some(key) = open_named(&name, &self.state, &self.config) else {
             return;
         };
         let access = BucketAccess { folder: bucket.folder_of(self.state.cluster), key };

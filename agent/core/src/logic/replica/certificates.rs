@@ -1,7 +1,7 @@
 //! Runs on the leader and gets TLS certificates from a certificate authority. `plan/certificates.rs` decides on each step. This file
 //! decrypts the keys that the step needs, and turns the step's result into a log command.
 
-use super::{Config, Replica, config::authority, dns::dns_access, leading::Leading, sealed::open_secret, time::Time};
+use super::{Config, Replica, config::authority, dns::dns_access, leading::Leading, sealed::open_named, time::Time};
 use crate::logic::{
     plan,
     plan::{CallKey, CertificateStep, Decision},
@@ -140,7 +140,7 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, lead
         CertificateStep::MakeAccount => return Some(CertificateCall::MakeAccount),
         CertificateStep::Read(name) => {
             let secret = state.own_certificate(name)?;
-            let value = open_secret(&secret, state.secrets.as_ref()?.get(&secret)?, config)?;
+            let value = open_named(&secret, state, config)?;
             return Some(CertificateCall::Read { name: name.clone(), source: state.source_of(&secret)?, value });
         }
         CertificateStep::Ask(name) => {
@@ -156,7 +156,7 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, lead
         let looked = leading.map_or(0, |leading| leading.observed.order_tries(&name));
         let even_if_silent = looked >= LOOKS_BEFORE_ORDER;
         let key = SecretName::new(Project::FIRST, BINDING);
-        let binding = state.secrets.as_ref().and_then(|secrets| open_secret(&key, secrets.get(&key)?, config));
+        let binding = open_named(&key, state, config);
         return Some(CertificateCall::Order { name, authority, account, binding, thumbprint, even_if_silent, dns });
     }
     let order = state.certificate(&name)?.order_at(&authority.url)?;

@@ -1,6 +1,6 @@
 //! Runs on the leader: orders nodes to copy, restore and move volumes, and records the results.
 
-use super::{Config, Replica, sealed::open_secret, time::Time};
+use super::{Config, Replica, sealed::open_named, time::Time};
 use crate::logic::{
     kinds,
     plan::CallKey,
@@ -177,7 +177,7 @@ fn bucket_access(number: u64, state: &State, config: &Config) -> Option<Result<B
     let repository = state.repository(number)?;
     let folder = repository.folder(state.cluster, number)?;
     let name = SecretName::new(Project::of(&repository.name), &folder.key);
-    let key = state.secrets.as_ref().and_then(|secrets| open_secret(&name, secrets.get(&name)?, config));
+    let key = open_named(&name, state, config);
     Some(key.map(|key| BucketAccess { folder, key }).ok_or_else(|| name.missing()))
 }
 

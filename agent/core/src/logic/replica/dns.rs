@@ -2,7 +2,7 @@
 
 use super::{
     Config, Replica,
-    sealed::{open_provider, open_secret},
+    sealed::{open_named, open_provider},
 };
 use crate::logic::{plan::CallKey, state::State};
 use core::net::IpAddr;
@@ -36,7 +36,7 @@ pub(super) fn dns_access(state: &State, config: &Config) -> Option<DnsAccess> {
     let secret = SecretName::new(Project::FIRST, ROUTE53);
     let login = match provider {
         DnsProvider::Provider => open_provider(state, config),
-        _ => state.secrets.as_ref().and_then(|secrets| open_secret(&secret, secrets.get(&secret)?, config)),
+        _ => open_named(&secret, state, config),
     };
     Some(DnsAccess { provider, login, cluster: state.cluster })
 }

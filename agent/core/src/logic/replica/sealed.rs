@@ -58,6 +58,11 @@ pub(super) fn open_secret(key: &SecretName, record: &SecretRecord, config: &Conf
     if key.is_reserved() { None } else { open(key, record, config) }
 }
 
+/// Like [`open_secret`], for the secret that the state has under this name.
+pub(super) fn open_named(key: &SecretName, state: &State, config: &Config) -> Option<SecretValue> {
+    open_secret(key, state.secrets.as_ref()?.get(key)?, config)
+}
+
 /// Decrypts the provider's script and token. Only a leader calls this, for a call of that script.
 pub(super) fn open_provider(state: &State, config: &Config) -> Option<SecretValue> {
     open(&SecretName::new(Project::FIRST, PROVIDER), state.secret(&Project::FIRST, PROVIDER)?, config)

@@ -1,6 +1,11 @@
 //! Encrypts secrets on the leader, and decrypts those that a node's tasks need. Only managers have the key (`Keyring::secrets_key`).
 
-use super::{Replica, certificates::add_certificates, hidden::add_hidden_nodes, sealed::open_secret};
+use super::{
+    Replica,
+    certificates::add_certificates,
+    hidden::add_hidden_nodes,
+    sealed::{open_named, open_secret},
+};
 use disco_model::{
     ids::{NodeId, Ticket},
     project::Project,
@@ -16,7 +21,7 @@ impl Replica {
         let next_images = self.state.next_images_of(node);
         let needed = self.state.secrets_for(&tasks, &next_images);
         let secrets = needed.filter_map(|(key, record)| Some((key.clone(), open_secret(key, record, &self.config)?))).collect();
-        let mut ingress = self.state.ingress_of(node, |key| open_secret(key, self.state.secrets.as_ref()?.get(key)?, &self.config));
+        let mut ingress = self.state.ingress_of(node, |key| open_named(key, &self.state, &self.config));
         add_certificates(&mut ingress, &self.state, &self.config);
         let mut links = Box::new(self.state.links_of(node));
         add_hidden_nodes(node, &mut links, &self.state, &self.config, self.leading.as_ref());
@@ -30,7 +35,7 @@ impl Replica {
 
     pub(super) fn handle_script_secret(&mut self, ticket: Ticket, project: &Project, name: &str) {
         let key = SecretName::new(project.clone(), name);
-        let value = self.state.secrets.as_ref().and_then(|secrets| open_secret(&key, secrets.get(&key)?, &self.config));
+        let value = open_named(&key, &self.state, &self.config);
         self.outbox.reply(ticket, Answer::ScriptSecret(value));
     }
 
