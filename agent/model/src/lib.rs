@@ -10,6 +10,7 @@ extern crate std;
 pub mod admin;
 pub mod authority;
 pub mod backup;
+pub mod causes;
 pub mod certificate;
 pub mod change;
 pub mod codec;

@@ -21,6 +21,7 @@ pub use hosts::{Host, HostsProvider};
 pub use local::{LocalProvider, address_of};
 
 use disco_model::{
+    causes::with_causes,
     disk::{DiskAnswer, DiskCall},
     ids::{ClusterId, OperationId},
     instance::{Attached, InstanceSeen, InstanceState},
@@ -177,11 +178,6 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
         ProviderCall::Disk(call) => provider.disk(call).map(Provided::Disk),
     };
     outcome.unwrap_or_else(|e| Provided::Failed { final_: e.is_final(), why: e.remedy().unwrap_or_else(|| with_causes(&e)) })
-}
-
-fn with_causes(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |e| e.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
 #[derive(Debug, thiserror::Error)]

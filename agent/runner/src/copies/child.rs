@@ -11,6 +11,7 @@ use crate::{
 };
 use disco_copies::{Error, GET_BYTES_MAX, Options, Place, Secret};
 use disco_model::{
+    causes::with_causes,
     copies::{CopyOutcome, CopyRecord, LATEST},
     limits::COPY_SPOOL_BYTES_MAX,
     runner::VolumeData,
@@ -211,11 +212,6 @@ fn whole_id(files: &mut Files, beginning: &str) -> Result<String, String> {
     id.map(str::to_owned).ok_or_else(|| format!("the repository has no snapshot {beginning}"))
 }
 
-fn error_text(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(error.source(), |error| error.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
-}
-
 /// Pauses the services of the volume, or lets them continue.
 fn ask_runner(runner: &mut UnixStream, on: bool, pause_ms: u64) -> io::Result<()> {
     runner.write_all(&[if on { PAUSE } else { RESUME }])?;
@@ -254,7 +250,7 @@ impl Files {
     /// Remembers whether the error is damage, and returns its text.
     fn failed(&mut self, error: &Error) -> String {
         self.is_damaged |= matches!(error, Error::Damaged { .. });
-        error_text(error)
+        with_causes(error)
     }
 
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {

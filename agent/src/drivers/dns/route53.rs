@@ -5,6 +5,7 @@
 //! This also holds if someone has replaced the cluster's own records with others.
 
 use disco_model::{
+    causes::with_causes,
     codec,
     dns::{DnsAccess, ROUTE53},
 };
@@ -138,6 +139,5 @@ fn quoted(text: &str) -> String {
 }
 
 fn shown(error: Error) -> String {
-    let causes = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    with_causes(&error)
 }

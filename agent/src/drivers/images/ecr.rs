@@ -3,6 +3,7 @@
 //! A token is valid for 12 hours, and is never stored: each download asks for one when the registry demands a login.
 
 use super::http::Failure;
+use disco_model::causes::with_causes;
 use sigv4_ec2::{Client, Error, ErrorCode};
 use std::time::Duration;
 
@@ -25,8 +26,7 @@ pub(super) fn region_of(host: &str) -> Option<&str> {
 /// The value for HTTP's `Basic` scheme.
 pub(super) fn token(host: &str, region: &str) -> Result<String, Failure> {
     Client::builder(region).time_limit(CALL_MAX).build().and_then(|client| client.registry_token()).map_err(|error| {
-        let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-        let why = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+        let why = with_causes(&error);
         let is_busy = error.is_ambiguous() || error.code().is_some_and(ErrorCode::is_throttling);
         if is_busy || matches!(error, Error::Transport { .. } | Error::TimeLimit { .. }) {
             return Failure::temporary(format!("cannot get a token for {host}: {why}"));

@@ -1,7 +1,7 @@
 //! The store has its own thread, so that a slow disk does not delay heartbeats.
 
 use super::Store;
-use disco_model::io::Batch;
+use disco_model::{causes::with_causes, io::Batch};
 use std::{
     io,
     sync::mpsc::{SyncSender, sync_channel},
@@ -31,7 +31,7 @@ pub fn spawn(mut store: Store, completion: Box<dyn Fn(Result<u64, String>) + Sen
         for (number, batch) in incoming {
             match store.write(&batch) {
                 Ok(()) => completion(Ok(number)),
-                Err(error) => return completion(Err(one_line(&error))),
+                Err(error) => return completion(Err(with_causes(&error))),
             }
         }
     };
@@ -58,16 +58,4 @@ impl Drop for StoreHandle {
             let _ = thread.join();
         }
     }
-}
-
-/// Formats an error and its causes on one line.
-fn one_line(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
 }
