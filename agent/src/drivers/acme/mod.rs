@@ -99,8 +99,9 @@ impl Session {
     /// Opens a session. Registers the account if the authority does not know the account's key yet.
     fn open(authority: &CertificateAuthority, key: &SecretValue, binding: Option<&SecretValue>) -> Result<Session, Certified> {
         let http = Http::new(authority.root.as_deref()).map_err(|why| not_now(&why))?;
+        let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
+        Key::from_pkcs8_der(pkcs8()).map_err(|error| not_now(&format!("the account's key cannot be used: {error}")))?;
         let open = |may_register: bool| {
-            let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
             let (keys, url) = ((Key::from_pkcs8_der(pkcs8())?, PrivateKeyDer::Pkcs8(pkcs8())), authority.url.clone());
             let builder = Account::builder_with_http(Box::new(http.clone()));
             if may_register { block_on(builder.create_from_key(keys, url)) } else { block_on(builder.from_key(keys, url)) }
@@ -279,5 +280,14 @@ mod tests {
         let x = coordinate("f83OJ3D2xF1Bg8vub9tLe1gHMzV76e8Tus9uPHvRVEU");
         let y = coordinate("x_FEzRu9m36HLN_tue659LNpXW6pCyStikYjKIWI5a0");
         assert_eq!(thumbprint(&[vec![4], x, y].concat()), "oKIywvGUpTVTyxMQ3bwIIeQUudfr_CkLMjCE19ECD-U");
+    }
+
+    #[test]
+    fn an_unusable_account_key_is_not_blamed_on_the_authority() {
+        let authority = CertificateAuthority { url: "https://127.0.0.1:1/directory".into(), root: None };
+        let Err(Certified::NotNow { why, .. }) = Session::open(&authority, &SecretValue::new(b"no key".to_vec()), None) else {
+            panic!("the session does not fail for now");
+        };
+        assert!(why.starts_with("the account's key cannot be used"), "{why}");
     }
 }
