@@ -97,10 +97,7 @@ pub async fn rehearse(context: &Context, out: Option<Out>) -> Result<(Options, I
 /// The steps that client.js asks for until it ends, fails or takes too long. Prints nothing: the real run reports the script's faults.
 pub async fn foresee(context: &Context) -> Intent {
     let stand = Stand { asked: RefCell::default(), out: None };
-    let too_long = async {
-        async_io::Timer::after(SILENT_MAX).await;
-    };
-    futures_lite::future::or(async { drop(play(context, &stand).await) }, too_long).await;
+    proto::with_timeout(SILENT_MAX, play(context, &stand)).await;
     stand.asked.into_inner()
 }
 

@@ -69,7 +69,11 @@ fn other(error: ureq::Error) -> Error {
 
 fn body_of(answer: Result<Response<Body>, ureq::Error>) -> Result<(StatusCode, Vec<u8>), Error> {
     let mut answer = answer.map_err(other)?;
-    Ok((answer.status(), answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_vec().map_err(other)?))
+    Ok((answer.status(), read(answer.body_mut())?))
+}
+
+fn read(body: &mut Body) -> Result<Vec<u8>, Error> {
+    body.with_config().limit(ANSWER_BYTES_MAX).read_to_vec().map_err(other)
 }
 
 impl HttpClient for Http {
@@ -83,7 +87,7 @@ impl HttpClient for Http {
             // Parse only a number of seconds. RFC 9110, section 10.2.3 also allows a date, but we know of no authority that sends a date.
             let seconds = parts.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
             *http.retry_after.lock().unwrap_or_else(PoisonError::into_inner) = seconds.map(Duration::from_secs);
-            let bytes = body.with_config().limit(ANSWER_BYTES_MAX).read_to_vec().map_err(other)?;
+            let bytes = read(&mut body)?;
             Ok(BytesResponse { parts, body: Box::new(Bytes::from(bytes)) })
         })
     }

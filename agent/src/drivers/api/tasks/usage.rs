@@ -4,14 +4,10 @@
 use crate::drivers::api::Api;
 use disco_model::runner::TaskUsage;
 use disco_net::{ingress, links::LinkFacts};
-use disco_os::{helpers, machine, room};
+use disco_os::{helpers, machine, room, wall_clock};
 use futures_lite::FutureExt;
 use proto::{v1, wire::refusal::refuse};
-use std::{
-    path::Path,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{path::Path, sync::Arc, time::Duration};
 use tonic::Status;
 
 /// If a node takes longer than this to answer, the reply contains no usage data for it.
@@ -90,7 +86,6 @@ fn of_machine(folder: &Path) -> v1::NodeUsage {
     let (disk, disk_free) = room::size(folder).unwrap_or_default();
     let (memory, machine::Busy { cpus, busy_us }) = (machine::memory(), machine::busy());
     let memory_used = memory.saturating_sub(machine::memory_available());
-    let wall_ms = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
-    let host = Some(v1::Host { kernel: machine::kernel(), controllers: machine::controllers(), wall_ms });
+    let host = Some(v1::Host { kernel: machine::kernel(), controllers: machine::controllers(), wall_ms: wall_clock::wall_ms() });
     v1::NodeUsage { host, answered: true, memory, memory_used, busy_us, cpus, disk, disk_free, ..Default::default() }
 }
