@@ -8,6 +8,7 @@ use super::{
     error::SshError,
     machine::{Machine, QUICK},
 };
+use crate::terminal::message::Failure;
 use disco_pki::random_bytes;
 use russh::keys::{
     PrivateKey,
@@ -50,18 +51,17 @@ const TAKE: &str = "key=/etc/ssh/.disco_host_key; [ ! -f $key ] || { mv -f $key.
     kill -HUP \"$(cat /run/sshd.pid)\"";
 
 impl Machine {
-    /// Creates a new host key on the machine, and returns the public key. The machine does not use the new key yet. A repeated call returns
-    /// the same key.
-    pub async fn prepare_host_key(&self) -> Result<String, SshError> {
-        Ok(self.as_root("make a host key", MAKE, Vec::new(), QUICK).await?.trim().to_owned())
-    }
-
-    /// Makes the machine use the new host key from now on.
+    /// Creates a new host key on the machine, makes the machine use it, and returns the public key. `expect` gets that key before the
+    /// machine uses it. After an interruption before that, a new call takes the same key.
     ///
     /// # Errors
     /// After an error, the machine may present either key.
-    pub async fn take_host_key(&self) -> Result<(), SshError> {
-        self.as_root("exchange the host key", TAKE, Vec::new(), QUICK).await.map(drop)
+    pub async fn exchange_host_key(&self, expect: impl FnOnce(&String) -> Result<(), Failure>) -> Result<String, Failure> {
+        let wrong = |e: SshError| e.failure("cannot exchange the host key");
+        let new = self.as_root("make a host key", MAKE, Vec::new(), QUICK).await.map_err(wrong)?.trim().to_owned();
+        expect(&new)?;
+        self.as_root("exchange the host key", TAKE, Vec::new(), QUICK).await.map_err(wrong)?;
+        Ok(new)
     }
 }
 

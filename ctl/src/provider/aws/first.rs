@@ -24,7 +24,7 @@ use std::time::Duration;
 const BOOT_MAX: Duration = Duration::from_secs(240);
 /// The step's name in the journal.
 const STEP: &str = "ssh_install";
-const ARCHITECTURES: [(&str, &str); 2] = [("aarch64", parameter::PROGRAM_SHA256_ARM64), ("x86_64", parameter::PROGRAM_SHA256_X86_64)];
+pub const ARCHITECTURES: [(&str, &str); 2] = [("aarch64", parameter::PROGRAM_SHA256_ARM64), ("x86_64", parameter::PROGRAM_SHA256_X86_64)];
 
 /// `cluster.ssh_install()`: installs a node on the first machine. That node creates the cluster. Installs nothing if this folder has a
 /// certificate.
@@ -41,11 +41,16 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
 }
 
 /// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be determined, allows all addresses that
-/// are permitted to reach the nodes. Returns the addresses as text. `purpose` tells the user what happens while the port is open.
-pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
+/// are permitted to reach the nodes. Returns the addresses.
+pub fn open_silently(aws: &AwsProvider, notes: &Notes, group: &str) -> Result<Vec<String>, Failure> {
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
     aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
-    let from = from.join(", ");
+    Ok(from)
+}
+
+/// Opens port 22, and says so. Returns the addresses as text. `purpose` tells the user what happens while the port is open.
+pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
+    let from = open_silently(aws, notes, group)?.join(", ");
     project.progress.line(format!("port 22 is open to {from} while {purpose}"));
     Ok(from)
 }
@@ -168,14 +173,12 @@ async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), F
     if Notes::read(&project.context)?.host_key.is_none() {
         return Ok(());
     }
-    let wrong = |e: SshError| e.failure("cannot exchange the host key");
-    let new = machine.prepare_host_key().await.map_err(wrong)?;
-    Notes::change(&project.context, |notes| {
-        if !notes.pinned.contains(&new) {
+    let pin = |notes: &mut Notes, new: &String| {
+        if !notes.pinned.contains(new) {
             notes.pinned.push(new.clone());
         }
-    })?;
-    machine.take_host_key().await.map_err(wrong)?;
+    };
+    let new = machine.exchange_host_key(|new| Notes::change(&project.context, |notes| pin(notes, new)).map(drop)).await?;
     Notes::change(&project.context, |notes| {
         notes.pinned = vec![new];
         notes.host_key = None;

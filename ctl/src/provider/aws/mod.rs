@@ -96,7 +96,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(ProviderError) -> Failure {
         let failure = Failure::error(what).caused_by(&error);
         let ProviderError::Cloud { source, .. } = &error else { return failure };
         match source.code() {
-            Some(code) if code.is_denied() => failure.hint("docs/aws.md has the policy that the account needs"),
+            Some(code) if code.is_denied() => failure.hint(account::POLICY),
             Some(ErrorCode::NoDefaultVpc | ErrorCode::VpcNotFound | ErrorCode::SubnetNotFound) => failure.hint(account::OWN_NETWORK),
             Some(ErrorCode::VcpuLimitExceeded | ErrorCode::InstanceLimitExceeded | ErrorCode::AddressLimitExceeded) => {
                 failure.hint("request a higher limit in AWS's Service Quotas, then run `disco bootstrap` again")
@@ -249,7 +249,7 @@ impl Site for Aws {
             return Ok(None);
         }
         let notes = Notes::change(context, |notes| {
-            for (arch, name) in [("aarch64", parameter::PROGRAM_SHA256_ARM64), ("x86_64", parameter::PROGRAM_SHA256_X86_64)] {
+            for (arch, name) in first::ARCHITECTURES {
                 if let (Some((_, sha256)), Some(digest)) = (programs.iter().find(|(of, _)| of == arch), notes.parameters.get_mut(name)) {
                     digest.clone_from(sha256);
                 }

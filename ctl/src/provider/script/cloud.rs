@@ -8,8 +8,8 @@ use crate::{
     project::options::Options,
     terminal::{message::Failure, text::plain},
 };
-use disco_model::{ids::ClusterId, open_port::OpenPort};
-use disco_provider::script::ScriptProvider;
+use disco_model::{ids::ClusterId, instance::InstanceSeen, open_port::OpenPort};
+use disco_provider::{Provider as _, script::ScriptProvider};
 use disco_script::{ProviderModule, ProviderScript, read_file, resolve};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -127,6 +127,10 @@ impl Cloud {
     pub fn machines(&self) -> ScriptProvider {
         let cloud = self.clone();
         ScriptProvider::new(Box::new(move |function, args| cloud.call_plainly(function, args)), self.cluster, None)
+    }
+
+    pub fn list(&self) -> Result<Vec<InstanceSeen>, Failure> {
+        self.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))
     }
 
     fn call_plainly(&self, function: &str, args: Vec<Value>) -> Result<Option<Value>, String> {

@@ -193,10 +193,7 @@ async fn log_in(project: &Project, notes: Notes, host: &str) -> Result<Machine, 
     }
     let tell = |error: &SshError| project.progress.line(format!("{error}; trying again, because it may still be booting"));
     let machine = Machine::connect_to_new(target, BOOT_MAX, tell).await.map_err(|e| e.failure(cannot))?;
-    let wrong = |e: SshError| e.failure("cannot exchange the host key");
-    let new = machine.prepare_host_key().await.map_err(wrong)?;
-    Notes::change(&project.context, |notes| notes.pinned.push(new.clone()))?;
-    machine.take_host_key().await.map_err(wrong)?;
+    let new = machine.exchange_host_key(|new| Notes::change(&project.context, |notes| notes.pinned.push(new.clone())).map(drop)).await?;
     Notes::change(&project.context, |notes| (notes.pinned, notes.host_key) = (vec![new], None))?;
     Ok(machine)
 }

@@ -228,7 +228,7 @@ impl Site for Script {
             let cloud = Cloud::new(&notes, id);
             cloud.check_is_usable()?;
             check_is_visible(&cloud, &notes)?;
-            cloud.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))?;
+            cloud.list()?;
             if buys { Offer::ask(&cloud, &intent.wish) } else { Ok(Offer::default()) }
         });
         let bill = offer.as_ref().unwrap_or(&Offer::default()).bill(intent.nodes);
@@ -291,7 +291,7 @@ fn check_is_visible(cloud: &Cloud, notes: &Notes) -> Result<(), Failure> {
     let is_there = match cloud.call("is_set_up", Vec::new(), "look for the cluster in the cloud")? {
         Some(true) => true,
         None if notes.first.is_none() => true,
-        _ => !cloud.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))?.is_empty(),
+        _ => !cloud.list()?.is_empty(),
     };
     if is_there {
         return Ok(());
@@ -302,7 +302,7 @@ fn check_is_visible(cloud: &Cloud, notes: &Notes) -> Result<(), Failure> {
 
 /// Before a restore: checks that the cluster of the backup has no machine in this account.
 fn check_has_ended(former: &Cloud) -> Result<(), Failure> {
-    let seen = former.machines().describe().map_err(|error| Failure::error("cannot list the instances").caused_by(&error))?;
+    let seen = former.list()?;
     let ids: Vec<_> = seen.into_iter().filter(|seen| seen.state != InstanceState::Terminated).map(|seen| seen.id).collect();
     if ids.is_empty() {
         return Ok(());
@@ -319,7 +319,7 @@ fn take_mended_script(project: &mut Project) -> Result<(), Failure> {
         return Ok(());
     };
     let mended = Cloud::new(&Notes { text: text.clone(), ..notes }, stored.cluster);
-    let listed = |cloud: &Cloud| cloud.machines().describe().map(|seen| seen.len()).ok();
+    let listed = |cloud: &Cloud| cloud.list().map(|seen| seen.len()).ok();
     if listed(&mended) >= listed(&stored).or(Some(0)) {
         Notes::change(&project.context, |notes| notes.text = text)?;
         project.settled()?.provider = Box::new(mended.machines());

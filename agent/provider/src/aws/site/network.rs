@@ -109,10 +109,9 @@ impl AwsProvider {
         Ok(changes)
     }
 
-    /// Lets these addresses reach port 22. This is needed only to install the first node, and to take over an existing cluster.
+    /// Lets these addresses reach port 22. This is needed only to install the first node, to renew a runner, and to take over a cluster.
     pub fn open_ssh(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
-        let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect();
-        self.authorize(group, &rules, "open port 22")
+        self.authorize(group, &ssh_rules(from), "open port 22")
     }
 
     /// The address from which this machine reaches Amazon, as a range that contains only this address.
@@ -136,7 +135,7 @@ impl AwsProvider {
 
     /// Takes back what `open_ssh` has allowed for these addresses. Other rules stay.
     pub fn close_ssh_for(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
-        let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect();
+        let rules = ssh_rules(from);
         until_known(|| self.client.revoke_ingress(group, &rules)).map_err(|e| aws_error("close port 22", e))
     }
 
@@ -218,6 +217,10 @@ pub(super) fn service_port(rule: &Rule) -> Option<OpenPort> {
     let (port, last) = rule.ports?;
     let port = OpenPort { port: u16::try_from(port).ok().filter(|_| port == last)?, udp: rule.protocol == "udp" };
     (port.is_for_services() && for_everybody(port).contains(rule)).then_some(port)
+}
+
+fn ssh_rules(from: &[String]) -> Vec<Rule> {
+    from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect()
 }
 
 pub(super) fn peer(range: &str) -> Peer {
