@@ -3,7 +3,7 @@
 
 use crate::providers::{cloud::Cloud, conformance, conformance::Stage};
 use disco_model::{
-    ids::{ClusterId, OperationId},
+    ids::ClusterId,
     instance::parameter::{SEEDS, SPOT},
     io::{Provided, ProviderCall},
     limits::EVENT_TEXT_BYTES_MAX,
@@ -61,15 +61,7 @@ impl Stage for There<'_> {
     }
 
     fn request(&self, ordinal: u32) -> LaunchRequest {
-        LaunchRequest {
-            operation: OperationId { cluster: self.cluster, epoch: 0, index: u64::from(ordinal) * 10 },
-            ordinal,
-            cluster_name: "demo".into(),
-            ca: self.ca.clone(),
-            token: format!("DISCO1-{}-secret", "ab".repeat(32)),
-            seeds: vec![],
-            parameters: self.parameters.clone(),
-        }
+        conformance::cloud_request(self.cluster, ordinal, &self.ca, &self.parameters)
     }
 
     fn first(&self) -> FirstLaunch {

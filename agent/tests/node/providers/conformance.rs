@@ -1,6 +1,7 @@
 //! Tests the guarantees that every provider must give. `agent/provider/src/lib.rs` describes them.
 
 use disco_model::{
+    ids::{ClusterId, OperationId},
     instance::{InstanceSeen, InstanceState},
     io::{Provided, ProviderCall},
     query::LaunchRequest,
@@ -30,6 +31,19 @@ pub trait Stage: Sync {
     /// Whether the cloud forgets a launch once its machine has ended. The leader then ends the machine of a late repetition.
     fn forgets_ended_launches(&self) -> bool {
         false
+    }
+}
+
+/// A request from which a cloud's provider can write user data.
+pub fn cloud_request(cluster: ClusterId, ordinal: u32, ca: &[u8], parameters: &BTreeMap<String, String>) -> LaunchRequest {
+    LaunchRequest {
+        operation: OperationId { cluster, epoch: 0, index: u64::from(ordinal) * 10 },
+        ordinal,
+        cluster_name: "demo".into(),
+        ca: ca.to_vec(),
+        token: format!("DISCO1-{}-secret", "ab".repeat(32)),
+        seeds: vec![],
+        parameters: parameters.clone(),
     }
 }
 

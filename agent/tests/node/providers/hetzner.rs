@@ -2,7 +2,7 @@
 
 use crate::providers::{conformance, conformance::Stage};
 use disco_model::{
-    ids::{ClusterId, OperationId},
+    ids::ClusterId,
     instance::{InstanceState, parameter::SEEDS},
     io::{Provided, ProviderCall},
     query::LaunchRequest,
@@ -91,15 +91,7 @@ impl Stage for There {
     }
 
     fn request(&self, ordinal: u32) -> LaunchRequest {
-        LaunchRequest {
-            operation: OperationId { cluster: CLUSTER, epoch: 0, index: u64::from(ordinal) * 10 },
-            ordinal,
-            cluster_name: "demo".into(),
-            ca: self.ca.clone(),
-            token: format!("DISCO1-{}-secret", "ab".repeat(32)),
-            seeds: vec![],
-            parameters: self.parameters.clone(),
-        }
+        conformance::cloud_request(CLUSTER, ordinal, &self.ca, &self.parameters)
     }
 
     fn first(&self) -> FirstLaunch {
