@@ -248,6 +248,26 @@ pub struct CopyRecord {
     /// True if the whole copy was read back from the other node, and the data matched its digests.
     #[n(3)]
     pub is_proved: bool,
+    /// `None`: a node or a leader of an earlier release has made the copy (kind 8).
+    #[n(4)]
+    pub facts: Option<CopyFacts>,
+}
+
+/// What a node has noticed while it made a copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct CopyFacts {
+    /// The number of files, not counting folders.
+    #[n(0)]
+    pub files: u64,
+    /// How long the services were paused.
+    #[n(1)]
+    pub paused_ms: u64,
+    /// The volume's file system can clone files, so the pause does not grow with their size.
+    #[n(2)]
+    pub is_cloned: bool,
+    /// The node has read back [`CopyOrder::share`], and all that this copy has stored.
+    #[n(3)]
+    pub is_share_read: bool,
 }
 
 /// The copy that fills a new volume.
@@ -292,6 +312,12 @@ pub struct CopyOrder {
     pub is_planned: bool,
     /// Verify the finished copy by reading it back.
     pub is_to_prove: bool,
+    /// Also read back the packs whose ids begin with these 16 bits: the first value, and how many follow each other. The range wraps.
+    pub share: Option<(u16, u32)>,
+    /// The repository's newest snapshot, on which the copy builds.
+    pub parent: Option<String>,
+    /// With `fill_from`: leave the volume unfinished, so that a later order can bring it to another snapshot.
+    pub is_standby: bool,
     /// The log may record damage, so the node may answer with [`CopyOutcome::Damaged`].
     pub reports_damage: bool,
     /// If the snapshot is damaged, fill the volume with the files that are readable.
@@ -335,4 +361,7 @@ pub enum CopyOutcome {
         #[n(1)]
         is_filled: bool,
     },
+    /// The unfinished volume has the snapshot: see [`CopyOrder::is_standby`].
+    #[n(6)]
+    Ready,
 }

@@ -365,12 +365,13 @@ impl World {
                 at_ms: order.at_ms,
                 bytes: 7,
                 is_proved: order.is_to_prove,
+                facts: None,
             }),
         };
         self.counts.add(match &outcome {
             CopyOutcome::Copied(_) => Count::VolumesCopied,
             CopyOutcome::Filled if order.step.is_some() => Count::VolumesMoved,
-            CopyOutcome::Filled => Count::VolumesFromCopies,
+            CopyOutcome::Filled | CopyOutcome::Ready => Count::VolumesFromCopies,
             CopyOutcome::Failed(_) | CopyOutcome::Full(_) | CopyOutcome::Busy | CopyOutcome::Damaged { .. } => Count::CopiesFailed,
         });
         if matches!(outcome, CopyOutcome::Copied(_)) && order.step.is_none() && !is_ending && self.rng.chance(500) {

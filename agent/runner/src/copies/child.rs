@@ -128,6 +128,7 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         at_ms: order.at_ms + since,
         bytes: copied.bytes,
         is_proved: order.is_to_prove,
+        facts: None,
     }))
 }
 

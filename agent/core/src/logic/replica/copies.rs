@@ -92,7 +92,7 @@ impl Replica {
             (CopyOutcome::Filled, Some((_, step))) => VolumeChange::Moved { repository, step, snapshot: String::new() },
             (CopyOutcome::Copied(copy), None) => {
                 let at_ms = copy.at_ms.min(self.time.reading(self.now.mono));
-                VolumeChange::Copied { repository, copy: CopyRecord { at_ms, ..copy } }
+                VolumeChange::Copied { repository, copy: CopyRecord { at_ms, facts: None, ..copy } }
             }
             (CopyOutcome::Filled, None) => VolumeChange::Filled(volume),
             (CopyOutcome::Damaged { why, is_filled }, None) if self.state.allows(kinds::DAMAGED_COPIES) => {
@@ -102,7 +102,7 @@ impl Replica {
             (CopyOutcome::Damaged { why, .. }, _) => failed(&why, step.is_some()),
             (CopyOutcome::Failed(why), _) => failed(&why, false),
             (CopyOutcome::Full(why), _) => failed(&why, true),
-            (CopyOutcome::Busy, _) => return,
+            (CopyOutcome::Busy | CopyOutcome::Ready, _) => return,
         };
         self.propose_soon(Command::Volume(change));
     }
@@ -124,6 +124,9 @@ fn copy_order(repository: u64, volume: u64, keeper: Access, state: &State, confi
         fill_from: None,
         is_planned: false,
         is_to_prove: false,
+        share: None,
+        parent: None,
+        is_standby: false,
         reports_damage: state.allows(kinds::DAMAGED_COPIES),
         may_lack_files: false,
         is_first: false,

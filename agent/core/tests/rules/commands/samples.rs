@@ -240,7 +240,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 18] {
         Delete { number: 1, early: true },
         Forget(1),
         Copy { name: "data".into(), node: Some(NodeId(1)), is_planned: true },
-        Copied { repository: 2, copy: CopyRecord { snapshot: "ab".into(), at_ms: 7, bytes: 9, is_proved: true } },
+        Copied { repository: 2, copy: CopyRecord { snapshot: "ab".into(), at_ms: 7, bytes: 9, is_proved: true, facts: None } },
         FromCopy { name: "data".into(), node: NodeId(1), repository: 2, import: 7, at_ms: Some(7) },
         Filled(1),
         CopyFailed { repository: 2, volume: Some(1), why: "the disk is full".into(), is_full: true },

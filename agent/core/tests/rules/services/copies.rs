@@ -25,7 +25,7 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 fn copy(at_ms: u64) -> CopyRecord {
-    CopyRecord { snapshot: format!("{at_ms:016x}{:048}", 0), at_ms, bytes: 5, is_proved: true }
+    CopyRecord { snapshot: format!("{at_ms:016x}{:048}", 0), at_ms, bytes: 5, is_proved: true, facts: None }
 }
 
 fn copied() -> Vec<Command> {
