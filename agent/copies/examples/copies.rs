@@ -29,6 +29,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 tags: Vec::new(),
                 skip: Vec::new(),
                 pause_max: Duration::from_secs(10),
+                parent: None,
             };
             println!("{:?}", copy(&mut place, &SECRET, &[("data", folder.as_ref())], &options, &mut |_| Ok(()))?);
         }

@@ -1,20 +1,23 @@
-//! Makes a copy. Most of the data is read while the services run, and the rest while they are paused.
+//! Makes a copy. Most of the data is read while the services run, and the rest is held while they are paused.
 
 use crate::{
     Copied, Error, Options, Place, Secret,
     chunks::Chunker,
-    draft::{Before, Draft},
-    format::{Id, SnapshotFile, Time},
+    draft::{Draft, Writer},
+    finish::{Counts, Finish},
+    format::{SnapshotFile, Time},
     packs::Packs,
+    parent,
+    pause::{Held, Pause, Switch},
     repository::Repository,
-    walk::{Counts, Top, Walk},
+    spool::Spool,
+    walk::{Top, Walk},
 };
 use rustix::{
     fs::{Mode, OFlags, open, syncfs},
     time::{ClockId, clock_gettime},
 };
 use std::{
-    fs::File,
     io,
     path::Path,
     time::{Duration, Instant},
@@ -23,16 +26,19 @@ use std::{
 /// The maximum number of passes that read the folders while the services run. The duration of the last such pass predicts the length of the
 /// pause.
 const PASSES_MAX: u32 = 3;
+/// Before files are cloned, dirty pages are flushed until that is this quick, but at most `FLUSHES_MAX` times.
+const QUICK_FLUSH: Duration = Duration::from_millis(50);
+const FLUSHES_MAX: u32 = 5;
 
 /// Copies folders into one new snapshot. Each item of `folders` has a name and a path. [`restore`](crate::restore) later selects a folder
 /// by that name.
 ///
-/// Copies most of the data while the services run. Then calls `pause(true)`, rereads whatever has changed in the meantime, and calls
-/// `pause(false)`, even after an error. Between these two calls, the function never waits for `place`. If this process is killed while the
-/// services are paused, the parent process must resume the services.
+/// Copies most of the data while the services run. Then calls `pause(true)`, holds whatever has changed in the meantime, and calls
+/// `pause(false)`, even after an error. Between these two calls, the function never waits for `place`. The parent process must resume the
+/// services itself if this process is killed, or if the pause lasts longer than allowed.
 ///
 /// # Errors
-/// No snapshot is left after an error. If the services could not be resumed, the function returns that error rather than any other.
+/// No snapshot is left after an error. If the services could not be resumed in time, that is the error that is returned.
 pub fn copy(
     place: &mut dyn Place,
     secret: &Secret,
@@ -48,33 +54,36 @@ pub fn copy(
     repository.load_index(false)?;
     // The copy stores nothing again that the index lists.
     repository.check_packs()?;
-    let parent = repository.snapshots()?.into_iter().rfind(|(_, snapshot)| snapshot.paths == paths);
-    let packs = Packs::new(options.spool.clone(), options.spool_bytes_max, secret.key())?;
-    let mut copy = Copy {
-        repository,
-        packs,
-        chunker: Chunker::new(secret.chunk_seed()),
-        options,
-        tops,
-        before: parent.as_ref().map_or(Before::Nothing, |(_, snapshot)| Before::Tree(snapshot.tree)),
-        draft: None,
-        since: parent.as_ref().map_or(Time::default(), |(_, snapshot)| snapshot.time),
-    };
-    let running = copy.read_running()?;
-    let ((tree, counts), paused) = if options.pause_max.is_zero() { (running, Duration::ZERO) } else { copy.read_paused(pause)? };
+    let parent = parent::find(&mut repository, options.parent.as_deref(), &paths)?;
+    let origins = tops.iter().map(parent::origin).collect::<Result<Vec<_>, _>>()?;
+    let spool = Spool::new(options);
+    let (mut draft, mut since) = (Writer::new(spool)?, Time::default());
+    if let Some((_, parent)) = &parent {
+        parent::import(&mut repository, &parent.tree, 0, &mut draft)?;
+        // Inodes and timestamps of other folders, or from another clock, say nothing about these files.
+        if parent.origins == origins && parent.time <= now() {
+            since = parent.time;
+        }
+    }
+    let (packs, chunker) = (Packs::new(spool, secret.key())?, Chunker::new(secret.chunk_seed()));
+    let mut copy = Copy { repository, packs, chunker, held: Held::new(spool, &tops)?, options, tops, draft: draft.finish()?, since };
+    copy.read_running()?;
+    let paused = if options.pause_max.is_zero() { Duration::ZERO } else { copy.read_paused(pause)? };
 
-    copy.packs.flush(copy.repository.place)?;
-    let snapshot = SnapshotFile {
-        time: copy.since,
-        parent: parent.map(|(id, _)| id),
-        tree,
-        paths,
-        hostname: options.host.clone(),
-        tags: options.tags.clone(),
-    };
-    let id = copy.packs.write(copy.repository.place, "snapshots", &snapshot)?;
-    let Counts { files, bytes, skipped } = counts;
-    Ok(Copied { snapshot: id.to_string(), files, bytes, new_bytes: copy.packs.new_bytes, skipped, paused })
+    let Copy { mut repository, mut packs, chunker, held, draft, since, .. } = copy;
+    let is_cloned = held.is_cloned;
+    packs.upload(repository.place)?;
+    let mut finish =
+        Finish { repository: &mut repository, packs: &mut packs, chunker, held, draft, zeros: None, counts: Counts::default() };
+    let tree = finish.tree(0, Path::new(""))?;
+    let Counts { files, bytes, skipped } = finish.counts;
+    drop(finish);
+    packs.flush(&mut repository)?;
+    let (hostname, tags) = (options.host.clone(), options.tags.clone());
+    let snapshot = SnapshotFile { time: since, parent: parent.map(|(id, _)| id), tree, paths, hostname, tags, origins };
+    let snapshot = packs.write(repository.place, "snapshots", &snapshot)?.to_string();
+    let repository_bytes = repository.index.packs().iter().map(|(_, end)| end).sum::<u64>() + packs.new_bytes;
+    Ok(Copied { snapshot, files, bytes, new_bytes: packs.new_bytes, repository_bytes, skipped, paused, is_cloned })
 }
 
 fn top<'a>(name: &'a str, path: &'a Path) -> Result<Top<'a>, Error> {
@@ -88,70 +97,65 @@ fn top<'a>(name: &'a str, path: &'a Path) -> Result<Top<'a>, Error> {
 
 struct Copy<'a> {
     repository: Repository<'a>,
-    packs: Packs,
+    packs: Packs<'a>,
+    held: Held<'a>,
     chunker: Chunker,
     options: &'a Options,
     tops: Vec<Top<'a>>,
-    /// The location of the last pass's file lists. Before the first pass, this points to the file lists of the previous copy.
-    before: Before,
-    draft: Option<File>,
+    /// What the last pass has found, or else the previous copy.
+    draft: Draft<'a>,
     /// When the last pass began.
     since: Time,
 }
 
-impl Copy<'_> {
+impl<'a> Copy<'a> {
     /// Repeats passes over the folders while the services run. Stops once a pass is quick enough that the next one should fit into the
     /// pause, or after `PASSES_MAX` passes.
-    fn read_running(&mut self) -> Result<(Id, Counts), Error> {
-        let mut pass = 0;
-        loop {
-            pass += 1;
+    fn read_running(&mut self) -> Result<(), Error> {
+        for pass in 1..=PASSES_MAX {
             let (begin, started) = (now(), Instant::now());
             // Flush all memory-mapped pages to the disk, so that later writes are noticed. A write to a mapped page updates the file's
             // timestamps only if the page was clean.
-            for top in &self.tops {
-                let failed = |source: rustix::io::Errno| Error::File { action: "copy", path: top.path.to_owned(), source: source.into() };
-                syncfs(&top.folder).map_err(failed)?;
-            }
-            let found = self.pass(pass == 1, None)?;
+            self.flush()?;
+            self.draft = self.pass(pass == 1, None)?.finish()?;
             self.since = begin;
-            if pass == PASSES_MAX || self.options.pause_max.is_zero() || started.elapsed() < self.options.pause_max / 2 {
-                return Ok(found);
+            if self.options.pause_max.is_zero() || started.elapsed() < self.options.pause_max / 2 {
+                break;
             }
         }
+        Ok(())
     }
 
-    /// Pauses the services and reads what has changed since the last pass. Does not use the network.
-    fn read_paused(&mut self, pause: &mut dyn FnMut(bool) -> io::Result<()>) -> Result<((Id, Counts), Duration), Error> {
-        let limit = self.options.pause_max;
+    /// Pauses the services and holds what has changed since the last pass. Does not use the network.
+    fn read_paused(&mut self, switch: Switch<'a>) -> Result<Duration, Error> {
+        // A clone waits until the file's dirty pages are on the disk, so write most of them while the services still run.
+        for _ in 0..FLUSHES_MAX {
+            if !self.held.is_cloned || self.flush()? < QUICK_FLUSH {
+                break;
+            }
+        }
+        let mut pause = Pause::begin(switch, self.options.pause_max)?;
+        let draft = self.pass(false, Some(&mut pause));
+        let paused = pause.end()?;
+        self.draft = draft?.finish()?;
+        Ok(paused)
+    }
+
+    /// Returns how long it took.
+    fn flush(&self) -> Result<Duration, Error> {
         let started = Instant::now();
-        let result = match pause(true) {
-            Ok(()) => self.pass(false, Some((started + limit, limit))),
-            Err(source) => Err(Error::Pause { action: "pause", source }),
-        };
-        pause(false).map_err(|source| Error::Pause { action: "resume", source })?;
-        Ok((result?, started.elapsed()))
+        self.tops.iter().try_for_each(|top| syncfs(&top.folder).map_err(|error| top.failed(b"", error.into())))?;
+        Ok(started.elapsed())
     }
 
-    fn pass(&mut self, is_first: bool, pause: Option<(Instant, Duration)>) -> Result<(Id, Counts), Error> {
-        let failed = |source| Error::File { action: "write to", path: self.options.spool.clone(), source };
-        let mut walk = Walk {
-            repository: &mut self.repository,
-            packs: &mut self.packs,
-            chunker: &mut self.chunker,
-            skip: &self.options.skip,
-            old_draft: self.draft.as_ref(),
-            draft: Draft::new(&self.options.spool).map_err(failed)?,
-            since: self.since,
-            is_first,
-            pause,
-            counts: Counts::default(),
-        };
-        let (tree, offset) = walk.run(&self.tops, self.before)?;
-        let (draft, counts) = (walk.draft, walk.counts);
-        self.draft = Some(draft.finish().map_err(failed)?);
-        self.before = Before::Draft(offset);
-        Ok((tree, counts))
+    fn pass(&mut self, is_first: bool, mut pause: Option<&mut Pause<'a>>) -> Result<Writer<'a>, Error> {
+        let Copy { repository, packs, chunker, held, options, tops, draft: old, since } = self;
+        let mut new = Writer::new(Spool::new(options))?;
+        for top in tops {
+            let (skip, since, pause) = (&options.skip, *since, pause.as_deref_mut());
+            Walk { repository, packs, chunker, held, skip, old, new: &mut new, since, is_first, pause, top, path: Vec::new() }.run()?;
+        }
+        Ok(new)
     }
 }
 

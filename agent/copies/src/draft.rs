@@ -1,136 +1,175 @@
-//! Stores the file lists that one pass over the folders produces, so that the next pass reads only the files that have changed.
+//! A draft lists all files that one pass over the folders has found, so that the next pass reads only those that have changed.
 //!
-//! The first pass reads the previous copy's file lists from the repository. Each pass saves its own lists in a local file, the draft, so
-//! that the next pass does not need the network while services are paused.
+//! It is a local file, written and read from start to end: each folder is followed by its entries, sorted by name. So a pass needs no
+//! network, and holds one entry at a time. Restic's trees cost far more to write and to parse, so they are made once, after the pause.
 
 use crate::{
     Error,
-    format::{Id, Node, NodeKind, unquote},
-    repository::{Repository, damaged},
+    format::{Attribute, NodeKind},
+    pieces::Piece,
+    spool::Spool,
 };
-use serde::Deserialize;
-use serde_json::value::RawValue;
 use std::{
     fs::File,
-    io::{self, BufWriter, Write},
-    os::unix::fs::FileExt,
-    path::Path,
+    io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write},
 };
 
-/// The location of a folder's file list from the previous pass or copy.
+const BUFFER_BYTES: usize = 64 << 10;
+/// In the order of their declaration.
+const KINDS: [NodeKind; 5] = [NodeKind::File, NodeKind::Dir, NodeKind::Symlink, NodeKind::Fifo, NodeKind::Other];
+
+/// A file, a folder or a link.
+pub(crate) struct Entry {
+    /// 0 for the top folder of a volume.
+    pub depth: usize,
+    pub name: Vec<u8>,
+    pub about: About,
+    /// The target of a symbolic link.
+    pub target: Vec<u8>,
+    pub attributes: Vec<Attribute>,
+    /// The average length of the chunks into which data that was held in the pause is to be cut.
+    pub average: usize,
+    /// The file was cloned in the pause, and `pieces` is still its earlier content.
+    pub is_cloned: bool,
+    pub pieces: Vec<Piece>,
+}
+
+/// What stat(2) says about an entry. Times are in nanoseconds since 1970.
 #[derive(Clone, Copy)]
-pub(crate) enum Before {
-    Nothing,
-    /// In the repository.
-    Tree(Id),
-    /// At this offset in the draft of the previous pass.
-    Draft(u64),
+pub(crate) struct About {
+    pub kind: NodeKind,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+    pub mtime: i128,
+    pub ctime: i128,
+    pub inode: u64,
+    pub device: u64,
+    pub links: u64,
+    /// 0 unless it is a regular file.
+    pub size: u64,
 }
 
-/// The file lists that one pass has written. Each folder's list is followed by offsets that point to its subfolders' lists.
-pub(crate) struct Draft {
+impl Entry {
+    pub(crate) fn new(depth: usize, name: Vec<u8>, about: About) -> Entry {
+        Entry { depth, name, about, target: Vec::new(), attributes: Vec::new(), average: 0, is_cloned: false, pieces: Vec::new() }
+    }
+}
+
+pub(crate) struct Writer<'a> {
+    spool: Spool<'a>,
     file: BufWriter<File>,
-    length: u64,
 }
 
-impl Draft {
-    pub(crate) fn new(spool: &Path) -> io::Result<Draft> {
-        Ok(Draft { file: BufWriter::new(tempfile::tempfile_in(spool)?), length: 0 })
+impl<'a> Writer<'a> {
+    pub(crate) fn new(spool: Spool<'a>) -> Result<Writer<'a>, Error> {
+        Ok(Writer { spool, file: BufWriter::with_capacity(BUFFER_BYTES, spool.file()?) })
     }
 
-    /// Adds a folder, and returns its offset.
-    pub(crate) fn add(&mut self, tree: &[u8], folders: &[u64]) -> io::Result<u64> {
-        let offset = self.length;
-        self.file.write_all(&(tree.len() as u64).to_le_bytes())?;
-        self.file.write_all(&(folders.len() as u64).to_le_bytes())?;
-        self.file.write_all(tree)?;
-        for folder in folders {
-            self.file.write_all(&folder.to_le_bytes())?;
+    pub(crate) fn add(&mut self, entry: &Entry) -> Result<(), Error> {
+        self.entry(entry).map_err(|error| self.spool.failed(error))
+    }
+
+    pub(crate) fn finish(self) -> Result<Draft<'a>, Error> {
+        let Writer { spool, file } = self;
+        let mut file = file.into_inner().map_err(|error| spool.failed(error.into()))?;
+        file.rewind().map_err(|error| spool.failed(error))?;
+        let mut draft = Draft { spool, file: BufReader::with_capacity(BUFFER_BYTES, file), next: None };
+        draft.advance()?;
+        Ok(draft)
+    }
+
+    fn entry(&mut self, entry: &Entry) -> io::Result<()> {
+        let About { kind, mode, uid, gid, mtime, ctime, inode, device, links, size } = entry.about;
+        self.numbers([kind as u64, mode.into(), uid.into(), gid.into(), inode, device, links, size])?;
+        self.file.write_all([mtime, ctime].map(i128::to_le_bytes).as_flattened())?;
+        self.numbers([entry.depth, entry.average, entry.is_cloned.into(), entry.pieces.len()].map(|number| number as u64))?;
+        let attributes = if entry.attributes.is_empty() { Vec::new() } else { serde_json::to_vec(&entry.attributes)? };
+        for bytes in [&entry.name, &entry.target, &attributes] {
+            self.numbers([bytes.len() as u64])?;
+            self.file.write_all(bytes)?;
         }
-        self.length += 16 + tree.len() as u64 + 8 * folders.len() as u64;
-        Ok(offset)
-    }
-
-    pub(crate) fn finish(self) -> io::Result<File> {
-        Ok(self.file.into_inner()?)
-    }
-}
-
-/// Reads a folder's earlier file list, and the offsets of its subfolders' lists.
-pub(crate) fn read(before: Before, draft: Option<&File>, repository: &mut Repository<'_>) -> Result<(Vec<u8>, Vec<u64>), Error> {
-    match (before, draft) {
-        (Before::Tree(id), _) => Ok((repository.tree_json(&id)?, Vec::new())),
-        (Before::Draft(offset), Some(draft)) => {
-            read_draft(draft, offset).map_err(|source| Error::File { action: "read", path: "the draft of this copy".into(), source })
-        }
-        _ => Ok((br#"{"nodes":[]}"#.to_vec(), Vec::new())),
-    }
-}
-
-fn read_draft(draft: &File, offset: u64) -> io::Result<(Vec<u8>, Vec<u64>)> {
-    let number = |at| {
-        let mut bytes = [0; 8];
-        draft.read_exact_at(&mut bytes, at).map(|()| u64::from_le_bytes(bytes))
-    };
-    let (length, folders) = (number(offset)?, number(offset + 8)?);
-    let mut tree = vec![0; length as usize];
-    draft.read_exact_at(&mut tree, offset + 16)?;
-    let offsets = (0..folders).map(|folder| number(offset + 16 + length + 8 * folder)).collect::<io::Result<_>>()?;
-    Ok((tree, offsets))
-}
-
-/// Iterates over the nodes of an earlier file list, sorted by name. A node is restic's term for an entry of a folder. Each node is parsed
-/// only when it is reached, because a list can have many thousands.
-pub(crate) struct Old<'a> {
-    nodes: std::vec::IntoIter<&'a RawValue>,
-    folders: std::slice::Iter<'a, u64>,
-    next: Option<(Vec<u8>, Node, Before)>,
-}
-
-#[derive(Deserialize)]
-struct RawTree<'a> {
-    #[serde(borrow)]
-    nodes: Vec<&'a RawValue>,
-}
-
-impl<'a> Old<'a> {
-    pub(crate) fn new((json, folders): &'a (Vec<u8>, Vec<u64>)) -> Result<Old<'a>, Error> {
-        let tree: RawTree<'a> = serde_json::from_slice(json).map_err(bad_tree)?;
-        let mut old = Old { nodes: tree.nodes.into_iter(), folders: folders.iter(), next: None };
-        old.advance()?;
-        Ok(old)
-    }
-
-    /// Returns the node with this name. For a folder, also returns the location of the folder's own file list. The caller must ask for
-    /// names in sorted order.
-    pub(crate) fn take(&mut self, name: &[u8]) -> Result<Option<(Node, Before)>, Error> {
-        while let Some((next, ..)) = &self.next {
-            if next.as_slice() > name {
-                return Ok(None);
+        entry.pieces.iter().try_for_each(|piece| match *piece {
+            Piece::Zeros(count) => self.numbers([0, count, 0]),
+            Piece::Unread { from, to } => self.numbers([1, from, to]),
+            Piece::Chunk { id, length, fingerprint } => {
+                self.numbers([2, length.into(), fingerprint.is_some().into()])?;
+                self.file.write_all(&id)?;
+                fingerprint.map_or(Ok(()), |fingerprint| self.file.write_all(&fingerprint))
             }
-            let is_wanted = next == name;
-            let node = self.next.take().map(|(_, node, before)| (node, before));
+        })
+    }
+
+    fn numbers<const N: usize>(&mut self, numbers: [u64; N]) -> io::Result<()> {
+        self.file.write_all(numbers.map(u64::to_le_bytes).as_flattened())
+    }
+}
+
+pub(crate) struct Draft<'a> {
+    spool: Spool<'a>,
+    file: BufReader<File>,
+    next: Option<Entry>,
+}
+
+impl Draft<'_> {
+    /// Returns the next entry of the current folder, whose entries have this depth. Skips what is left of its subfolders.
+    pub(crate) fn next(&mut self, depth: usize) -> Result<Option<Entry>, Error> {
+        while self.next.as_ref().is_some_and(|next| next.depth > depth) {
             self.advance()?;
-            if is_wanted {
-                return Ok(node);
-            }
         }
-        Ok(None)
+        if self.next.as_ref().is_some_and(|next| next.depth == depth) { self.advance() } else { Ok(None) }
     }
 
-    fn advance(&mut self) -> Result<(), Error> {
-        let Some(json) = self.nodes.next() else { return Ok(()) };
-        let node: Node = serde_json::from_str(json.get()).map_err(bad_tree)?;
-        let name = unquote(&node.name).ok_or_else(|| damaged("a tree", "it contains an invalid file name"))?;
-        let before = match node.subtree {
-            Some(tree) if node.kind == NodeKind::Dir => self.folders.next().map_or(Before::Tree(tree), |offset| Before::Draft(*offset)),
-            _ => Before::Nothing,
-        };
-        self.next = Some((name, node, before));
-        Ok(())
+    /// Returns the entry of the current folder that has this name. The caller must ask for names in sorted order.
+    pub(crate) fn find(&mut self, depth: usize, name: &[u8]) -> Result<Option<Entry>, Error> {
+        while self.next.as_ref().is_some_and(|next| next.depth > depth || next.depth == depth && *next.name < *name) {
+            self.advance()?;
+        }
+        if self.next.as_ref().is_some_and(|next| next.depth == depth && next.name == name) { self.advance() } else { Ok(None) }
     }
-}
 
-fn bad_tree(error: serde_json::Error) -> Error {
-    damaged("a tree", &error.to_string())
+    fn advance(&mut self) -> Result<Option<Entry>, Error> {
+        let next = self.entry().map_err(|error| self.spool.failed(error))?;
+        Ok(std::mem::replace(&mut self.next, next))
+    }
+
+    fn entry(&mut self) -> io::Result<Option<Entry>> {
+        if self.file.fill_buf()?.is_empty() {
+            return Ok(None);
+        }
+        let [kind, mode, uid, gid, inode, device, links, size] = self.numbers()?;
+        let (kind, [mode, uid, gid]) = (KINDS[kind as usize], [mode, uid, gid].map(|number| number as u32));
+        let [mtime, ctime] = [self.array()?, self.array()?].map(i128::from_le_bytes);
+        let about = About { kind, mode, uid, gid, mtime, ctime, inode, device, links, size };
+        let [depth, average, is_cloned, pieces] = self.numbers()?.map(|number| number as usize);
+        let [name, target, attributes] = [self.bytes()?, self.bytes()?, self.bytes()?];
+        let attributes = if attributes.is_empty() { Vec::new() } else { serde_json::from_slice(&attributes)? };
+        let pieces = (0..pieces).map(|_| self.piece()).collect::<io::Result<_>>()?;
+        Ok(Some(Entry { depth, name, about, target, attributes, average, is_cloned: is_cloned == 1, pieces }))
+    }
+
+    fn piece(&mut self) -> io::Result<Piece> {
+        Ok(match self.numbers()? {
+            [0, count, _] => Piece::Zeros(count),
+            [1, from, to] => Piece::Unread { from, to },
+            [_, length, 0] => Piece::Chunk { id: self.array()?, length: length as u32, fingerprint: None },
+            [_, length, _] => Piece::Chunk { id: self.array()?, length: length as u32, fingerprint: Some(self.array()?) },
+        })
+    }
+
+    fn bytes(&mut self) -> io::Result<Vec<u8>> {
+        let [length] = self.numbers()?;
+        let mut bytes = vec![0; length as usize];
+        self.file.read_exact(&mut bytes).map(|()| bytes)
+    }
+
+    fn numbers<const N: usize>(&mut self) -> io::Result<[u64; N]> {
+        let mut bytes = [[0; 8]; N];
+        self.file.read_exact(bytes.as_flattened_mut()).map(|()| bytes.map(u64::from_le_bytes))
+    }
+
+    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.file.read_exact(&mut bytes).map(|()| bytes)
+    }
 }

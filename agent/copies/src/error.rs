@@ -55,9 +55,11 @@ pub enum Error {
         source: io::Error,
     },
     /// So much data had changed that it could not be read within the maximum pause. The services have been resumed.
-    #[error("reading the changed files took longer than the maximum pause ({} s)", limit.as_secs())]
+    #[error("the changed files need a pause of about {} s, but `backup.pause` allows {} s", needed.as_secs() + 1, limit.as_secs_f32())]
     PauseTooShort {
         /// The maximum length of a pause.
         limit: Duration,
+        /// How long the work took, which went on after the services were resumed.
+        needed: Duration,
     },
 }

@@ -22,6 +22,12 @@ impl From<Id> for String {
     }
 }
 
+impl From<ring::digest::Context> for Id {
+    fn from(digest: ring::digest::Context) -> Id {
+        Id(digest.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
+    }
+}
+
 impl TryFrom<String> for Id {
     type Error = hex::FromHexError;
 
@@ -84,6 +90,9 @@ pub(crate) enum BlobKind {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct IndexFile {
+    /// The index files whose whole content this one repeats.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub supersedes: Vec<Id>,
     pub packs: Vec<IndexPack>,
 }
 
@@ -123,6 +132,9 @@ pub(crate) struct SnapshotFile {
     pub hostname: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
+    /// For each path, which folder was there. Restic ignores this field.
+    #[serde(default, rename = "disco_origins")]
+    pub origins: Vec<String>,
 }
 
 #[derive(Default, Serialize, Deserialize)]

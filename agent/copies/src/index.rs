@@ -1,15 +1,13 @@
 //! The index lists the chunks in the repository and their locations. At 32 bytes per chunk, it is the crate's largest consumer of memory.
 
 use crate::{
-    Error,
     format::{Id, IndexPack},
+    seal::{NONCE_BYTES, TAG_BYTES},
 };
 use std::collections::BTreeSet;
 
-/// The maximum number of chunks and trees in a repository. It limits the memory that the index needs.
-pub(crate) const BLOBS_MAX: usize = 1_000_000;
 /// New entries stay in `fresh` until there are this many. Then they move to `sorted`.
-const FRESH_MAX: usize = 4096;
+const FRESH_MAX: usize = 16_384;
 
 /// The first half of an id. These 128 bits are enough: the chance that two given chunks share them is only 1 in 2^128.
 type Half = [u8; 16];
@@ -26,6 +24,11 @@ pub(crate) struct Blob {
 }
 
 impl Blob {
+    /// The length of the chunk or tree itself.
+    pub(crate) fn plain_length(&self) -> u64 {
+        if self.plain > 0 { self.plain.into() } else { u64::from(self.length).saturating_sub((NONCE_BYTES + TAG_BYTES) as u64) }
+    }
+
     /// Whether `digest` matches the id of this blob.
     pub(crate) fn is(&self, digest: &[u8; 32]) -> bool {
         digest.starts_with(&self.half)
@@ -42,10 +45,9 @@ pub(crate) struct Index {
 
 impl Index {
     /// Adds the packs of an index file. Call [`Index::sort`] after the last index file.
-    pub(crate) fn load(&mut self, packs: Vec<IndexPack>) -> Result<(), Error> {
+    pub(crate) fn load(&mut self, packs: Vec<IndexPack>) {
         for pack in packs {
-            self.check_room(pack.blobs.len())?;
-            let number = self.packs.len().try_into().map_err(|_| too_much())?;
+            let number = self.packs.len() as u32;
             self.packs.push(pack.id);
             self.sorted.extend(pack.blobs.iter().map(|blob| Blob {
                 half: half(&blob.id),
@@ -55,25 +57,31 @@ impl Index {
                 plain: blob.uncompressed_length,
             }));
         }
-        Ok(())
     }
 
     pub(crate) fn sort(&mut self) {
-        self.sorted.sort_unstable_by_key(|blob| blob.half);
+        // If two index files list a pack, all its blobs keep the first of its two numbers.
+        self.sorted.sort_unstable_by_key(|blob| (u128::from_be_bytes(blob.half), blob.pack));
         self.sorted.dedup_by_key(|blob| blob.half);
     }
 
     /// Records a new chunk or tree, so that it is not stored twice. Its location is not kept in memory, because the process that makes a
     /// copy never reads the blobs that it has written. Only the index file records the location.
-    pub(crate) fn add(&mut self, id: &Id) -> Result<(), Error> {
-        self.check_room(1)?;
+    pub(crate) fn add(&mut self, id: &Id) {
         self.fresh.insert(half(id));
-        if self.fresh.len() >= FRESH_MAX {
-            let blob = |half| Blob { half, pack: u32::MAX, offset: 0, length: 0, plain: 0 };
-            self.sorted.extend(std::mem::take(&mut self.fresh).into_iter().map(blob));
-            self.sort();
+        if self.fresh.len() < FRESH_MAX {
+            return;
         }
-        Ok(())
+        let blob = |half| Blob { half, pack: u32::MAX, offset: 0, length: 0, plain: 0 };
+        let mut end = self.sorted.len();
+        self.sorted.resize(end + self.fresh.len(), blob(Half::default()));
+        // Merge from the back, so that each entry moves once.
+        for (before, half) in std::mem::take(&mut self.fresh).into_iter().enumerate().rev() {
+            let at = self.sorted[..end].partition_point(|blob| blob.half < half);
+            self.sorted.copy_within(at..end, at + before + 1);
+            self.sorted[at + before] = blob(half);
+            end = at;
+        }
     }
 
     pub(crate) fn has(&self, id: &Id) -> bool {
@@ -116,16 +124,22 @@ impl Index {
     pub(crate) fn len(&self) -> usize {
         self.sorted.len() + self.fresh.len()
     }
-
-    fn check_room(&self, more: usize) -> Result<(), Error> {
-        if self.len() + more > BLOBS_MAX { Err(too_much()) } else { Ok(()) }
-    }
-}
-
-fn too_much() -> Error {
-    Error::TooMuch { what: "the number of chunks in the repository".to_owned(), limit: format!("{BLOBS_MAX}") }
 }
 
 fn half(id: &Id) -> Half {
     *id.0.first_chunk().expect("32 bytes are more than 16")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::seal::sha256;
+
+    #[test]
+    fn more_than_a_million_chunks_are_found_again() {
+        let (mut index, id) = (Index::default(), |number: u32| Id(sha256(&number.to_le_bytes())));
+        (0..1_050_000).for_each(|number| index.add(&id(number)));
+        assert!(index.len() == 1_050_000 && index.sorted.is_sorted_by(|one, next| one.half < next.half));
+        assert!((0..1_100_000).step_by(97).all(|number| index.has(&id(number)) == (number < 1_050_000)));
+    }
 }

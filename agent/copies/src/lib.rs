@@ -9,7 +9,8 @@
 //! process writes to a repository at a time. A process that is killed leaves a valid repository. At worst, the repository contains data
 //! that no snapshot uses.
 //!
-//! All calls block. Disco runs them in a separate, short-lived process, because they need up to 24 MB of memory.
+//! All calls block. Disco runs them in a separate, short-lived process, because they need up to 24 MB of memory, and more for very
+//! large volumes (docs/figures.md).
 
 #![warn(unreachable_pub)]
 #![forbid(unsafe_code)]
@@ -21,14 +22,21 @@ mod chunks;
 mod copy;
 mod draft;
 mod error;
+mod finish;
 mod format;
 mod index;
+mod merge;
 mod packs;
+mod parent;
+mod pause;
+mod pieces;
 mod place;
 mod repository;
 mod restore;
 mod seal;
 mod skip;
+mod spool;
+mod tree;
 mod walk;
 
 use format::{Config, Id};
@@ -58,7 +66,8 @@ pub struct Secret(pub [u8; 32]);
 pub struct Options {
     /// A folder on a local disk for data that is waiting to be uploaded. The files in it have no names, so nothing remains after a crash.
     pub spool: PathBuf,
-    /// The maximum number of bytes that may wait in `spool`.
+    /// The maximum number of bytes that may wait in `spool` as they were read. As many again may wait compressed. If it is below 32 MiB,
+    /// memory is used instead.
     pub spool_bytes_max: u64,
     /// The name of the machine, which `restic snapshots` shows.
     pub host: String,
@@ -70,6 +79,9 @@ pub struct Options {
     /// How long the services may be paused. If reading the changed files takes longer, the copy fails. If the value is zero, the files are
     /// read once, without a pause.
     pub pause_max: Duration,
+    /// The id of the previous snapshot in this repository, or its first digits. If that snapshot is gone, the repository is damaged. With
+    /// `None`, the copy looks for a parent, which takes more requests.
+    pub parent: Option<String>,
 }
 
 /// A finished copy.
@@ -83,10 +95,14 @@ pub struct Copied {
     pub bytes: u64,
     /// Bytes that this copy added to the repository.
     pub new_bytes: u64,
+    /// Bytes of all copies in the repository, including this one.
+    pub repository_bytes: u64,
     /// Number of sockets and devices, which are not copied.
     pub skipped: u64,
     /// How long the services were paused.
     pub paused: Duration,
+    /// The file system can clone files, and no large file was read in the pause.
+    pub is_cloned: bool,
 }
 
 /// What a restore wrote.
@@ -124,19 +140,25 @@ pub struct Snapshot {
     pub folders: Vec<String>,
 }
 
-/// Creates the repository. Does nothing if it already exists.
+/// Creates the repository. If it already exists, only replaces a lost key file or `config`.
 ///
 /// # Errors
-/// An operation on `place` failed, or `place` already holds a repository with a different secret.
+/// An operation on `place` failed, or `place` already holds a repository that is damaged or has a different secret.
 pub fn create(place: &mut dyn Place, secret: &Secret) -> Result<(), Error> {
-    match place.get("config", 0, 0) {
-        Ok(_) => return Repository::open(place, secret).map(drop),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+    let exists = match place.get("config", 0, 0) {
+        Ok(_) => true,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
         Err(error) => return Err(place_error("read", "config")(error)),
+    };
+    if exists && Repository::open(place, secret)?.has_key_file()? {
+        return Ok(());
     }
     let mut put = |name: &str, bytes: &[u8]| place.put(name, bytes.len() as u64, &mut &*bytes).map_err(place_error("write", name));
     let key = secret.key_file(copy::now().into());
     put(&format!("keys/{}", Id(sha256(&key))), &key)?;
+    if exists {
+        return Ok(());
+    }
     let mut id = [0; 32];
     seal::random(&mut id);
     // Restic uses this polynomial to cut its own chunks. The polynomial must be irreducible. This value comes from restic's tests.

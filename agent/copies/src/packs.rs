@@ -7,29 +7,29 @@ use crate::{
     Error, Place,
     format::{BlobKind, Id, IndexBlob, IndexFile, IndexPack},
     index::Index,
-    repository::{BLOB_BYTES_MAX, SEALED_BYTES_MAX, pack_name, place_error},
+    merge,
+    repository::{Repository, pack_name, place_error},
     seal::{Key, NONCE_BYTES, sha256},
+    spool::Spool,
+    tree::Built,
 };
 use ring::digest;
 use serde::Serialize;
 use std::{
     fs::File,
-    io::{self, Seek, Write},
-    path::PathBuf,
+    io::{self, BufWriter, Seek, Write},
 };
 use zstd::bulk::Compressor;
 
-/// A pack is finished when it reaches this size.
+/// A pack is finished when it reaches this size, or has `INDEX_BLOBS` blobs.
 const PACK_BYTES: u64 = 16 << 20;
-/// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded since the last one. The check runs after
-/// each upload, so an index file can list slightly more than that. After a crash, the next copy reuses all data that is listed in an index
-/// file.
-const INDEX_BLOBS: usize = 4096;
+/// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded since the last one. After a crash, the next
+/// copy reuses all data that is listed in an index file.
+const INDEX_BLOBS: usize = 16_384;
 const INDEX_PACKS: usize = 32;
 
-pub(crate) struct Packs {
-    spool: PathBuf,
-    spool_bytes_max: u64,
+pub(crate) struct Packs<'a> {
+    spool: Spool<'a>,
     key: Key,
     compressor: Compressor<'static>,
     /// Holds one encrypted blob. The buffer is reused, so that memory does not become fragmented.
@@ -51,11 +51,31 @@ struct Pack {
     blobs: Vec<IndexBlob>,
 }
 
-impl Packs {
-    pub(crate) fn new(spool: PathBuf, spool_bytes_max: u64, key: Key) -> Result<Packs, Error> {
-        let compressor = Compressor::new(1).map_err(|source| Error::File { action: "compress data for", path: spool.clone(), source })?;
+impl<'a> Packs<'a> {
+    pub(crate) fn new(spool: Spool<'a>, key: Key) -> Result<Packs<'a>, Error> {
+        let compressor = Compressor::new(1).map_err(|error| spool.failed(error))?;
         let (buffer, open, waiting) = (Vec::new(), [None, None], Vec::new());
-        Ok(Packs { spool, spool_bytes_max, key, compressor, buffer, open, waiting, unlisted: IndexFile::default(), new_bytes: 0 })
+        Ok(Packs { spool, key, compressor, buffer, open, waiting, unlisted: IndexFile::default(), new_bytes: 0 })
+    }
+
+    /// Like [`Packs::add`], but uploads a finished pack at once.
+    pub(crate) fn store(&mut self, repository: &mut Repository<'_>, kind: BlobKind, bytes: &[u8]) -> Result<Id, Error> {
+        let id = self.add(&mut repository.index, kind, bytes)?;
+        self.upload(repository.place).map(|()| id)
+    }
+
+    pub(crate) fn store_tree(&mut self, repository: &mut Repository<'_>, tree: Built) -> Result<Id, Error> {
+        match tree {
+            Built::Plain(json) => self.store(repository, BlobKind::Tree, &json),
+            Built::Compressed { id, .. } if repository.index.has(&id) => Ok(id),
+            Built::Compressed { id, plain_length, mut bytes } => {
+                bytes.splice(..0, [0; NONCE_BYTES]);
+                let usual = std::mem::replace(&mut self.buffer, bytes);
+                self.append(&mut repository.index, BlobKind::Tree, id, plain_length)?;
+                self.buffer = usual;
+                self.upload(repository.place).map(|()| id)
+            }
+        }
     }
 
     /// Adds a chunk or a tree, unless the repository already has it. Does not use the network.
@@ -64,17 +84,19 @@ impl Packs {
         if index.has(&id) {
             return Ok(id);
         }
-        let plain = self.fill_buffer(bytes).map_err(self.spool_error())?;
-        self.key.seal_in_place(&mut self.buffer);
-        let length = self.buffer.len() as u64;
-        if bytes.len() > BLOB_BYTES_MAX || length > SEALED_BYTES_MAX {
-            return Err(Error::TooMuch { what: "a folder's file list".to_owned(), limit: format!("{} MiB", BLOB_BYTES_MAX >> 20) });
+        if self.waiting.iter().map(|(_, length, _)| length).sum::<u64>() > self.spool.bytes_max() {
+            return Err(self.spool.overflow());
         }
+        let plain = self.fill_buffer(bytes).map_err(self.spool_error())?;
+        self.append(index, kind, id, plain).map(|()| id)
+    }
 
+    /// Encrypts the blob in `buffer`, and appends it to a pack.
+    fn append(&mut self, index: &mut Index, kind: BlobKind, id: Id, plain: u32) -> Result<(), Error> {
+        self.key.seal_in_place(&mut self.buffer);
         let is_tree = kind == BlobKind::Tree;
         if self.open[usize::from(is_tree)].is_none() {
-            // A file without a name, so that nothing remains of it after a crash.
-            let file = tempfile::tempfile_in(&self.spool).map_err(self.spool_error())?;
+            let file = self.spool.file()?;
             self.open[usize::from(is_tree)] =
                 Some(Pack { file, digest: digest::Context::new(&digest::SHA256), length: 0, blobs: Vec::new() });
         }
@@ -82,14 +104,11 @@ impl Packs {
         let offset = pack.length.try_into().expect("a pack is far below 4 GiB");
         let result = pack.append(&self.buffer);
         pack.blobs.push(IndexBlob { id, kind, offset, length: self.buffer.len() as u32, uncompressed_length: plain });
-        let is_full = pack.length >= PACK_BYTES;
+        let is_full = pack.length >= PACK_BYTES || pack.blobs.len() >= INDEX_BLOBS;
         result.map_err(self.spool_error())?;
-        index.add(&id)?;
-        self.new_bytes += length;
-        if is_full {
-            self.finish(is_tree)?;
-        }
-        Ok(id)
+        index.add(&id);
+        self.new_bytes += self.buffer.len() as u64;
+        if is_full { self.finish(is_tree) } else { Ok(()) }
     }
 
     /// Finishes a pack by appending the list of its blobs.
@@ -109,12 +128,7 @@ impl Packs {
         let written =
             pack.append(&sealed).and_then(|()| pack.append(&(sealed.len() as u32).to_le_bytes())).and_then(|()| pack.file.rewind());
         written.map_err(self.spool_error())?;
-        let id = Id(pack.digest.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"));
-        self.waiting.push((pack.file, pack.length, IndexPack { id, blobs: pack.blobs }));
-        if self.waiting.iter().map(|(_, length, _)| length).sum::<u64>() > self.spool_bytes_max {
-            let limit = format!("{} MiB", self.spool_bytes_max >> 20);
-            return Err(Error::TooMuch { what: "the data waiting to be uploaded".to_owned(), limit });
-        }
+        self.waiting.push((pack.file, pack.length, IndexPack { id: pack.digest.into(), blobs: pack.blobs }));
         Ok(())
     }
 
@@ -130,11 +144,15 @@ impl Packs {
     }
 
     /// Uploads all remaining packs and lists them in an index file, so that a snapshot may refer to their blobs.
-    pub(crate) fn flush(&mut self, place: &mut dyn Place) -> Result<(), Error> {
+    pub(crate) fn flush(&mut self, repository: &mut Repository<'_>) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
-        self.upload(place)?;
-        self.list(place)
+        self.upload(repository.place)?;
+        for group in merge::due(&repository.index_files) {
+            merge::absorb(repository, &group, &mut self.unlisted)?;
+            self.list(repository.place)?;
+        }
+        self.list(repository.place)
     }
 
     fn list(&mut self, place: &mut dyn Place) -> Result<(), Error> {
@@ -144,11 +162,14 @@ impl Packs {
 
     /// Writes a file that is not a pack: an index or a snapshot.
     pub(crate) fn write(&mut self, place: &mut dyn Place, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
-        let json = serde_json::to_vec(content).expect("the repository's types have only text as keys");
-        // A first byte of 2 means that the rest is compressed.
-        let mut text = vec![2];
-        text.extend(self.compressor.compress(&json).map_err(self.spool_error())?);
-        let sealed = self.key.seal(&text);
+        let compress = || {
+            // A first byte of 2 means that the rest is compressed.
+            let mut json = BufWriter::new(zstd::Encoder::new([&[0; NONCE_BYTES][..], &[2]].concat(), 1)?);
+            serde_json::to_writer(&mut json, content)?;
+            json.into_inner()?.finish()
+        };
+        let mut sealed = compress().map_err(self.spool_error())?;
+        self.key.seal_in_place(&mut sealed);
         let id = Id(sha256(&sealed));
         let name = format!("{folder}/{id}");
         place.put(&name, sealed.len() as u64, &mut &*sealed).map_err(place_error("write", &name))?;
@@ -156,9 +177,9 @@ impl Packs {
         Ok(id)
     }
 
-    fn spool_error(&self) -> impl FnOnce(io::Error) -> Error + use<> {
-        let path = self.spool.clone();
-        move |source| Error::File { action: "prepare data in", path, source }
+    fn spool_error(&self) -> impl FnOnce(io::Error) -> Error + use<'a> {
+        let spool = self.spool;
+        move |source| spool.failed(source)
     }
 
     /// Compresses `bytes` into `buffer`, leaving room for the nonce at the start. Returns the uncompressed length, or 0 if the bytes are

@@ -23,7 +23,7 @@ pub trait Place {
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>>;
 
     /// Lists the files in `index`, `keys`, `snapshots` or `data/XX`, each with its full name (like `index/…`) and its length. A folder that
-    /// does not exist is treated as empty.
+    /// does not exist is treated as empty. For `data`, lists the files of all its subfolders, or none if the place cannot do that.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
@@ -106,6 +106,8 @@ impl Place for Folder {
             let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
             if is_name(&name) {
                 files.push((name, entry.metadata()?.len()));
+            } else if folder == "data" && entry.file_type()?.is_dir() {
+                files.extend(self.list(&name)?);
             }
         }
         Ok(files)

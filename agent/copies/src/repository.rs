@@ -5,15 +5,23 @@ use crate::{
     Error, GET_BYTES_MAX, Place, Secret,
     format::{BlobKind, Config, Id, IndexFile, SnapshotFile, Tree},
     index::{Blob, Index},
-    seal::{Key, sha256},
+    seal::{Key, NONCE_BYTES, sha256},
+    tree::Nodes,
 };
+use ring::digest;
 use serde::de::DeserializeOwned;
-use std::io::{BufReader, ErrorKind, Read};
+use std::{
+    cmp::Reverse,
+    collections::BTreeSet,
+    io::{self, BufRead, BufReader, Cursor, ErrorKind, Read},
+};
 
-/// The maximum size of one chunk or tree before compression. A tree of this size lists about 150,000 files.
-pub(crate) const BLOB_BYTES_MAX: usize = 64 << 20;
-/// The maximum size of one chunk or tree as it is stored in its pack.
-pub(crate) const SEALED_BYTES_MAX: u64 = GET_BYTES_MAX - 2 * NEAR;
+/// The maximum size of a blob that is unpacked into memory as a whole.
+const BLOB_BYTES_MAX: u64 = 64 << 20;
+/// A longer blob is fetched in parts of this length, and a longer tree is unpacked while it is read.
+const PART_BYTES: u64 = 4 << 20;
+/// With more packs than this, they are listed one subfolder at a time, because the node that answers holds a list in memory.
+const LISTED_PACKS_MAX: usize = 20_000;
 /// The maximum size of an index or snapshot after decompression.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 /// How many extra bytes are read before and after a tree. The trees of neighbouring folders are stored there.
@@ -23,6 +31,8 @@ pub(crate) struct Repository<'a> {
     pub place: &'a mut dyn Place,
     pub key: Key,
     pub index: Index,
+    /// The files from which the index was loaded, with their lengths.
+    pub index_files: Vec<(Id, u64)>,
     /// The byte ranges that were last read from packs: one range for chunks and one for trees.
     windows: [Option<Window>; 2],
 }
@@ -36,7 +46,8 @@ struct Window {
 impl<'a> Repository<'a> {
     /// Opens a repository without loading its index, because some operations do not need the index.
     pub(crate) fn open(place: &'a mut dyn Place, secret: &Secret) -> Result<Repository<'a>, Error> {
-        let mut repository = Repository { place, key: secret.key(), index: Index::default(), windows: [None, None] };
+        let mut repository =
+            Repository { place, key: secret.key(), index: Index::default(), index_files: Vec::new(), windows: [None, None] };
         let config: Config = repository.file("config")?;
         if config.version == 2 {
             Ok(repository)
@@ -47,11 +58,20 @@ impl<'a> Repository<'a> {
 
     /// `skips_damage`: leave out the index files that are damaged. Their blobs then count as missing.
     pub(crate) fn load_index(&mut self, skips_damage: bool) -> Result<(), Error> {
-        for name in self.list("index")? {
-            match self.file::<IndexFile>(&name) {
-                Err(Error::Damaged { .. }) if skips_damage => {}
-                file => self.index.load(file?.packs)?,
+        let (mut files, mut superseded) = (self.list("index")?, BTreeSet::new());
+        // A merged file is longer than each of the files that it supersedes.
+        files.sort_unstable_by_key(|(id, length)| (Reverse(*length), *id));
+        for (id, length) in files {
+            if superseded.remove(&id) {
+                continue;
             }
+            let file: IndexFile = match self.file(&format!("index/{id}")) {
+                Err(Error::Damaged { .. }) if skips_damage => continue,
+                file => file?,
+            };
+            superseded.extend(file.supersedes);
+            self.index.load(file.packs);
+            self.index_files.push((id, length));
         }
         self.index.sort();
         Ok(())
@@ -59,14 +79,18 @@ impl<'a> Repository<'a> {
 
     /// Checks that each pack of the index exists and is long enough. Does not read the packs' content.
     pub(crate) fn check_packs(&mut self) -> Result<(), Error> {
-        // List one subfolder at a time, because a place limits the length of a list.
-        for packs in self.index.packs().chunk_by(|one, other| one.0.0[0] == other.0.0[0]) {
-            let folder = format!("data/{:02x}", packs[0].0.0[0]);
-            let listed = self.place.list(&folder).map_err(place_error("list", &folder))?;
+        let packs = self.index.packs();
+        // A node with an older release answers with an empty list. If the place has failed, the lists below fail too.
+        let mut listed = if (1..=LISTED_PACKS_MAX).contains(&packs.len()) { self.list("data").unwrap_or_default() } else { Vec::new() };
+        let has_all = !listed.is_empty();
+        for packs in packs.chunk_by(|one, other| one.0.0[0] == other.0.0[0]) {
+            if !has_all {
+                listed = self.list(&format!("data/{:02x}", packs[0].0.0[0]))?;
+            }
             for (pack, end) in packs {
                 let name = pack_name(pack);
-                let is_whole = match listed.iter().find(|(other, _)| *other == name) {
-                    Some((_, length)) => length >= end,
+                let is_whole = match listed.binary_search_by_key(pack, |(id, _)| *id).ok() {
+                    Some(at) => listed[at].1 >= *end,
                     // A node with an older release lists no packs, so ask for the pack itself.
                     None => !self.place.get(&name, end - 1, 1).map_err(read_error(&name))?.is_empty(),
                 };
@@ -81,9 +105,8 @@ impl<'a> Repository<'a> {
     /// The snapshots and their ids, the oldest first.
     pub(crate) fn snapshots(&mut self) -> Result<Vec<(Id, SnapshotFile)>, Error> {
         let mut snapshots = Vec::new();
-        for name in self.list("snapshots")? {
-            let id = name.trim_start_matches("snapshots/").to_owned().try_into().map_err(|_| damaged(&name, "its name is not a digest"))?;
-            snapshots.push((id, self.file(&name)?));
+        for (id, _) in self.list("snapshots")? {
+            snapshots.push((id, self.file(&format!("snapshots/{id}"))?));
         }
         snapshots.sort_by_key(|(_, snapshot): &(Id, SnapshotFile)| snapshot.time);
         Ok(snapshots)
@@ -91,21 +114,41 @@ impl<'a> Repository<'a> {
 
     pub(crate) fn snapshot(&mut self, id: &str) -> Result<SnapshotFile, Error> {
         let name = format!("snapshots/{id}");
-        match crate::is_name(&name).then(|| self.file(&name)) {
-            Some(Err(Error::Place { source, .. })) if source.kind() == ErrorKind::NotFound => Err(Error::Missing(format!("snapshot {id}"))),
-            Some(result) => result,
-            None => Err(Error::Missing(format!("snapshot {id}"))),
+        match crate::is_name(&name).then(|| self.place.get(&name, 0, 0)) {
+            Some(Ok(sealed)) => self.parse(&name, sealed),
+            Some(Err(error)) if error.kind() != ErrorKind::NotFound => Err(place_error("read", &name)(error)),
+            _ => Err(Error::Missing(format!("snapshot {id}"))),
         }
     }
 
-    fn list(&mut self, folder: &str) -> Result<Vec<String>, Error> {
-        let files = self.place.list(folder).map_err(place_error("list", folder))?;
-        Ok(files.into_iter().map(|(name, _)| name).filter(|name| crate::is_name(name)).collect())
+    /// The files in a folder with their lengths, sorted by id.
+    pub(crate) fn list(&mut self, folder: &str) -> Result<Vec<(Id, u64)>, Error> {
+        let files = self.place.list(folder).map_err(place_error("list", folder))?.into_iter().filter(|(name, _)| crate::is_name(name));
+        let mut files: Vec<_> =
+            files.filter_map(|(name, length)| Some((name.rsplit('/').next()?.to_owned().try_into().ok()?, length))).collect();
+        files.sort_unstable();
+        Ok(files)
     }
 
-    /// Reads a file that is not a pack: the configuration, an index or a snapshot.
-    fn file<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, Error> {
-        let mut sealed = self.place.get(name, 0, 0).map_err(place_error("read", name))?;
+    /// Whether there is a key file. Only `restic` needs one, but it stops at a damaged one.
+    pub(crate) fn has_key_file(&mut self) -> Result<bool, Error> {
+        let keys = self.list("keys")?;
+        for (id, _) in &keys {
+            let name = format!("keys/{id}");
+            if sha256(&self.place.get(&name, 0, 0).map_err(read_error(&name))?) != id.0 {
+                return Err(damaged(&name, "its content does not match its name"));
+            }
+        }
+        Ok(!keys.is_empty())
+    }
+
+    /// Reads a file that must exist and is not a pack: the configuration, an index or a snapshot.
+    pub(crate) fn file<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, Error> {
+        let sealed = self.place.get(name, 0, 0).map_err(read_error(name))?;
+        self.parse(name, sealed)
+    }
+
+    fn parse<T: DeserializeOwned>(&self, name: &str, mut sealed: Vec<u8>) -> Result<T, Error> {
         if sealed.len() as u64 > GET_BYTES_MAX {
             return Err(damaged(name, "it is too long"));
         }
@@ -124,12 +167,18 @@ impl<'a> Repository<'a> {
     }
 
     pub(crate) fn tree(&mut self, id: &Id) -> Result<Tree, Error> {
-        serde_json::from_slice(&self.tree_json(id)?).map_err(|error| damaged(&format!("tree {id}"), &error.to_string()))
+        Ok(Tree { nodes: self.nodes(id)?.collect::<Result<_, _>>()? })
     }
 
-    pub(crate) fn tree_json(&mut self, id: &Id) -> Result<Vec<u8>, Error> {
+    /// Reads a tree, and checks it against its digest.
+    pub(crate) fn nodes(&mut self, id: &Id) -> Result<Nodes, Error> {
         let position = self.position(id)?;
-        self.blob(position, BlobKind::Tree)
+        let (pack, blob) = self.locate(position)?;
+        if u64::from(blob.plain) <= PART_BYTES {
+            return Nodes::new(*id, Box::new(Cursor::new(self.blob(position, BlobKind::Tree)?)));
+        }
+        let json = zstd::Decoder::with_buffer(Cursor::new(self.compressed(pack, &blob)?));
+        Nodes::new(*id, Box::new(json.map_err(|error| damaged(&pack_name(&pack), &error.to_string()))?))
     }
 
     /// Where a chunk or a tree is in the index.
@@ -139,18 +188,50 @@ impl<'a> Repository<'a> {
 
     /// Reads a chunk or a tree, and checks it against its digest.
     pub(crate) fn blob(&mut self, position: usize, kind: BlobKind) -> Result<Vec<u8>, Error> {
-        let (pack, blob) = self.index.at(position).ok_or_else(|| damaged("a blob", "its pack is not in the index"))?;
+        let (pack, blob) = self.locate(position)?;
         let name = pack_name(&pack);
-        if blob.plain as usize > BLOB_BYTES_MAX || u64::from(blob.length) > SEALED_BYTES_MAX {
+        if blob.plain_length() > BLOB_BYTES_MAX {
             return Err(damaged(&name, "a blob in it is too long"));
         }
-        let mut sealed = self.window(pack, &name, &blob, kind)?;
-        let text = self.key.open(&mut sealed).ok_or_else(|| damaged(&name, "a blob in it was changed"))?;
+        let text = self.decrypted(pack, &name, &blob, kind)?;
         let plain = match blob.plain {
-            0 => text.to_vec(),
-            length => zstd::bulk::decompress(text, length as usize).map_err(|error| damaged(&name, &error.to_string()))?,
+            0 => text,
+            length => zstd::bulk::decompress(&text, length as usize).map_err(|error| damaged(&name, &error.to_string()))?,
         };
         if blob.is(&sha256(&plain)) { Ok(plain) } else { Err(damaged(&name, "a blob in it does not match its digest")) }
+    }
+
+    fn locate(&self, position: usize) -> Result<(Id, Blob), Error> {
+        self.index.at(position).ok_or_else(|| damaged("a blob", "its pack is not in the index"))
+    }
+
+    /// Reads a compressed blob and checks it against its digest, but leaves it compressed.
+    fn compressed(&mut self, pack: Id, blob: &Blob) -> Result<Vec<u8>, Error> {
+        let name = pack_name(&pack);
+        let text = self.decrypted(pack, &name, blob, BlobKind::Tree)?;
+        let id = unpacked_id(&text, blob.plain).map_err(|error| damaged(&name, &error.to_string()))?;
+        if blob.is(&id.0) { Ok(text) } else { Err(damaged(&name, "a blob in it does not match its digest")) }
+    }
+
+    fn decrypted(&mut self, pack: Id, name: &str, blob: &Blob, kind: BlobKind) -> Result<Vec<u8>, Error> {
+        let mut bytes = if u64::from(blob.length) <= PART_BYTES { self.window(pack, name, blob, kind)? } else { self.parts(name, blob)? };
+        let length = self.key.open(&mut bytes).ok_or_else(|| damaged(name, "a blob in it was changed"))?.len();
+        bytes.drain(..NONCE_BYTES);
+        bytes.truncate(length);
+        Ok(bytes)
+    }
+
+    fn parts(&mut self, name: &str, blob: &Blob) -> Result<Vec<u8>, Error> {
+        let (mut bytes, end) = (Vec::new(), u64::from(blob.offset) + u64::from(blob.length));
+        for from in (blob.offset.into()..end).step_by(PART_BYTES as usize) {
+            let length = PART_BYTES.min(end - from);
+            let part = self.place.get(name, from, length).map_err(read_error(name))?;
+            if (part.len() as u64) < length {
+                return Err(damaged(name, "it is too short"));
+            }
+            bytes.extend(part);
+        }
+        Ok(bytes)
     }
 
     /// Reads the stored bytes of a blob from its pack. The same request also fetches the neighbouring blobs if they are probably needed
@@ -181,13 +262,24 @@ impl<'a> Repository<'a> {
     }
 }
 
+fn unpacked_id(compressed: &[u8], length: u32) -> io::Result<Id> {
+    // One more byte, so that a blob that is too long has another digest.
+    let mut plain = BufReader::new(zstd::Decoder::with_buffer(compressed)?.take(u64::from(length) + 1));
+    let mut digest = digest::Context::new(&digest::SHA256);
+    while !plain.fill_buf()?.is_empty() {
+        digest.update(plain.buffer());
+        plain.consume(plain.buffer().len());
+    }
+    Ok(digest.into())
+}
+
 /// Returns a function that wraps an I/O error of a `Place`, adding the action and the name of the file.
 pub(crate) fn place_error(action: &'static str, name: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::Place { action, name: name.to_owned(), source }
 }
 
-/// Like [`place_error`], for a pack. The index names the pack, so its absence is damage.
-fn read_error(name: &str) -> impl FnOnce(std::io::Error) -> Error {
+/// Like [`place_error`], for a file that must exist: its absence is damage.
+pub(crate) fn read_error(name: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| if source.kind() == ErrorKind::NotFound { damaged(name, "it is missing") } else { place_error("read", name)(source) }
 }
 

@@ -20,7 +20,7 @@ use serde::Serialize;
 /// The length of the nonce, which is stored before the ciphertext.
 pub(crate) const NONCE_BYTES: usize = 16;
 /// The length of the authentication tag, which is stored after the ciphertext.
-const TAG_BYTES: usize = 16;
+pub(crate) const TAG_BYTES: usize = 16;
 /// The logarithm of scrypt's parameter N. A password that a person chose needs slow key derivation. But the password of a repository has
 /// 128 random bits, so fast derivation is just as secure. With restic's usual parameters, scrypt would need 32 MB.
 const SCRYPT_LOG_N: u8 = 10;

@@ -1,7 +1,7 @@
 //! Tests that a copy does not rely on files that the repository has lost, and that the rest of a damaged copy can be restored.
 
-use crate::{SECRET, copy_now, files::noise, folder, options};
-use disco_copies::{Error, Folder, Place, check, copy, create, restore, salvage};
+use crate::{SECRET, copy_now, files::noise, folder, options, prepared, restic};
+use disco_copies::{Error, Folder, Options, Place, check, copy, create, restore, salvage};
 use std::{
     fs,
     os::unix::fs::FileExt,
@@ -10,12 +10,10 @@ use std::{
 
 /// Copies the files `a`, `b` and `c`, of 100 kB each. Returns the repository, the snapshot, and the pack with the files' content.
 fn copied(around: &Path) -> (Folder, String, PathBuf) {
-    let (data, mut place) = (around.join("data"), Folder(around.join("repository")));
-    fs::create_dir(&data).and_then(|()| fs::create_dir(&place.0)).expect("folders");
+    let (data, mut place) = prepared(around);
     for (seed, name) in (1..).zip(["a", "b", "c"]) {
         fs::write(data.join(name), noise(seed, 100_000)).expect("a file");
     }
-    create(&mut place, &SECRET).expect("a repository");
     let snapshot = copy_now(&mut place, &data, around).snapshot;
     let packs = (0..=255).flat_map(|byte| place.list(&format!("data/{byte:02x}")).expect("a list"));
     let (pack, _) = packs.max_by_key(|(_, length)| *length).expect("a pack");
@@ -33,6 +31,21 @@ fn a_copy_notices_a_pack_that_is_missing_or_too_short() {
         let copied = copy(&mut place, &SECRET, &[("data", &around.path().join("data"))], &options(around.path()), &mut |_| Ok(()));
         assert!(matches!(&copied, Err(Error::Damaged { name, .. }) if pack.ends_with(name)), "{copied:?}");
         assert!(place.list("../data").is_err(), "a list must not leave the repository");
+    }
+}
+
+#[test]
+fn any_other_lost_or_changed_file_is_damage_or_is_replaced() {
+    for (kind, is_lost) in ["config", "keys", "index", "snapshots"].into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+        let around = folder();
+        let (mut place, snapshot, _) = copied(around.path());
+        let name = if kind == "config" { kind.to_owned() } else { place.list(kind).expect("a list").remove(0).0 };
+        if is_lost { place.delete(&name) } else { fs::write(place.0.join(&name), noise(1, 300)) }.expect("the disk works");
+        let (data, options) = (around.path().join("data"), Options { parent: Some(snapshot[..16].to_owned()), ..options(around.path()) });
+        match create(&mut place, &SECRET).and_then(|()| copy(&mut place, &SECRET, &[("data", &data)], &options, &mut |_| Ok(()))) {
+            Ok(_) if is_lost && matches!(kind, "config" | "keys") => drop(restic(&place.0, &["check", "--read-data"])),
+            other => assert!(matches!(other, Err(Error::Damaged { .. })), "{name}, lost: {is_lost}: {other:?}"),
+        }
     }
 }
 

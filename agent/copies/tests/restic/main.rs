@@ -1,8 +1,10 @@
 //! Tests that folders can be copied and restored. The tests also restore and check copies with the program `restic`, which must understand
 //! everything that this crate writes.
 
+mod changes;
 mod damage;
 mod databases;
+mod extent;
 mod files;
 
 use disco_copies::{Error, Folder, Options, Place, Secret, check, copy, create, forget, restore, snapshots};
@@ -37,6 +39,7 @@ fn options(spool: &Path) -> Options {
         tags: vec!["night".to_owned()],
         skip: vec!["*.skipped".to_owned()],
         pause_max: Duration::from_secs(60),
+        parent: None,
     }
 }
 
@@ -47,6 +50,14 @@ fn restic(repository: &Path, args: &[&str]) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "restic {args:?}: {text}");
     text
+}
+
+/// Makes the empty folder `data`, and a repository beside it.
+fn prepared(around: &Path) -> (std::path::PathBuf, Folder) {
+    let (data, mut place) = (around.join("data"), Folder(around.join("repository")));
+    fs::create_dir(&data).and_then(|()| fs::create_dir(&place.0)).expect("folders");
+    create(&mut place, &SECRET).expect("a repository");
+    (data, place)
 }
 
 fn copy_now(place: &mut dyn Place, data: &Path, around: &Path) -> disco_copies::Copied {
@@ -212,7 +223,7 @@ fn services_run_again_after_every_error() {
     let usual = options(around.path());
     assert!(matches!(attempt(&mut place, &usual, true), Error::Pause { action: "pause", .. }));
     let short = Options { pause_max: Duration::from_nanos(1), ..usual.clone() };
-    assert!(matches!(attempt(&mut place, &short, false), Error::PauseTooShort { .. }));
+    assert!(matches!(attempt(&mut place, &short, false), Error::PauseTooShort { limit, needed } if needed > limit));
     assert_eq!(snapshots(&mut place, &SECRET).expect("a list"), []);
 }
 

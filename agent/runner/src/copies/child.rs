@@ -115,6 +115,7 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         tags: vec![order.name.clone()],
         skip: order.skip.clone(),
         pause_max: Duration::from_millis(order.pause_ms),
+        parent: None,
     };
     disco_copies::create(files, &secret).map_err(|error| files.failed(&error))?;
     let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause).map_err(|error| files.failed(&error))?;

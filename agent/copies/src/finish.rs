@@ -1,0 +1,112 @@
+//! The work after the pause: stores the data that was held, and turns the last draft into restic's trees.
+
+use crate::{
+    Error,
+    chunks::Chunker,
+    draft::{About, Draft, Entry},
+    format::{Base64, BlobKind, Id, Node, NodeKind, Time, go_mode, quote},
+    packs::Packs,
+    pause::Held,
+    pieces::{Piece, ZEROS},
+    repository::Repository,
+    tree::{self, Builder, CHUNKS_MAX},
+};
+use std::{ffi::OsStr, iter, os::unix::ffi::OsStrExt, path::Path};
+
+pub(crate) struct Finish<'r, 'p> {
+    pub repository: &'r mut Repository<'p>,
+    pub packs: &'r mut Packs<'p>,
+    pub chunker: Chunker,
+    pub held: Held<'p>,
+    pub draft: Draft<'p>,
+    /// The chunk of zeros, once it is stored.
+    pub zeros: Option<Id>,
+    pub counts: Counts,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Counts {
+    pub files: u64,
+    pub bytes: u64,
+    pub skipped: u64,
+}
+
+impl Finish<'_, '_> {
+    /// Stores the folder whose entries come next in the draft. `path`: its path in the snapshot, for error messages.
+    pub(crate) fn tree(&mut self, depth: usize, path: &Path) -> Result<Id, Error> {
+        let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
+        let mut tree = Builder::new();
+        while let Some(entry) = self.draft.next(depth)? {
+            let (mut node, path) = (node(&entry), path.join(OsStr::from_bytes(&entry.name)));
+            match node.kind {
+                NodeKind::Dir => node.subtree = Some(self.tree(depth + 1, &path)?),
+                NodeKind::File => self.content(entry, &mut node, &path)?,
+                NodeKind::Symlink | NodeKind::Fifo => {}
+                NodeKind::Other => {
+                    self.counts.skipped += 1;
+                    continue;
+                }
+            }
+            self.counts.files += u64::from(node.kind != NodeKind::Dir);
+            self.counts.bytes += node.size;
+            tree.push(&node).map_err(failed)?;
+        }
+        self.packs.store_tree(self.repository, tree.finish().map_err(failed)?)
+    }
+
+    fn content(&mut self, entry: Entry, node: &mut Node, path: &Path) -> Result<(), Error> {
+        let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
+        // Services can make sparse files of any length.
+        if entry.about.size / ZEROS > CHUNKS_MAX {
+            return Err(failed(tree::too_long()));
+        }
+        let mut store = |chunk: &[u8]| self.packs.store(self.repository, BlobKind::Data, chunk);
+        let mut pieces = entry.pieces;
+        if entry.is_cloned {
+            let clone = self.held.clones.pop_front().expect("each cloned entry has its clone");
+            pieces = self.chunker.fingerprints.compare(&clone, entry.about.size, &pieces, &mut || ()).map_err(failed)?;
+            pieces = self.chunker.read(&clone, entry.average, &pieces, &mut store, &failed)?;
+        } else if pieces.iter().any(|piece| matches!(piece, Piece::Unread { .. })) {
+            pieces = self.chunker.read(&self.held.aside, entry.average, &pieces, &mut store, &failed)?;
+        }
+        let content = node.content.insert(Vec::new());
+        for piece in pieces {
+            node.size += piece.length();
+            match piece {
+                Piece::Chunk { id, .. } => content.push(Id(id)),
+                Piece::Zeros(count) => {
+                    let zeros = self.zeros.map_or_else(|| store(&vec![0; ZEROS as usize]), Ok)?;
+                    content.extend(iter::repeat_n(*self.zeros.insert(zeros), count as usize));
+                }
+                Piece::Unread { .. } => unreachable!("all pieces were just read"),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The node for an entry, without its content.
+fn node(entry: &Entry) -> Node {
+    let About { kind, mode, uid, gid, mtime, ctime, inode, device, links, .. } = entry.about;
+    let has_links = kind == NodeKind::File && links > 1;
+    Node {
+        name: quote(&entry.name),
+        kind,
+        mode: go_mode(kind, mode),
+        mtime: Time(mtime),
+        // The real access time is not stored, because reading the file for a copy changes that time.
+        atime: Time(mtime),
+        ctime: Time(ctime),
+        uid,
+        gid,
+        inode,
+        device_id: if has_links { device } else { 0 },
+        size: 0,
+        links: if has_links { links } else { 0 },
+        linktarget: String::from_utf8_lossy(&entry.target).into_owned(),
+        linktarget_raw: str::from_utf8(&entry.target).is_err().then(|| Base64(entry.target.clone())),
+        extended_attributes: entry.attributes.clone(),
+        content: None,
+        subtree: None,
+    }
+}

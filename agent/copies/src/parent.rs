@@ -1,0 +1,72 @@
+//! Finds the previous copy, and turns its trees into a draft, so that the first pass reads only the files that have changed since.
+
+use crate::{
+    Error,
+    draft::{About, Entry, Writer},
+    format::{Id, Node, SnapshotFile, unix_mode, unquote},
+    pieces::{Piece, ZEROS},
+    repository::{Repository, damaged},
+    seal::sha256,
+    walk::{DEPTH_MAX, Top},
+};
+use rustix::fs::{AtFlags, StatxFlags, statx};
+use std::sync::LazyLock;
+
+/// If the caller names no parent, it is the newest of at most this many snapshots. An older parent only means that more files are read.
+const CANDIDATES_MAX: usize = 32;
+
+static ZEROS_ID: LazyLock<Id> = LazyLock::new(|| Id(sha256(&vec![0; ZEROS as usize])));
+
+/// `named`: see [`Options::parent`](crate::Options::parent).
+pub(crate) fn find(repository: &mut Repository<'_>, named: Option<&str>, paths: &[String]) -> Result<Option<(Id, SnapshotFile)>, Error> {
+    let prefix = named.unwrap_or_default();
+    let ids = match Id::try_from(prefix.to_owned()) {
+        Ok(id) => vec![id],
+        Err(_) => repository.list("snapshots")?.into_iter().map(|(id, _)| id).filter(|id| id.to_string().starts_with(prefix)).collect(),
+    };
+    if named.is_some() && ids.is_empty() {
+        return Err(damaged(&format!("snapshots/{prefix}"), "it is missing"));
+    }
+    let read = |id| Ok((id, repository.file(&format!("snapshots/{id}"))?));
+    let snapshots: Vec<(Id, SnapshotFile)> = ids.into_iter().take(CANDIDATES_MAX).map(read).collect::<Result<_, Error>>()?;
+    Ok(snapshots.into_iter().filter(|(_, snapshot)| snapshot.paths == paths).max_by_key(|(_, snapshot)| snapshot.time))
+}
+
+/// Tells a folder from others that take its place, for example after a restore: its inode, and when that was created.
+pub(crate) fn origin(top: &Top<'_>) -> Result<String, Error> {
+    let about = statx(&top.folder, "", AtFlags::EMPTY_PATH, StatxFlags::INO | StatxFlags::BTIME);
+    let about = about.map_err(|error| top.failed(b"", error.into()))?;
+    Ok(format!("{}@{}.{:09}", about.stx_ino, about.stx_btime.tv_sec, about.stx_btime.tv_nsec))
+}
+
+/// Adds the nodes of a tree, and all below them, to the draft.
+pub(crate) fn import(repository: &mut Repository<'_>, tree: &Id, depth: usize, draft: &mut Writer<'_>) -> Result<(), Error> {
+    for node in repository.nodes(tree)? {
+        let node = node?;
+        let name = unquote(&node.name).ok_or_else(|| damaged(&format!("tree {tree}"), "it contains an invalid file name"))?;
+        // If an index file was lost, the files that it has listed count as new.
+        let Some(pieces) = pieces(repository, &node) else { continue };
+        let Node { kind, mode, uid, gid, mtime, ctime, inode, device_id: device, links, size, .. } = node;
+        let about = About { kind, mode: unix_mode(mode), uid, gid, mtime: mtime.0, ctime: ctime.0, inode, device, links, size };
+        draft.add(&Entry { attributes: node.extended_attributes, pieces, ..Entry::new(depth, name, about) })?;
+        if let Some(tree) = node.subtree.filter(|_| depth <= DEPTH_MAX) {
+            import(repository, &tree, depth + 1, draft)?;
+        }
+    }
+    Ok(())
+}
+
+fn pieces(repository: &Repository<'_>, node: &Node) -> Option<Vec<Piece>> {
+    let mut pieces = Vec::new();
+    for id in node.content.iter().flatten() {
+        match (*id == *ZEROS_ID, pieces.last_mut()) {
+            (true, Some(Piece::Zeros(count))) => *count += 1,
+            (true, _) => pieces.push(Piece::Zeros(1)),
+            (false, _) => {
+                let (_, blob) = repository.index.at(repository.index.position(id)?)?;
+                pieces.push(Piece::Chunk { id: id.0, length: blob.plain_length() as u32, fingerprint: None });
+            }
+        }
+    }
+    Some(pieces)
+}

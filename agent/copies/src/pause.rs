@@ -1,0 +1,156 @@
+//! Keeps the pause of the services short. In the pause, changed data is only held. It is cut, hashed and compressed afterwards.
+//!
+//! Where the file system can, a changed file is cloned (ioctl_ficlone(2)), which reads none of its data. Elsewhere the file is compared
+//! with its earlier chunks, and the parts that differ are set aside in the spool.
+
+use crate::{Error, pieces::Piece, spool::Spool, walk::Top};
+use rustix::{
+    fd::{AsFd, BorrowedFd},
+    fs::{Mode, OFlags, fstatvfs, ioctl_ficlone, openat},
+    process::{Resource, Rlimit, getrlimit, setrlimit},
+};
+use std::{
+    collections::VecDeque,
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    time::{Duration, Instant},
+};
+
+/// A smaller file is read sooner than it is cloned, because a clone waits until the file's dirty pages are on the disk.
+const CLONE_BYTES_MIN: u64 = 256 << 10;
+/// While a clone exists, the services need new space for all that they overwrite. So a quarter of the clones' size must be free, or this.
+const ROOM_ENOUGH: u64 = 4 << 30;
+/// Each clone needs a descriptor. This many are left for folders and packs.
+const OTHER_DESCRIPTORS: u64 = 512;
+const BUFFER_BYTES: u64 = 128 << 10;
+
+pub(crate) type Switch<'a> = &'a mut dyn FnMut(bool) -> io::Result<()>;
+
+/// The services are paused from [`Pause::begin`] until [`Pause::end`], or until the time is up.
+pub(crate) struct Pause<'a> {
+    switch: Switch<'a>,
+    began: Instant,
+    limit: Duration,
+    is_late: bool,
+}
+
+impl<'a> Pause<'a> {
+    pub(crate) fn begin(switch: Switch<'a>, limit: Duration) -> Result<Pause<'a>, Error> {
+        let began = Instant::now();
+        if let Err(source) = switch(true) {
+            // Some of the services may be paused.
+            switch(false).map_err(|source| Error::Pause { action: "resume", source })?;
+            return Err(Error::Pause { action: "pause", source });
+        }
+        Ok(Pause { switch, began, limit, is_late: false })
+    }
+
+    /// Resumes the services if the time is up. The pass still goes on, to find out how long a pause it needs.
+    pub(crate) fn tick(&mut self) {
+        if !self.is_late && self.began.elapsed() > self.limit {
+            self.is_late = true;
+            // This fails if the parent process, which also watches the time, has resumed them already.
+            let _ = (self.switch)(false);
+        }
+    }
+
+    /// Resumes the services, and returns how long they were paused.
+    pub(crate) fn end(mut self) -> Result<Duration, Error> {
+        self.tick();
+        if self.is_late {
+            return Err(Error::PauseTooShort { limit: self.limit, needed: self.began.elapsed() });
+        }
+        (self.switch)(false).map_err(|source| Error::Pause { action: "resume", source })?;
+        Ok(self.began.elapsed())
+    }
+}
+
+/// The changed data, as it was in the pause.
+pub(crate) struct Held<'a> {
+    spool: Spool<'a>,
+    pub aside: File,
+    aside_bytes: u64,
+    /// In the order of their entries in the draft.
+    pub clones: VecDeque<File>,
+    clones_max: u64,
+    cloned_bytes: u64,
+    /// The file system can clone, and every large file so far was cloned.
+    pub is_cloned: bool,
+}
+
+impl<'a> Held<'a> {
+    pub(crate) fn new(spool: Spool<'a>, tops: &[Top<'_>]) -> Result<Held<'a>, Error> {
+        let can_clone = |folder| nameless(folder).and_then(|empty| clone(folder, &empty)).is_ok();
+        let is_cloned = tops.iter().all(|top| can_clone(top.folder.as_fd()));
+        let clones_max = if is_cloned { raise_descriptors().saturating_sub(OTHER_DESCRIPTORS) } else { 0 };
+        Ok(Held { spool, aside: spool.file()?, aside_bytes: 0, clones: VecDeque::new(), clones_max, cloned_bytes: 0, is_cloned })
+    }
+
+    /// Clones a file that is in `folder`. Returns false if the file must be read instead.
+    pub(crate) fn try_clone(&mut self, folder: BorrowedFd<'_>, file: &File, size: u64) -> bool {
+        if size < CLONE_BYTES_MIN {
+            return false;
+        }
+        let bytes = self.cloned_bytes.saturating_add(size);
+        if (self.clones.len() as u64) < self.clones_max
+            && fstatvfs(file).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= ROOM_ENOUGH.min(bytes / 4))
+            && let Ok(clone) = clone(folder, file)
+        {
+            self.clones.push_back(clone);
+            self.cloned_bytes = bytes;
+            return true;
+        }
+        self.is_cloned = false;
+        false
+    }
+
+    /// Copies the unread pieces of a file to `aside`, and makes them refer to that. Returns false if they do not fit.
+    pub(crate) fn try_set_aside(
+        &mut self,
+        file: &File,
+        pieces: &mut [Piece],
+        pause: &mut Pause<'_>,
+        failed: &dyn Fn(io::Error) -> Error,
+    ) -> Result<bool, Error> {
+        let bytes: u64 = pieces.iter().filter(|piece| matches!(piece, Piece::Unread { .. })).map(Piece::length).sum();
+        if self.aside_bytes + bytes > self.spool.bytes_max() {
+            return Ok(false);
+        }
+        let mut buffer = vec![0; bytes.min(BUFFER_BYTES) as usize];
+        for piece in pieces {
+            let Piece::Unread { mut from, to } = *piece else { continue };
+            let start = self.aside_bytes;
+            while from < to {
+                pause.tick();
+                let length = file.read_at(&mut buffer[..(to - from).min(BUFFER_BYTES) as usize], from).map_err(failed)?;
+                if length == 0 {
+                    break;
+                }
+                self.aside.write_all_at(&buffer[..length], self.aside_bytes).map_err(|error| self.spool.failed(error))?;
+                from += length as u64;
+                self.aside_bytes += length as u64;
+            }
+            *piece = Piece::Unread { from: start, to: self.aside_bytes };
+        }
+        Ok(true)
+    }
+}
+
+/// The clone is made in the file's own folder: it must be on the same mount, and on btrfs it must inherit the same flags.
+fn clone(folder: BorrowedFd<'_>, file: &File) -> io::Result<File> {
+    let clone = nameless(folder)?;
+    ioctl_ficlone(&clone, file)?;
+    Ok(clone)
+}
+
+/// Makes a file that the services cannot see. The folder's timestamps do not change.
+fn nameless(folder: BorrowedFd<'_>) -> io::Result<File> {
+    Ok(openat(folder, ".", OFlags::TMPFILE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Lets this process open as many files as it may, and returns that number.
+fn raise_descriptors() -> u64 {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).map_or(current, |()| maximum).unwrap_or(u64::MAX)
+}

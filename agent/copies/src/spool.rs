@@ -1,0 +1,39 @@
+//! Makes the temporary files of a copy. They have no names, so nothing remains of them after a crash.
+
+use crate::{Error, Options};
+use rustix::fs::{MemfdFlags, memfd_create};
+use std::{fs::File, io, path::Path};
+
+/// With less room than this, the files are kept in memory: a volume on a full disk needs its copy more than ever.
+const BYTES_MIN: u64 = 32 << 20;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Spool<'a> {
+    folder: &'a Path,
+    room: u64,
+}
+
+impl Spool<'_> {
+    pub(crate) fn new(options: &Options) -> Spool<'_> {
+        Spool { folder: &options.spool, room: options.spool_bytes_max }
+    }
+
+    pub(crate) fn file(self) -> Result<File, Error> {
+        let in_memory = || Ok(memfd_create("spool", MemfdFlags::CLOEXEC)?.into());
+        if self.room < BYTES_MIN { in_memory() } else { tempfile::tempfile_in(self.folder) }.map_err(|error| self.failed(error))
+    }
+
+    pub(crate) fn bytes_max(self) -> u64 {
+        self.room.max(BYTES_MIN)
+    }
+
+    pub(crate) fn failed(self, source: io::Error) -> Error {
+        Error::File { action: "prepare data in", path: self.folder.to_owned(), source }
+    }
+
+    pub(crate) fn overflow(self) -> Error {
+        let cause = if self.room < BYTES_MIN { "is nearly full" } else { "must hold it" };
+        let limit = format!("{} MiB, because the disk of {} {cause}", self.bytes_max() >> 20, self.folder.display());
+        Error::TooMuch { what: "the data that changed during the copy".to_owned(), limit }
+    }
+}

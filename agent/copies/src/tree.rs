@@ -1,0 +1,161 @@
+//! Reads and writes a tree, which lists the entries of one folder, one node at a time.
+//!
+//! In restic's format a tree is one blob, however large the folder is. A million files are 300 MB of JSON, so a large tree is in memory
+//! only in compressed form.
+
+use crate::{
+    Error,
+    format::{Id, Node},
+    repository::damaged,
+};
+use ring::digest;
+use std::io::{self, BufWriter, ErrorKind, Read, Write};
+
+const START: &[u8] = br#"{"nodes":["#;
+/// A longer tree is compressed while it is written.
+const PLAIN_BYTES_MAX: usize = 1 << 20;
+const READ_BYTES: usize = 32 << 10;
+/// The header of a pack has 32 bits for the length of a blob.
+const BYTES_MAX: u64 = u32::MAX as u64;
+/// The most chunks that fit into a tree. Each takes 64 digits, two quotes and a comma.
+pub(crate) const CHUNKS_MAX: u64 = BYTES_MAX / 67;
+
+/// The nodes of a tree, in the order of their names. Ends after the first error.
+pub(crate) struct Nodes {
+    id: Id,
+    json: Box<dyn Read>,
+    buffer: Vec<u8>,
+    /// How much of the buffer is parsed.
+    parsed: usize,
+    is_over: bool,
+}
+
+impl Nodes {
+    pub(crate) fn new(id: Id, mut json: Box<dyn Read>) -> Result<Nodes, Error> {
+        let mut start = [0; START.len()];
+        if json.read_exact(&mut start).is_err() || start != START {
+            return Err(damaged(&format!("tree {id}"), "it is not a list of files"));
+        }
+        Ok(Nodes { id, json, buffer: Vec::new(), parsed: 0, is_over: false })
+    }
+
+    fn parse(&mut self) -> io::Result<Option<Node>> {
+        loop {
+            self.parsed += usize::from(self.buffer.get(self.parsed) == Some(&b','));
+            let rest = &self.buffer[self.parsed..];
+            if rest.starts_with(b"]") {
+                return Ok(None);
+            }
+            let mut nodes = serde_json::Deserializer::from_slice(rest).into_iter();
+            let error = match nodes.next() {
+                Some(Ok(node)) => {
+                    self.parsed += nodes.byte_offset();
+                    return Ok(Some(node));
+                }
+                Some(Err(error)) => error.into(),
+                None => ErrorKind::UnexpectedEof.into(),
+            };
+            // The node may be incomplete. Double the buffer, so that the node of a huge file is parsed only a few times.
+            self.buffer.drain(..std::mem::take(&mut self.parsed));
+            let more = self.buffer.len().max(READ_BYTES) as u64;
+            if self.json.by_ref().take(more).read_to_end(&mut self.buffer)? == 0 {
+                return Err(error);
+            }
+        }
+    }
+}
+
+impl Iterator for Nodes {
+    type Item = Result<Node, Error>;
+
+    fn next(&mut self) -> Option<Result<Node, Error>> {
+        if self.is_over {
+            return None;
+        }
+        let node = self.parse().map_err(|error| damaged(&format!("tree {}", self.id), &error.to_string())).transpose();
+        self.is_over = !matches!(node, Some(Ok(_)));
+        node
+    }
+}
+
+pub(crate) struct Builder {
+    json: BufWriter<Json>,
+    is_empty: bool,
+}
+
+pub(crate) enum Built {
+    Plain(Vec<u8>),
+    Compressed { id: Id, plain_length: u32, bytes: Vec<u8> },
+}
+
+struct Json {
+    /// The text that is not compressed yet.
+    plain: Vec<u8>,
+    compressed: Option<(digest::Context, zstd::Encoder<'static, Vec<u8>>)>,
+    length: u64,
+}
+
+impl Builder {
+    pub(crate) fn new() -> Builder {
+        Builder { json: BufWriter::new(Json { plain: START.to_vec(), compressed: None, length: START.len() as u64 }), is_empty: true }
+    }
+
+    pub(crate) fn push(&mut self, node: &Node) -> io::Result<()> {
+        if !std::mem::take(&mut self.is_empty) {
+            self.json.write_all(b",")?;
+        }
+        Ok(serde_json::to_writer(&mut self.json, node)?)
+    }
+
+    pub(crate) fn finish(mut self) -> io::Result<Built> {
+        self.json.write_all(b"]}\n")?;
+        let Json { plain, compressed, length } = self.json.into_inner()?;
+        let Some((digest, encoder)) = compressed else { return Ok(Built::Plain(plain)) };
+        Ok(Built::Compressed { id: digest.into(), plain_length: length as u32, bytes: encoder.finish()? })
+    }
+}
+
+impl Write for Json {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.length += bytes.len() as u64;
+        if self.length > BYTES_MAX {
+            return Err(too_long());
+        }
+        self.plain.extend_from_slice(bytes);
+        if self.compressed.is_none() && self.plain.len() > PLAIN_BYTES_MAX {
+            self.compressed = Some((digest::Context::new(&digest::SHA256), zstd::Encoder::new(Vec::new(), 1)?));
+        }
+        if let Some((digest, encoder)) = &mut self.compressed {
+            digest.update(&self.plain);
+            encoder.write_all(&self.plain)?;
+            self.plain.clear();
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(crate) fn too_long() -> io::Error {
+    let why = "restic's format allows about 12 million files or 60 TiB directly in one folder: use subfolders, or `backup.skip`";
+    io::Error::new(ErrorKind::FileTooLarge, why)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_buffer_may_end_at_any_byte_of_a_node() {
+        let node = |name: &str| {
+            format!(r#"{{"name":"{name}","type":"file","mode":420,"mtime":"2020-01-01T00:00:00Z","other":[-1.5,true],"content":null}}"#)
+        };
+        for length in READ_BYTES - 300..READ_BYTES {
+            let json = format!(r#"{{"nodes":[{},{}]}}"#, node(&"a".repeat(length)), node(r"ä\u00e4\\"));
+            let nodes = Nodes::new(Id([0; 32]), Box::new(io::Cursor::new(json))).expect("a tree");
+            assert_eq!(nodes.map(|node| node.expect("a node").name.len()).collect::<Vec<_>>(), [length, 5]);
+        }
+    }
+}
