@@ -38,6 +38,14 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
+    /// The files to restore do not fit on the disk.
+    #[error("the data needs at least {needed} bytes, and there is room for {room}")]
+    NoRoom {
+        /// A lower bound, in bytes.
+        needed: u64,
+        /// In bytes.
+        room: u64,
+    },
     /// The data exceeds a limit of this crate.
     #[error("{what} exceeds the limit of {limit}")]
     TooMuch {

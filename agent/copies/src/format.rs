@@ -137,11 +137,6 @@ pub(crate) struct SnapshotFile {
     pub origins: Vec<String>,
 }
 
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Tree {
-    pub nodes: Vec<Node>,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum NodeKind {

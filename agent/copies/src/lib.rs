@@ -48,11 +48,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-pub use check::check;
+pub use check::{Share, check, read_back};
 pub use copy::copy;
 pub use error::Error;
 pub use place::{Folder, Place, is_name};
-pub use restore::{restore, salvage};
+pub use restore::{Unfinished, restore};
 
 /// The maximum number of bytes that [`Place::get`] returns.
 pub const GET_BYTES_MAX: u64 = 32 << 20;

@@ -3,7 +3,7 @@
 
 use crate::{
     Error, GET_BYTES_MAX, Place, Secret,
-    format::{BlobKind, Config, Id, IndexFile, SnapshotFile, Tree},
+    format::{BlobKind, Config, Id, IndexFile, SnapshotFile},
     index::{Blob, Index},
     seal::{Key, NONCE_BYTES, sha256},
     tree::Nodes,
@@ -46,14 +46,18 @@ struct Window {
 impl<'a> Repository<'a> {
     /// Opens a repository without loading its index, because some operations do not need the index.
     pub(crate) fn open(place: &'a mut dyn Place, secret: &Secret) -> Result<Repository<'a>, Error> {
-        let mut repository =
-            Repository { place, key: secret.key(), index: Index::default(), index_files: Vec::new(), windows: [None, None] };
+        let mut repository = Repository::without_config(place, secret);
         let config: Config = repository.file("config")?;
         if config.version == 2 {
             Ok(repository)
         } else {
             Err(damaged("config", &format!("it has version {} of the format, not 2", config.version)))
         }
+    }
+
+    /// For a damaged repository. Its data can be read without the file `config`.
+    pub(crate) fn without_config(place: &'a mut dyn Place, secret: &Secret) -> Repository<'a> {
+        Repository { place, key: secret.key(), index: Index::default(), index_files: Vec::new(), windows: [None, None] }
     }
 
     /// `skips_damage`: leave out the index files that are damaged. Their blobs then count as missing.
@@ -166,10 +170,6 @@ impl<'a> Repository<'a> {
         read.map_err(|error| damaged(name, &error.to_string()))
     }
 
-    pub(crate) fn tree(&mut self, id: &Id) -> Result<Tree, Error> {
-        Ok(Tree { nodes: self.nodes(id)?.collect::<Result<_, _>>()? })
-    }
-
     /// Reads a tree, and checks it against its digest.
     pub(crate) fn nodes(&mut self, id: &Id) -> Result<Nodes, Error> {
         let position = self.position(id)?;
@@ -201,7 +201,7 @@ impl<'a> Repository<'a> {
         if blob.is(&sha256(&plain)) { Ok(plain) } else { Err(damaged(&name, "a blob in it does not match its digest")) }
     }
 
-    fn locate(&self, position: usize) -> Result<(Id, Blob), Error> {
+    pub(crate) fn locate(&self, position: usize) -> Result<(Id, Blob), Error> {
         self.index.at(position).ok_or_else(|| damaged("a blob", "its pack is not in the index"))
     }
 

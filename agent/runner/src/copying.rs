@@ -6,7 +6,7 @@
 use super::{cgroup, layers, message::Message, pause, record};
 use async_channel::Sender;
 use disco_model::limits::COPY_PAUSE_MS_MAX;
-use disco_os::{helpers, syscall};
+use disco_os::{helpers, machine, syscall};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use smol::Async;
 use std::{
@@ -29,12 +29,15 @@ pub const PAUSE: u8 = b'p';
 pub(crate) const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
 const NO: u8 = b'n';
-/// The child's memory limit. The child itself needs only a tenth of this, unless a folder has very many files. The limit also covers the
-/// child's page cache, so that a large copy does not push the services' cached files out of memory.
-const MEMORY_BYTES_MAX: u64 = 256 << 20;
+
+/// The child's memory limit: a quarter of the machine's memory, and at least 256 MiB. The child itself needs far less, unless a volume has
+/// many terabytes. The limit also covers the child's page cache, so that a large copy leaves most of the services' cached files in memory.
+pub(crate) fn memory_bytes_max() -> u64 {
+    (machine::memory() / 4).max(256 << 20)
+}
 
 /// Lets a child process serve the connection `files`. The child either copies the volume, or restores it from a copy. Returns the child's
-/// exit status if it failed, and `None` on success. `runner`: the runner's folder.
+/// exit status if it failed, and `None` on success. `runner`: the runner's folder. `of_node`: a folder of the node to copy instead.
 ///
 /// # Errors
 /// The process cannot be started.
@@ -42,14 +45,21 @@ pub(super) async fn copy(
     runner: &Path,
     files: &Async<UnixStream>,
     path: OsString,
+    of_node: Option<&str>,
     volume: u64,
     messages: &Sender<Message>,
 ) -> io::Result<Option<syscall::Status>> {
     let (ours, theirs) = UnixStream::pair()?;
     let ours = Async::new(ours)?;
     let note = runner.join(format!("{volume}.{PAUSED}"));
+    let mut folders = Vec::from_iter(of_node.map(OsString::from));
+    if of_node.is_some() {
+        let (answer, own) = async_channel::bounded(1);
+        let _ = messages.send(Message::OwnFolders(answer)).await;
+        folders.extend(own.recv().await.map_err(io::Error::other)?.into_iter().map(OsString::from));
+    }
     let group = make_group(messages).await;
-    let arguments = [path].into_iter().chain(group.as_ref().map(|(_, leaf)| leaf.into()));
+    let arguments = [path, group.as_ref().map(|(_, leaf)| leaf.into()).unwrap_or_default()].into_iter().chain(folders);
     let work = layers::hand_over(files, "__copy", arguments, Some(theirs.into()));
     // Whether this child has paused the services. The note alone does not show that, because the note may belong to another child that
     // holds the volume's lock.
@@ -85,7 +95,7 @@ async fn make_group(messages: &Sender<Message>) -> Option<(Arc<cgroup::Cgroups>,
     messages.send(Message::Cgroups(answer)).await.ok()?;
     let cgroups = cgroups.recv().await.ok()??;
     let name = format!("copy{}{}", cgroup::EXEC, LAST.fetch_add(1, Ordering::Relaxed));
-    helpers::unblock(move || cgroups.make(&name, Some(MEMORY_BYTES_MAX), None).ok().map(|(leaf, _)| (cgroups, leaf))).await
+    helpers::unblock(move || cgroups.make(&name, Some(memory_bytes_max()), None).ok().map(|(leaf, _)| (cgroups, leaf))).await
 }
 
 /// Moves the child into its control group. A failure is only logged, because a copy without limits is better than no copy.

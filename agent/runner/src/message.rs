@@ -9,7 +9,7 @@ use disco_model::{
 };
 use disco_os::syscall;
 use futures_lite::FutureExt;
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 
 pub(crate) enum Message {
     /// A daemon has connected. It replaces the daemon that was connected before.
@@ -55,6 +55,8 @@ pub(crate) enum Message {
     },
     /// Asks for the control groups of this node.
     Cgroups(Sender<Option<Arc<Cgroups>>>),
+    /// Asks for the folders that belong to Disco itself.
+    OwnFolders(Sender<Vec<PathBuf>>),
     /// Asks to run a program beside this task.
     Exec {
         task: TaskNumber,

@@ -140,6 +140,7 @@ impl Supervisor {
                 }
                 Message::Hold { volume, on, answer } => drop(answer.try_send(running::hold(&mut self.running, volume, on).await)),
                 Message::Cgroups(answer) => drop(answer.try_send(self.means.cgroups.clone())),
+                Message::OwnFolders(answer) => drop(answer.try_send(self.means.own.to_vec())),
                 Message::Exec { task, answer } => {
                     self.beside += 1;
                     self.running.entry(task).and_modify(|running| running.used = true);

@@ -19,6 +19,9 @@ use std::{
     path::Path,
 };
 
+/// The copy of a folder of the node has its lock and its spool where a volume of this name would. The number keeps them apart.
+const NODE_FOLDER: &str = "node-folder";
+
 /// Carries out one request and answers it. `runner`: the runner's folder. `name`: the volume's full name. `size`: the size of the new
 /// volume, for `VolumeWork::Fill`.
 ///
@@ -34,6 +37,9 @@ pub(super) async fn serve(
 ) -> io::Result<()> {
     let folder = runner.join(VOLUMES);
     let provided = helpers::unblock(move || device::provide(&folder, device.as_deref())).await;
+    // A folder of the node can only be copied. For other work, `path_of` refuses its name.
+    let of_node = Some(name).filter(|name| name.starts_with('/') && work == VolumeWork::Copy);
+    let name = if of_node.is_some() { NODE_FOLDER } else { name };
     let path = match provided.and_then(|()| volumes::path_of(runner, cluster, name, number)) {
         Ok(path) => path,
         Err(why) => return frame::send(&mut &*stream, &VolumeAnswer::Refused(why)).await,
@@ -55,7 +61,7 @@ pub(super) async fn serve(
             if let Some(around) = path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
             }
-            let status = copying::copy(runner, stream, path.into_os_string(), number, messages).await?;
+            let status = copying::copy(runner, stream, path.into_os_string(), of_node, number, messages).await?;
             // `status` is set only if the copy process failed. The daemon needs no error reply, because it notices that the connection ends
             // early.
             if let Some(status) = status {

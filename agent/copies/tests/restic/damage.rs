@@ -1,7 +1,7 @@
 //! Tests that a copy does not rely on files that the repository has lost, and that the rest of a damaged copy can be restored.
 
 use crate::{SECRET, copy_now, files::noise, folder, options, prepared, restic};
-use disco_copies::{Error, Folder, Options, Place, check, copy, create, restore, salvage};
+use disco_copies::{Error, Folder, Options, Place, Unfinished, check, copy, create, restore};
 use std::{
     fs,
     os::unix::fs::FileExt,
@@ -73,7 +73,8 @@ fn a_damaged_copy_gives_back_its_readable_files_and_names_the_others() {
         lost.push(path.to_owned());
         Ok(())
     };
-    salvage(&mut place, &SECRET, &snapshot, "data", &into, &mut note).expect("the file list is readable");
+    let unfinished = Unfinished { data: &into, notes: around.path(), room: u64::MAX };
+    unfinished.catch_up(&mut place, &SECRET, (&snapshot, "data"), Some(&mut note)).expect("the file list is readable");
     assert_eq!(lost, [Path::new("b")]);
     assert!(["a", "b", "c"].map(|name| fs::read(into.join(name)).ok()) == [Some(noise(1, 100_000)), None, Some(noise(3, 100_000))]);
 }

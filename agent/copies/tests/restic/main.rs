@@ -6,6 +6,7 @@ mod damage;
 mod databases;
 mod extent;
 mod files;
+mod reading;
 
 use disco_copies::{Error, Folder, Options, Place, Secret, check, copy, create, forget, restore, snapshots};
 use files::{add_socket, assert_same, is_root, make, noise};

@@ -55,6 +55,16 @@ pub struct ChildOrder {
     #[n(20)]
     #[cbor(default)]
     pub may_lack_files: bool,
+    /// See [`CopyOrder::share`].
+    #[n(21)]
+    pub share: Option<(u16, u32)>,
+    /// See [`CopyOrder::parent`].
+    #[n(22)]
+    pub parent: Option<String>,
+    /// See [`CopyOrder::is_standby`].
+    #[n(23)]
+    #[cbor(default)]
+    pub is_standby: bool,
 }
 
 impl ChildOrder {
@@ -74,6 +84,9 @@ impl ChildOrder {
             size: order.size,
             reports_damage: order.reports_damage,
             may_lack_files: order.may_lack_files,
+            share: order.share,
+            parent: order.parent.clone(),
+            is_standby: order.is_standby,
         }
     }
 }

@@ -17,5 +17,5 @@ pub(crate) use look::check_present;
 pub use look::look;
 pub(crate) use paths::COPY_LOCK;
 pub use paths::{LOST, beside, delete};
-pub(crate) use resize::is_awaited;
 pub use resize::prepare;
+pub(crate) use resize::{is_awaited, prepare_unfinished};

@@ -46,7 +46,7 @@ pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u
     let mut since = Instant::now();
     loop {
         let (runner, path) = (runner.clone(), path.clone());
-        match helpers::unblock(move || attempt(&runner, &path, number, size)).await? {
+        match helpers::unblock(move || attempt(&path, size, Some((&runner, number)))).await? {
             Attempt::Done => return Ok(()),
             Attempt::Locked => since = Instant::now(),
             Attempt::InUse(by) if since.elapsed() > PATIENCE => return Err(io::Error::other(format!("{by} still uses it"))),
@@ -56,13 +56,27 @@ pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u
     }
 }
 
+/// Like [`prepare`], for a volume that is being filled from a copy. It blocks.
+pub(crate) fn prepare_unfinished(path: &Path, size: Option<u64>) -> io::Result<()> {
+    let since = Instant::now();
+    // The kernel frees a loop device a moment after its last use.
+    while !matches!(attempt(path, size, None)?, Attempt::Done) {
+        if since.elapsed() > PATIENCE {
+            return Err(ErrorKind::ResourceBusy.into());
+        }
+        std::thread::sleep(LOOK_AGAIN);
+    }
+    Ok(())
+}
+
 /// Whether a task is waiting for this lock. A process holds the lock while it copies the volume (see [`COPY_LOCK`]). A waiting task makes
 /// the lock file non-empty, to ask that process to stop.
 pub(crate) fn is_awaited(copy_lock: &File) -> bool {
     copy_lock.metadata().is_ok_and(|about| about.len() > 0)
 }
 
-fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Result<Attempt> {
+/// `users`: the runner's folder and the volume's number, if tasks may use the volume.
+fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::Result<Attempt> {
     // A plain folder that stays a plain folder needs no work and no lock, unless another task is resizing it. A resize creates the lock
     // file before it reads the task records. So if there is no lock file yet, any later resize will see this task's record and wait.
     if size.is_none() && !beside(path, SIZE_LOCK).exists() && !path.is_file() {
@@ -89,10 +103,12 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
     }
     // Wait for other tasks that use the volume. Ignore tasks that ask for the same size: they also need this resize, so they cannot have
     // opened the volume yet.
-    let uses = |task: &record::TaskFile| {
+    let uses = |task: &record::TaskFile, number| {
         task.exit.is_none() && task.order.volumes.contains(&number) && task.order.sizes.get(&number).copied() != size
     };
-    if let Some(task) = record::all_in(runner)?.into_iter().find(uses) {
+    if let Some((runner, number)) = users
+        && let Some(task) = record::all_in(runner)?.into_iter().find(|task| uses(task, number))
+    {
         return Ok(Attempt::InUse(format!("task {}", task.id())));
     }
     let (copy_lock, is_free) = try_lock(&beside(path, COPY_LOCK))?;

@@ -72,11 +72,13 @@ fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers
     match ask {
         FileAsk::Put { name, length } => {
             let mut content = Content { asks, left: length, piece: Vec::new(), read: 0 };
+            // The list of a large folder is one blob, so a pack may be as long as its offsets allow. Other files are read in one piece.
+            let length_max = if name.starts_with("data/") { u32::MAX.into() } else { GET_BYTES_MAX };
             // Never overwrite an existing file, so that even the node that holds the volume cannot damage earlier backups.
-            let stored = match (files.protects(&name), length) {
-                (Err(error), _) => Err(error),
-                (Ok(true), _) => Ok(()),
-                (_, 0..=GET_BYTES_MAX) => has_room(files, length).and_then(|()| files.put(&name, length, &mut content)),
+            let stored = match files.protects(&name) {
+                Err(error) => Err(error),
+                Ok(true) => Ok(()),
+                _ if length <= length_max => has_room(files, length).and_then(|()| files.put(&name, length, &mut content)),
                 _ => Err(io::Error::new(ErrorKind::InvalidInput, format!("a file of {length} bytes is too large"))),
             };
             // Discard any unread data: the sender reads the answer only after it has sent the whole file.

@@ -2,6 +2,7 @@
 //! run containers.
 
 mod address;
+mod copies;
 mod device;
 mod disks;
 mod files;

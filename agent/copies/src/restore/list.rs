@@ -1,0 +1,193 @@
+//! The list of all files that an unfinished folder must contain. It is read and written as a stream, so its length costs no memory.
+//!
+//! The file is compressed. Its first line names the snapshot, and each further line is an [`Entry`] in JSON. A folder's entry is followed
+//! by its content, sorted by name.
+
+use crate::{
+    Error,
+    format::{Base64, Id, Node},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    ffi::OsStr,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, BufWriter, ErrorKind, Seek, Write},
+    os::unix::ffi::OsStrExt,
+    path::Path,
+};
+
+/// The names of a list: while it is written, while the folder is being changed, and when the folder has all of it.
+const DRAFT: &str = "draft";
+const WANTED: &str = "wanted";
+const REACHED: &str = "reached";
+/// Change the number together with [`Entry`]. A list with another heading is ignored.
+const HEADING: &str = "list 1 of ";
+
+/// A file, link or folder.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Entry {
+    /// 0 for the top folder.
+    pub depth: usize,
+    pub name: Base64,
+    /// Its `content` is in `chunks`.
+    pub node: Node,
+    pub chunks: Vec<Chunk>,
+    /// If this is a further name of a file: the path of the first one.
+    pub first: Option<Base64>,
+    /// It is on the disk, with its content and attributes. A folder has the right names in it.
+    pub is_there: bool,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Chunk {
+    pub id: Id,
+    pub length: u64,
+    /// The file on the disk has it at this offset.
+    pub is_there: bool,
+}
+
+impl Entry {
+    pub(super) fn name(&self) -> &OsStr {
+        OsStr::from_bytes(&self.name.0)
+    }
+
+    /// The chunks, each with its offset.
+    pub(super) fn placed(&self) -> impl Iterator<Item = (u64, &Chunk)> {
+        self.chunks.iter().scan(0, |end, chunk| Some((std::mem::replace(end, *end + chunk.length), chunk)))
+    }
+
+    pub(super) fn mark(&mut self, is_there: bool) {
+        self.is_there = is_there;
+        self.chunks.iter_mut().for_each(|chunk| chunk.is_there = is_there);
+    }
+}
+
+/// The folder with the lists.
+pub(super) struct Lists<'a>(pub &'a Path);
+
+impl Lists<'_> {
+    /// The snapshot, if the last work on the folder was finished.
+    pub(super) fn reached(&self) -> Option<String> {
+        let (file, true) = self.last()? else { return None };
+        Reader::new(file, true).ok().map(|reader| reader.snapshot)
+    }
+
+    /// What the folder is known to have. Without a sound list, its files are compared with their digests.
+    pub(super) fn earlier(&self) -> Option<Reader> {
+        let (file, is_reached) = self.last()?;
+        // The checksum is at the end.
+        zstd::stream::copy_decode(&file, io::sink()).ok()?;
+        Reader::new(file, is_reached).ok()
+    }
+
+    fn last(&self) -> Option<(File, bool)> {
+        match File::open(self.0.join(WANTED)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Some((File::open(self.0.join(REACHED)).ok()?, true)),
+            wanted => Some((wanted.ok()?, false)),
+        }
+    }
+
+    pub(super) fn begin(&self, snapshot: &str) -> Result<Writer, Error> {
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(self.0.join(DRAFT));
+        let mut encoder = file.and_then(|file| zstd::Encoder::new(file, 1)).map_err(failed)?;
+        // Lines resemble their neighbours, so a small window is enough.
+        encoder.window_log(15).and_then(|()| encoder.include_checksum(true)).map_err(failed)?;
+        writeln!(encoder, "{HEADING}{snapshot}").map_err(failed)?;
+        Ok(Writer(BufWriter::new(encoder)))
+    }
+
+    /// Puts the new list in force. Call this or `forget` before the folder is changed.
+    pub(super) fn adopt(&self) -> Result<(), Error> {
+        self.durably(fs::rename(self.0.join(DRAFT), self.0.join(WANTED)))
+    }
+
+    pub(super) fn forget(&self) -> Result<(), Error> {
+        // In this order, because `REACHED` is out of date as long as `WANTED` exists.
+        [REACHED, WANTED].into_iter().try_for_each(|name| match fs::remove_file(self.0.join(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => self.durably(removed),
+        })
+    }
+
+    /// Call this when all of the folder is on the disk.
+    pub(super) fn finish(&self) -> Result<(), Error> {
+        self.durably(fs::rename(self.0.join(WANTED), self.0.join(REACHED)))
+    }
+
+    fn durably(&self, change: io::Result<()>) -> Result<(), Error> {
+        change.and_then(|()| File::open(self.0)?.sync_all()).map_err(failed)
+    }
+}
+
+pub(super) struct Writer(BufWriter<zstd::Encoder<'static, File>>);
+
+impl Writer {
+    pub(super) fn push(&mut self, entry: &Entry) -> Result<(), Error> {
+        serde_json::to_writer(&mut self.0, entry).map_err(io::Error::from).and_then(|()| self.0.write_all(b"\n")).map_err(failed)
+    }
+
+    pub(super) fn finish(self) -> Result<List, Error> {
+        let file = self.0.into_inner().map_err(|error| failed(error.into_error()))?.finish().map_err(failed)?;
+        file.sync_all().map_err(failed)?;
+        Ok(List(file))
+    }
+}
+
+/// A complete list. It has one reader at a time.
+pub(super) struct List(File);
+
+impl List {
+    pub(super) fn read(&self) -> Result<Reader, Error> {
+        self.0.try_clone().and_then(|file| Reader::new(file, false)).map_err(failed)
+    }
+}
+
+pub(super) struct Reader {
+    lines: BufReader<zstd::Decoder<'static, BufReader<File>>>,
+    snapshot: String,
+    /// All entries count as marked.
+    is_reached: bool,
+    next: Option<Entry>,
+}
+
+impl Reader {
+    fn new(mut file: File, is_reached: bool) -> io::Result<Reader> {
+        file.rewind()?;
+        let (mut lines, mut heading) = (BufReader::new(zstd::Decoder::new(file)?), String::new());
+        lines.read_line(&mut heading)?;
+        let snapshot = heading.trim_end().strip_prefix(HEADING).ok_or(ErrorKind::InvalidData)?.to_owned();
+        Ok(Reader { lines, snapshot, is_reached, next: None })
+    }
+
+    /// The first entry.
+    pub(super) fn top(&mut self) -> Result<Entry, Error> {
+        self.next_at(0)?.ok_or_else(|| failed(ErrorKind::UnexpectedEof.into()))
+    }
+
+    /// The next entry of the current folder, whose entries have this depth. Skips what is left of its subfolders.
+    pub(super) fn next_at(&mut self, depth: usize) -> Result<Option<Entry>, Error> {
+        while self.next_if(|entry| entry.depth > depth)?.is_some() {}
+        self.next_if(|entry| entry.depth == depth)
+    }
+
+    /// Like `next_at`, but skips to this name.
+    pub(super) fn find(&mut self, depth: usize, name: &[u8]) -> Result<Option<Entry>, Error> {
+        while self.next_if(|entry| entry.depth > depth || entry.depth == depth && *entry.name.0 < *name)?.is_some() {}
+        self.next_if(|entry| entry.depth == depth && entry.name.0 == name)
+    }
+
+    pub(super) fn next_if(&mut self, is_wanted: impl Fn(&Entry) -> bool) -> Result<Option<Entry>, Error> {
+        let mut line = Vec::new();
+        if self.next.is_none() && self.lines.read_until(b'\n', &mut line).map_err(failed)? > 0 {
+            let entry = self.next.insert(serde_json::from_slice(&line).map_err(|error| failed(error.into()))?);
+            if self.is_reached {
+                entry.mark(true);
+            }
+        }
+        Ok(self.next.take_if(|entry| is_wanted(entry)))
+    }
+}
+
+fn failed(source: io::Error) -> Error {
+    Error::File { action: "use", path: "the list of the files to restore".into(), source }
+}

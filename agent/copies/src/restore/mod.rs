@@ -1,0 +1,130 @@
+//! Brings a folder to the state of a snapshot. The folder may be empty, or hold what an earlier call has written, finished or not.
+//!
+//! First, `plan` lists what the folder must contain, and marks what it has already. `room` checks that the rest fits. When the `list` is on
+//! the disk, `prune` deletes what it does not name, and `files` writes what is not marked. Marked things are never changed, so the marks
+//! hold after a crash at any point.
+//!
+//! Files are opened relative to their folder, and symbolic links are never followed. So nothing outside of the folder can change, even if
+//! the copy contains malicious names or links.
+
+mod attributes;
+mod content;
+mod files;
+mod headers;
+mod list;
+mod plan;
+mod prune;
+mod room;
+
+use crate::{
+    Error, Place, Restored, Secret,
+    format::{Id, Node, NodeKind},
+    repository::Repository,
+};
+use list::Lists;
+use rustix::{
+    fd::AsFd,
+    fs::{CWD, statvfs, syncfs},
+};
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind},
+    os::unix::ffi::OsStrExt,
+    path::Path,
+};
+
+/// A folder that is being restored. Nothing but [`Unfinished::catch_up`] may change it.
+#[derive(Clone, Copy, Debug)]
+pub struct Unfinished<'a> {
+    /// The folder with the data. It need not exist.
+    pub data: &'a Path,
+    /// An existing folder outside of `data`, for the list of what `data` contains. It may be on another file system.
+    pub notes: &'a Path,
+    /// How many more bytes `data` may take on its disk.
+    pub room: u64,
+}
+
+impl Unfinished<'_> {
+    /// The id of the snapshot that the folder has, whole and on the disk. The time does not depend on the data.
+    pub fn snapshot(&self) -> Option<String> {
+        Lists(self.notes).reached().filter(|_| self.data.exists())
+    }
+
+    /// Makes the folder equal to `folder` of a snapshot. Fetches only the chunks that are not at their place yet. The snapshot may be older
+    /// than the last one, or from another repository. `snapshot`: an id, or `latest` for the newest one.
+    ///
+    /// With `lost`, files and folders whose data is damaged are left out, and `lost` gets the relative path of each. No file is restored in
+    /// part.
+    ///
+    /// # Errors
+    /// After [`Error::NoRoom`], the folder is unchanged. After other errors, and after a crash, the next call continues the work. With
+    /// `lost`, damage is an error only if the list of the top folder cannot be read.
+    pub fn catch_up(
+        &self,
+        place: &mut dyn Place,
+        secret: &Secret,
+        (snapshot, folder): (&str, &str),
+        mut lost: Option<plan::Lost<'_>>,
+    ) -> Result<Restored, Error> {
+        let failed = |source| Error::File { action: "restore", path: self.data.to_owned(), source };
+        let mut repository = if lost.is_some() { Repository::without_config(place, secret) } else { Repository::open(place, secret)? };
+        let (snapshot, file) = match snapshot {
+            "latest" => repository.snapshots()?.pop().map(|(id, file)| (id.to_string(), file)).ok_or(Error::Missing("snapshot".into()))?,
+            id => (id.to_owned(), repository.snapshot(id)?),
+        };
+        repository.load_index(lost.is_some())?;
+        if lost.is_some() {
+            headers::complete_index(&mut repository)?;
+        }
+        let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
+        let top = top(&mut repository, &file.tree, folder)?.ok_or_else(missing)?;
+
+        let (lists, is_new) = (Lists(self.notes), !self.data.try_exists().map_err(failed)?);
+        let earlier = if is_new { None } else { lists.earlier() };
+        let (list, unmarked) = plan::plan(&mut repository, top, earlier, lists.begin(&snapshot)?, &mut lost)?;
+        if unmarked > self.room {
+            room::check(&mut repository, &list, self.data, self.room)?;
+        }
+        // A list that lacks damaged files does not describe the snapshot, so no later call may build on it.
+        if lost.is_some() { lists.forget() } else { lists.adopt() }?;
+
+        let top = attributes::enter(CWD, self.data.as_os_str().as_bytes()).map_err(failed)?;
+        if !is_new {
+            prune::prune(top.as_fd(), list.read()?)?;
+        }
+        let restored = files::write(&mut repository, top.as_fd(), list.read()?, &mut lost)?;
+        syncfs(&top).map_err(|error| failed(error.into()))?;
+        if lost.is_none() {
+            lists.finish()?;
+        }
+        Ok(restored)
+    }
+}
+
+/// Restores one folder of a snapshot in one go. `into` must be an empty folder or a path that does not exist yet. The data appears in
+/// `into` only when all of it is on the disk. After a crash, the caller must delete the folders named `.restore-…` beside `into`.
+///
+/// # Errors
+/// After an error, `into` is unchanged. The exception is a failure of the last step, which syncs the parent folder.
+pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &str, into: &Path) -> Result<Restored, Error> {
+    let failed = |source: io::Error| Error::File { action: "restore", path: into.to_owned(), source };
+    if fs::read_dir(into).is_ok_and(|mut files| files.next().is_some()) {
+        return Err(failed(ErrorKind::DirectoryNotEmpty.into()));
+    }
+    let beside = into.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let temporary = || tempfile::Builder::new().prefix(".restore-").tempdir_in(beside).map_err(failed);
+    let (data, notes) = (temporary()?, temporary()?);
+    let disk = statvfs(beside).map_err(|error| failed(error.into()))?;
+    let unfinished = Unfinished { data: data.path(), notes: notes.path(), room: disk.f_bavail.saturating_mul(disk.f_frsize) };
+    let restored = unfinished.catch_up(place, secret, (snapshot, folder), None)?;
+    // The rename fails if `into` is not empty.
+    fs::rename(data.path(), into).map_err(failed)?;
+    // The temporary folder was renamed, so there is nothing to delete.
+    let _ = data.keep();
+    File::open(beside).and_then(|parent| parent.sync_all()).map_err(failed)?;
+    Ok(restored)
+}
+
+fn top(repository: &mut Repository<'_>, tree: &Id, name: &str) -> Result<Option<Node>, Error> {
+    repository.nodes(tree)?.find(|node| node.as_ref().map_or(true, |node| node.name == name && node.kind == NodeKind::Dir)).transpose()
+}

@@ -1,0 +1,150 @@
+//! Lists the files of a snapshot, and marks what the earlier list has too. It does not look at the folder itself.
+
+use super::{
+    list::{Chunk, Entry, List, Reader, Writer},
+    room,
+};
+use crate::{
+    Error,
+    format::{Base64, Id, Node, NodeKind, unquote},
+    repository::{Repository, damaged},
+    walk::DEPTH_MAX,
+};
+use std::{
+    collections::BTreeMap,
+    ffi::OsStr,
+    io,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+};
+
+/// Gets the path of each file or folder that cannot be read.
+pub(super) type Lost<'a> = &'a mut dyn FnMut(&Path) -> io::Result<()>;
+
+/// Returns the list, and an upper bound for the bytes that its unmarked parts take on a disk.
+pub(super) fn plan(
+    repository: &mut Repository<'_>,
+    top: Node,
+    mut earlier: Option<Reader>,
+    list: Writer,
+    lost: &mut Option<Lost<'_>>,
+) -> Result<(List, u64), Error> {
+    let old = earlier.as_mut().map(Reader::top).transpose()?;
+    let mut plan = Plan { repository, earlier, list, lost, path: PathBuf::new(), firsts: BTreeMap::new(), unmarked: 0 };
+    plan.node(0, Vec::new(), top, old)?;
+    Ok((plan.list.finish()?, plan.unmarked))
+}
+
+/// Passes damage on to `lost`, if there is one. Returns whether it did.
+pub(super) fn is_lost(result: Result<(), Error>, lost: &mut Option<Lost<'_>>, path: &Path) -> Result<bool, Error> {
+    match (result, lost) {
+        (Err(Error::Damaged { .. }), Some(lost)) => {
+            lost(path).map(|()| true).map_err(|source| Error::File { action: "note the loss of", path: path.to_owned(), source })
+        }
+        (result, _) => result.map(|()| false),
+    }
+}
+
+struct Plan<'a, 'p, 'l> {
+    repository: &'a mut Repository<'p>,
+    earlier: Option<Reader>,
+    list: Writer,
+    lost: &'a mut Option<Lost<'l>>,
+    /// Of the current file, from the top folder.
+    path: PathBuf,
+    /// The first path of each file with several names, by its inode and device in the snapshot.
+    firsts: BTreeMap<(u64, u64), Box<[u8]>>,
+    unmarked: u64,
+}
+
+impl Plan<'_, '_, '_> {
+    /// `old`: what the earlier list has at this path.
+    fn node(&mut self, depth: usize, name: Vec<u8>, mut node: Node, old: Option<Entry>) -> Result<(), Error> {
+        let chunks = node.content.take().into_iter().flatten().map(|id| self.chunk(id)).collect::<Result<Vec<_>, _>>()?;
+        let length: u64 = chunks.iter().map(|chunk| chunk.length).sum();
+        if node.kind == NodeKind::File && length != node.size {
+            return Err(damaged("a tree", &format!("{} has {length} bytes instead of {}", self.path.display(), node.size)));
+        }
+        let mut entry = Entry { depth, name: Base64(name), node, chunks, first: None, is_there: false };
+        let old = old.filter(|old| old.node.kind == entry.node.kind && old.first.is_none());
+        if let Some(old) = &old {
+            take_marks(&mut entry, old);
+        }
+        match entry.node.kind {
+            NodeKind::Dir if old.is_some_and(|old| old.node.subtree == entry.node.subtree) => self.unchanged(entry),
+            NodeKind::Dir => self.folder(entry),
+            // Restic copies sockets and devices; a volume needs neither.
+            NodeKind::Other => Ok(()),
+            _ => self.push(entry),
+        }
+    }
+
+    fn chunk(&self, id: Id) -> Result<Chunk, Error> {
+        Ok(Chunk { id, length: room::stored(self.repository, &id)?.plain_length(), is_there: false })
+    }
+
+    fn folder(&mut self, entry: Entry) -> Result<(), Error> {
+        let tree = entry.node.subtree.ok_or_else(|| damaged("a tree", "a folder has no list of files"))?;
+        let wrong = |why| damaged(&format!("tree {tree}"), why);
+        if entry.depth > DEPTH_MAX {
+            return Err(wrong("its folders are too deep"));
+        }
+        let (nodes, depth, mut last) = (self.repository.nodes(&tree)?, entry.depth + 1, Vec::new());
+        self.push(entry)?;
+        for node in nodes {
+            let node = node?;
+            let name = unquote(&node.name).ok_or_else(|| wrong("it contains an invalid file name"))?;
+            if name <= last {
+                return Err(wrong("its names are not in order"));
+            }
+            last.clone_from(&name);
+            let old = self.earlier.as_mut().map_or(Ok(None), |earlier| earlier.find(depth, &name))?;
+            self.path.push(OsStr::from_bytes(&name));
+            is_lost(self.node(depth, name, node, old), self.lost, &self.path)?;
+            self.path.pop();
+        }
+        Ok(())
+    }
+
+    /// Takes all that is below this entry from the earlier list, so that its trees are not fetched again.
+    fn unchanged(&mut self, entry: Entry) -> Result<(), Error> {
+        let depth = entry.depth + 1;
+        self.push(entry)?;
+        while let Some(inner) = self.earlier.as_mut().map_or(Ok(None), |earlier| earlier.next_at(depth))? {
+            self.path.push(inner.name());
+            self.unchanged(inner)?;
+            self.path.pop();
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, mut entry: Entry) -> Result<(), Error> {
+        let was_further = entry.first.take().is_some();
+        if entry.node.kind == NodeKind::File && entry.node.links > 1 {
+            let path = self.path.as_os_str().as_bytes();
+            let first = self.firsts.entry((entry.node.inode, entry.node.device_id)).or_insert_with(|| path.into());
+            entry.first = (**first != *path).then(|| Base64(first.to_vec()));
+        }
+        // Nothing is known about a further name, because its content changes with that of the first.
+        if was_further || entry.first.is_some() {
+            entry.mark(false);
+        }
+        self.unmarked += room::unmarked(&entry);
+        self.list.push(&entry)
+    }
+}
+
+fn take_marks(new: &mut Entry, old: &Entry) {
+    let (mut olds, mut offset) = (old.placed().peekable(), 0);
+    for chunk in &mut new.chunks {
+        while olds.next_if(|(at, _)| *at < offset).is_some() {}
+        chunk.is_there = olds.peek().is_some_and(|(at, old)| *at == offset && old.id == chunk.id && old.is_there);
+        offset += chunk.length;
+    }
+    new.is_there = old.is_there && restored_parts(&new.node) == restored_parts(&old.node) && new.chunks.iter().all(|chunk| chunk.is_there);
+}
+
+fn restored_parts(node: &Node) -> impl PartialEq {
+    let Node { mode, mtime, atime, uid, gid, size, linktarget, linktarget_raw, extended_attributes, subtree, .. } = node;
+    (mode, mtime, atime, uid, gid, size, linktarget, linktarget_raw, extended_attributes, subtree)
+}

@@ -1,0 +1,68 @@
+//! Deletes what the list does not name, or names as another kind of file. This comes before all writing, which may need the room.
+
+use super::{
+    attributes::{enter, kind, look},
+    list::{Entry, Reader},
+};
+use crate::{Error, format::NodeKind};
+use rustix::{
+    fd::{AsFd, BorrowedFd},
+    fs::{AtFlags, Dir, unlinkat},
+    io::Errno,
+};
+use std::{
+    hash::{BuildHasher, RandomState},
+    io,
+    path::Path,
+};
+
+pub(super) fn prune(top: BorrowedFd<'_>, mut list: Reader) -> Result<(), Error> {
+    let about = list.top()?;
+    folder(top, &about, &mut list, Path::new("."))
+}
+
+fn folder(open: BorrowedFd<'_>, about: &Entry, list: &mut Reader, path: &Path) -> Result<(), Error> {
+    if about.is_there {
+        return Ok(());
+    }
+    let failed = |source| Error::File { action: "delete old files in", path: path.to_owned(), source };
+    // A hash with a random key stands for each name. Among a million names, an old file is overlooked with a chance of 1 in 10^13.
+    let (hasher, mut names) = (RandomState::new(), Vec::new());
+    while let Some(entry) = list.next_at(about.depth + 1)? {
+        let name = &*entry.name.0;
+        if !entry.is_there {
+            if look(open, name).map_err(failed)?.is_none_or(|stat| kind(&stat) != entry.node.kind) {
+                continue;
+            }
+            if entry.node.kind == NodeKind::Dir {
+                folder(enter(open, name).map_err(failed)?.as_fd(), &entry, list, &path.join(entry.name()))?;
+            }
+        }
+        names.push(hasher.hash_one(name));
+    }
+    names.sort_unstable();
+    retain(open, &|name| names.binary_search(&hasher.hash_one(name)).is_ok()).map_err(failed)
+}
+
+fn retain(folder: BorrowedFd<'_>, stays: &dyn Fn(&[u8]) -> bool) -> io::Result<()> {
+    for entry in Dir::read_from(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().to_bytes();
+        if !matches!(name, b"." | b"..") && !stays(name) {
+            remove(folder, name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes whatever has this name.
+pub(super) fn remove(folder: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+    match unlinkat(folder, name, AtFlags::empty()) {
+        Err(Errno::NOENT) => Ok(()),
+        Err(Errno::ISDIR) => {
+            retain(enter(folder, name)?.as_fd(), &|_| false)?;
+            Ok(unlinkat(folder, name, AtFlags::REMOVEDIR)?)
+        }
+        removed => Ok(removed?),
+    }
+}

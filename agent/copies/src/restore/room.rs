@@ -1,0 +1,109 @@
+//! Finds out whether a snapshot fits on the disk, before anything is written.
+//!
+//! A snapshot does not say where the holes of its files are. A chunk takes at most its length, and at least about what it takes compressed.
+//! Chunks are fetched and measured only as long as the room lies between these two sums.
+
+use super::{
+    content::{BLOCK, blocks, is_zero},
+    list::{Entry, List},
+};
+use crate::{
+    Error,
+    format::{BlobKind, Id, NodeKind},
+    index::Blob,
+    repository::Repository,
+};
+use std::{
+    collections::HashSet,
+    fs,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+/// An upper bound for the bytes that the unmarked parts of an entry take.
+pub(super) fn unmarked(entry: &Entry) -> u64 {
+    let folder = if entry.node.kind == NodeKind::Dir && !entry.is_there { BLOCK } else { 0 };
+    folder + spans(entry, false).map(|(_, _, span)| span).sum::<u64>()
+}
+
+/// Fails if the folder `data` would grow by more than `room` bytes.
+pub(super) fn check(repository: &mut Repository<'_>, list: &List, data: &Path, room: u64) -> Result<(), Error> {
+    let used = used(data);
+    let available = room.saturating_add(used);
+    let (mut least, mut most) = bounds(repository, list, data)?;
+    let (mut entries, mut zeros) = (list.read()?, HashSet::new());
+    while (least..most).contains(&available)
+        && let Some(entry) = entries.next_if(|_| true)?
+    {
+        for (offset, id, span) in spans(&entry, false) {
+            let assumed = at_least(repository, id, span);
+            if assumed == span || !(least..most).contains(&available) {
+                continue;
+            }
+            let taken = if zeros.contains(id) { 0 } else { measure(repository, id, offset)? };
+            if taken == 0 {
+                zeros.insert(*id);
+            }
+            (least, most) = (least - assumed + taken.min(span), most - span + taken.min(span));
+        }
+    }
+    if least > available { Err(Error::NoRoom { needed: least - used, room }) } else { Ok(()) }
+}
+
+/// The least and the most bytes that the whole snapshot takes.
+fn bounds(repository: &Repository<'_>, list: &List, data: &Path) -> Result<(u64, u64), Error> {
+    let (mut entries, mut path, mut least, mut most) = (list.read()?, PathBuf::new(), 0, 0);
+    entries.top()?;
+    while let Some(entry) = entries.next_if(|_| true)? {
+        path = path.iter().take(entry.depth - 1).chain([entry.name()]).collect();
+        let certain = match spans(&entry, true).map(|(_, _, span)| span).sum::<u64>() {
+            0 if entry.node.kind == NodeKind::Dir && !entry.is_there => BLOCK,
+            0 => 0,
+            marked => fs::symlink_metadata(data.join(&path)).map_or(0, |about| {
+                let replaced = spans(&entry, false).map(|(offset, _, span)| span.min(about.len().saturating_sub(offset))).sum();
+                marked.min((about.blocks() * 512).saturating_sub(replaced))
+            }),
+        };
+        least += certain + spans(&entry, false).map(|(_, id, span)| at_least(repository, id, span)).sum::<u64>();
+        most += certain + spans(&entry, false).map(|(_, _, span)| span).sum::<u64>();
+    }
+    Ok((least, most))
+}
+
+/// The marked or the unmarked chunks: the offset and id of each, and the bytes of the blocks that begin in it.
+fn spans(entry: &Entry, is_there: bool) -> impl Iterator<Item = (u64, &Id, u64)> {
+    let chunks = entry.placed().filter(move |(_, chunk)| entry.first.is_none() && chunk.is_there == is_there);
+    chunks.map(|(offset, chunk)| (offset, &chunk.id, (offset + chunk.length).next_multiple_of(BLOCK) - offset.next_multiple_of(BLOCK)))
+}
+
+fn at_least(repository: &Repository<'_>, id: &Id, span: u64) -> u64 {
+    match stored(repository, id) {
+        Ok(blob) if blob.plain == 0 || span <= BLOCK => span,
+        Ok(blob) => span.min(u64::from(blob.length) / BLOCK * BLOCK),
+        Err(_) => 0,
+    }
+}
+
+fn measure(repository: &mut Repository<'_>, id: &Id, offset: u64) -> Result<u64, Error> {
+    match repository.position(id).and_then(|position| repository.blob(position, BlobKind::Data)) {
+        Ok(bytes) => Ok(blocks(offset, bytes.len()).filter(|block| !is_zero(&bytes[block.clone()])).count() as u64 * BLOCK),
+        // It is reported when its file is written.
+        Err(Error::Damaged { .. }) => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+/// What the index says about a chunk.
+pub(super) fn stored(repository: &Repository<'_>, id: &Id) -> Result<Blob, Error> {
+    repository.locate(repository.position(id)?).map(|(_, blob)| blob)
+}
+
+/// The bytes that the content of a folder takes on its disk.
+fn used(folder: &Path) -> u64 {
+    let bytes = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(about) if about.is_dir() => about.blocks() * 512 + used(&entry.path()),
+        Ok(about) => about.blocks() * 512 / about.nlink().max(1),
+        Err(_) => 0,
+    };
+    fs::read_dir(folder).into_iter().flatten().flatten().map(bytes).sum()
+}

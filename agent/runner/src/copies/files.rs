@@ -1,0 +1,132 @@
+//! How the copying process reaches a repository: it sends each request over a socket, and the leader passes it on to the keeper.
+
+use super::message::{FileAnswer, FileAsk, FromChild, PIECE_BYTES};
+use crate::{copying::memory_bytes_max, storage::is_awaited};
+use disco_copies::{Error, GET_BYTES_MAX, Place};
+use disco_model::causes::with_causes;
+use disco_os::frame::blocking::{receive, send};
+use std::{
+    fs::File,
+    io::{self, ErrorKind, Read},
+    os::unix::net::UnixStream,
+};
+
+/// The name of the volume's folder in a snapshot.
+pub(super) const FOLDER: &str = "data";
+
+/// The files of the repository, on another node or in a bucket.
+pub(super) struct Files {
+    pub stream: UnixStream,
+    /// The keeper has too little room.
+    pub is_full: bool,
+    /// A file of the repository is missing or was changed.
+    pub is_damaged: bool,
+    /// The volume's lock, once this process has acquired it.
+    pub lock: Option<File>,
+    /// The names and lengths of the files that this process has stored.
+    pub written: Vec<(String, u64)>,
+}
+
+impl Files {
+    pub(super) fn new(stream: UnixStream) -> Files {
+        Files { stream, is_full: false, is_damaged: false, lock: None, written: Vec::new() }
+    }
+
+    /// Whether this process must abort because a task needs the volume's lock in order to resize the volume, or because the
+    /// volume's disk must leave this node.
+    pub(super) fn must_give_way(&self) -> bool {
+        self.lock.as_ref().is_some_and(is_awaited)
+    }
+
+    /// Remembers whether the error is damage, and returns its text.
+    pub(super) fn failed(&mut self, error: &Error) -> String {
+        self.is_damaged |= matches!(error, Error::Damaged { .. });
+        with_causes(error)
+    }
+
+    fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
+        if self.must_give_way() {
+            return Err(io::Error::other("the volume is being resized or moved"));
+        }
+        send(&mut self.stream, &FromChild::Ask(ask))
+    }
+
+    /// How many more bytes the keeper can store.
+    pub(super) fn room(&mut self) -> io::Result<u64> {
+        self.ask(FileAsk::Room)?;
+        let mut room = 0;
+        while let Some(part) = self.next()? {
+            if let FileAnswer::Room(bytes) = part {
+                room = bytes;
+            }
+        }
+        Ok(room)
+    }
+
+    /// Returns the next part of an answer, or `None` if the answer is complete.
+    fn next(&mut self) -> io::Result<Option<FileAnswer>> {
+        match receive(&mut self.stream)? {
+            Some(FileAnswer::Done) => Ok(None),
+            Some(FileAnswer::Failed { is_missing, why, is_full }) => {
+                self.is_full |= is_full;
+                Err(io::Error::new(if is_missing { ErrorKind::NotFound } else { ErrorKind::Other }, why))
+            }
+            Some(part) => Ok(Some(part)),
+            None => Err(io::Error::new(ErrorKind::UnexpectedEof, "the connection to the node with the copies has ended")),
+        }
+    }
+}
+
+/// Limits the size of an answer, so that the other node cannot exhaust the memory of this process, which runs as root.
+fn check_length(length: u64, max: u64) -> io::Result<()> {
+    if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the copies sent too much data")) } else { Ok(()) }
+}
+
+impl Place for Files {
+    fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
+        self.ask(FileAsk::Put { name: name.into(), length })?;
+        let mut left = length;
+        while left > 0 {
+            let mut piece = vec![0; left.min(PIECE_BYTES as u64) as usize];
+            if let Err(error) = content.read_exact(&mut piece) {
+                self.ask(FileAsk::Data(Vec::new()))?;
+                // Discard the keeper's answer, which only says that the file is incomplete.
+                let _ = self.next();
+                return Err(error);
+            }
+            left -= piece.len() as u64;
+            self.ask(FileAsk::Data(piece))?;
+        }
+        self.next().map(|_| self.written.push((name.into(), length)))
+    }
+
+    fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
+        self.ask(FileAsk::Get { name: name.into(), from, length })?;
+        let mut bytes = Vec::with_capacity(length.min(GET_BYTES_MAX) as usize);
+        while let Some(part) = self.next()? {
+            if let FileAnswer::Data(piece) = part {
+                bytes.extend(piece);
+                check_length(bytes.len() as u64, GET_BYTES_MAX)?;
+            }
+        }
+        Ok(bytes)
+    }
+
+    fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        self.ask(FileAsk::List(folder.into()))?;
+        let (mut files, mut bytes, bytes_max) = (Vec::new(), 0, memory_bytes_max());
+        while let Some(part) = self.next()? {
+            if let FileAnswer::Files(some) = part {
+                bytes += some.iter().map(|file| (size_of_val(file) + file.0.len()) as u64).sum::<u64>();
+                check_length(bytes, bytes_max)?;
+                files.extend(some);
+            }
+        }
+        Ok(files)
+    }
+
+    fn delete(&mut self, name: &str) -> io::Result<()> {
+        self.ask(FileAsk::Delete(name.into()))?;
+        self.next().map(|_| self.written.retain(|(other, _)| other != name))
+    }
+}

@@ -1,0 +1,156 @@
+//! Fills a new volume from a snapshot, or keeps it ready as a standby.
+//!
+//! The unfinished volume lies in a work folder beside its path, in the form that it will have: a folder, or a file if it has a size. It
+//! stays there between orders, and after most failures. One rename finishes it.
+
+use super::{
+    files::{FOLDER, Files},
+    message::ChildOrder,
+};
+use crate::storage::{LOST, beside, prepare_unfinished, sized};
+use disco_copies::{Error, Place, Secret, Unfinished, is_name};
+use disco_model::{
+    copies::{CopyOutcome, LATEST},
+    units,
+};
+use disco_os::{folder, process::sync_folder_of, room};
+use std::{
+    fs::{self, DirBuilder, File},
+    io::{self, BufRead, BufReader, ErrorKind, Write},
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+};
+
+/// A message names at most this many of the files that a restore has left out.
+const LOST_NAMES_MAX: usize = 8;
+
+/// The caller holds the volume's lock.
+pub(super) fn fill(order: &ChildOrder, snapshot: &str, path: &Path, files: &mut Files, secret: &Secret) -> Result<CopyOutcome, String> {
+    let lost = (order.may_lack_files && !order.is_standby).then(|| beside(path, LOST));
+    // If the volume has its file system already, the work is done in there.
+    let size = order.size.filter(|_| !sized::needs_mount(path));
+    let path = &sized::enter(path, None).map_err(|error| error.to_string())?;
+    let work = Work { folder: beside(path, "new"), size, lost: lost.as_deref(), is_move: order.is_move };
+    match (path.exists(), order.is_standby) {
+        (true, true) => return Err("the standby has become a volume, which no copy may change".into()),
+        // The leader repeats its order if it did not get the answer.
+        (true, false) => {}
+        (false, is_standby) => {
+            work.catch_up(files, secret, snapshot).map_err(|why| sized::with_size(why, order.size))?;
+            if is_standby {
+                return Ok(CopyOutcome::Ready);
+            }
+            fs::rename(work.volume(), path).map_err(cannot)?;
+        }
+    }
+    sync_folder_of(path).and_then(|()| work.delete()).map_err(cannot)?;
+    lost.map_or(Ok(CopyOutcome::Filled), |lost| salvaged(&lost).map_err(|error| format!("{}: {error}", lost.display())))
+}
+
+struct Work<'a> {
+    folder: PathBuf,
+    size: Option<u64>,
+    /// If set, damaged files are left out, and listed in this file.
+    lost: Option<&'a Path>,
+    is_move: bool,
+}
+
+impl Work<'_> {
+    fn volume(&self) -> PathBuf {
+        self.folder.join(FOLDER)
+    }
+
+    fn delete(&self) -> io::Result<()> {
+        // The lists go first. After a crash, they must not vouch for half-deleted data.
+        folder::delete(&self.notes())?;
+        File::open(&self.folder).map_or(Ok(()), |folder| folder.sync_all())?;
+        folder::delete(&self.folder)
+    }
+
+    fn notes(&self) -> PathBuf {
+        self.folder.join("lists")
+    }
+
+    /// Gives the unfinished volume its size, and mounts it if it has one.
+    fn open(&self) -> io::Result<Option<sized::Mounted>> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.notes())?;
+        prepare_unfinished(&self.volume(), self.size)?;
+        self.size.map(|_| sized::mount(&self.volume())).transpose()
+    }
+
+    fn catch_up(&self, files: &mut Files, secret: &Secret, snapshot: &str) -> Result<(), String> {
+        // The earlier data may be too large for a new size, or its file system may be damaged. It can be fetched again.
+        let mounted = self.open().or_else(|_| self.delete().and_then(|()| self.open())).map_err(cannot)?;
+        let (data, notes) = (mounted.as_ref().map_or_else(|| self.volume(), sized::Mounted::data), self.notes());
+        let on_node = File::open(&self.folder).and_then(room::left).map_err(cannot)?;
+        let (_, inside) = room::size(data.parent().unwrap_or(&data)).map_err(cannot)?;
+        let unfinished = Unfinished { data: &data, notes: &notes, room: on_node.min(inside) };
+        let list = self.lost.map(File::create).transpose().map_err(cannot)?;
+        // A move must go through all files, to count those without an owner.
+        if self.is_move {
+            folder::delete(&notes).and_then(|()| fs::create_dir(&notes)).map_err(cannot)?;
+        }
+        if unfinished.snapshot().is_some_and(|id| id.starts_with(snapshot)) {
+            return Ok(());
+        }
+        let source = (&*whole_id(files, snapshot)?, FOLDER);
+        let restored = match list.as_ref() {
+            // `{:?}` escapes line breaks, so that each name is one line.
+            Some(mut list) => unfinished.catch_up(files, secret, source, Some(&mut |name| writeln!(list, "{name:?}"))),
+            None => unfinished.catch_up(files, secret, source, None),
+        };
+        match restored {
+            Ok(restored) if self.is_move && restored.without_owner > 0 => {
+                Err(format!("the new node cannot set the owners or extended attributes of {} files", restored.without_owner))
+            }
+            Ok(_) => list.map_or(Ok(()), |list| list.sync_all()).map_err(cannot),
+            Err(Error::NoRoom { needed, room }) => Err(no_room(needed, room, self.size.filter(|_| inside < on_node))),
+            Err(error) => {
+                files.is_damaged |= matches!(error, Error::Missing(_)) && snapshot != LATEST;
+                // Other services need the disk.
+                if matches!(&error, Error::File { source, .. } if source.kind() == ErrorKind::StorageFull) {
+                    self.delete().map_err(cannot)?;
+                }
+                Err(files.failed(&error))
+            }
+        }
+    }
+}
+
+/// `size`: set if the volume's size is the limit, and not the node's disk.
+fn no_room(needed: u64, room: u64, size: Option<u64>) -> String {
+    let place = size.map_or_else(|| "on the node's disk".into(), |bytes| format!("into the volume's `size` of {}", units::size(bytes)));
+    format!("the data does not fit {place}: it needs at least {}, and there is room for {}", units::size(needed), units::size(room))
+}
+
+fn cannot(error: io::Error) -> String {
+    format!("cannot write the volume: {error}")
+}
+
+/// The outcome of a restore that has listed the damaged files in the file `lost`.
+fn salvaged(lost: &Path) -> io::Result<CopyOutcome> {
+    let mut lines = match File::open(lost) {
+        // An earlier order has filled the volume, and found no damage.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(CopyOutcome::Filled),
+        list => BufReader::new(list?).lines(),
+    };
+    let names = lines.by_ref().take(LOST_NAMES_MAX).collect::<io::Result<Vec<_>>>()?;
+    if names.is_empty() {
+        return fs::remove_file(lost).map(|()| CopyOutcome::Filled);
+    }
+    let count = lines.try_fold(names.len(), |count, line| line.map(|_| count + 1))?;
+    let more = if count > names.len() { ", …" } else { "" };
+    let why = format!("{count} of the copy's files or folders cannot be read: {}{more}", names.join(", "));
+    Ok(CopyOutcome::Damaged { why, is_filled: true })
+}
+
+/// Finds a snapshot's full id. For older snapshots, the cluster keeps only a prefix of the id.
+fn whole_id(files: &mut Files, beginning: &str) -> Result<String, String> {
+    if beginning == LATEST || is_name(&format!("snapshots/{beginning}")) {
+        return Ok(beginning.to_owned());
+    }
+    let names = files.list("snapshots").map_err(|error| format!("cannot reach the copies: {error}"))?;
+    let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
+    files.is_damaged |= id.is_none();
+    id.map(str::to_owned).ok_or_else(|| format!("the repository has no snapshot {beginning}"))
+}

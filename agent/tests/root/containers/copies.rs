@@ -1,0 +1,171 @@
+//! Tests the runner's part in standbys, and in copies of the node's folders. The test acts as the leader and as the keeper.
+
+use crate::containers::{
+    rig::{CLUSTER, Ground, busybox, order},
+    sizes::with_size,
+};
+use disco_copies::{Folder, Place};
+use disco_model::{
+    container::{Mount, MountSource},
+    copies::{CopyOutcome, CopyRecord},
+    runner::{Request, SOCKET, VolumeAnswer, VolumeWork},
+    secret::SecretValue,
+    task::TaskOrder,
+};
+use disco_os::frame::blocking::{receive, send};
+use disco_runner::copies::message::{ChildOrder, FileAnswer, FileAsk, FromChild, PIECE_BYTES};
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    os::unix::{fs::symlink, net::UnixStream},
+    path::Path,
+};
+use testkit::wait::BOUND;
+
+fn ask(ground: &Ground, (name, number): (&str, u64), work: VolumeWork) -> UnixStream {
+    let mut stream = UnixStream::connect(ground.tasks().join(SOCKET)).expect("the runner listens");
+    stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
+    send(&mut stream, &Request::Volume { cluster: CLUSTER, name: name.into(), number, work, size: None, device: None })
+        .expect("it listens");
+    stream
+}
+
+fn delete(ground: &Ground, volume: (&str, u64)) -> bool {
+    matches!(receive(&mut ask(ground, volume, VolumeWork::Delete)).expect("an answer"), Some(VolumeAnswer::Data(_)))
+}
+
+/// Returns the outcome, and the bytes that the node has fetched.
+fn carry_out(ground: &Ground, volume: (&str, u64), order: &ChildOrder) -> (CopyOutcome, usize) {
+    let (mut stream, mut folder, mut fetched) = (ask(ground, volume, VolumeWork::Copy), Folder(ground.path().join("data/copies")), 0);
+    send(&mut stream, order).expect("the child listens");
+    loop {
+        let mut next = || receive(&mut stream).expect("the child lives").expect("the child lives");
+        let parts: io::Result<Vec<FileAnswer>> = match next() {
+            FromChild::Over(outcome) => return (outcome, fetched),
+            FromChild::Ask(FileAsk::Put { name, length }) => {
+                let mut bytes = Vec::new();
+                while (bytes.len() as u64) < length
+                    && let FromChild::Ask(FileAsk::Data(piece)) = next()
+                {
+                    bytes.extend(piece);
+                }
+                folder.put(&name, length, &mut &*bytes).map(|()| Vec::new())
+            }
+            FromChild::Ask(FileAsk::Get { name, from, length }) => folder.get(&name, from, length).map(|bytes| {
+                fetched += bytes.len();
+                bytes.chunks(PIECE_BYTES).map(|piece| FileAnswer::Data(piece.to_vec())).collect()
+            }),
+            FromChild::Ask(FileAsk::List(name)) => folder.list(&name).map(|files| vec![FileAnswer::Files(files)]),
+            FromChild::Ask(_) => Err(ErrorKind::PermissionDenied.into()),
+        };
+        let answers = match parts {
+            Ok(parts) => [parts, vec![FileAnswer::Done]].concat(),
+            Err(error) => {
+                vec![FileAnswer::Failed { is_missing: error.kind() == ErrorKind::NotFound, why: error.to_string(), is_full: false }]
+            }
+        };
+        answers.iter().try_for_each(|answer| send(&mut stream, answer)).expect("the child listens");
+    }
+}
+
+fn to_copy() -> ChildOrder {
+    ChildOrder {
+        name: "db".into(),
+        secret: SecretValue::new(vec![7; 32]),
+        at_ms: 0,
+        fill_from: None,
+        is_planned: false,
+        is_to_prove: false,
+        is_first: false,
+        is_move: false,
+        pause_ms: 60_000,
+        skip: Vec::new(),
+        size: None,
+        reports_damage: true,
+        may_lack_files: false,
+        share: Some((0, 65536)),
+        parent: None,
+        is_standby: false,
+    }
+}
+
+fn to_fill(copy: &CopyRecord, mib: Option<u64>, is_standby: bool) -> ChildOrder {
+    ChildOrder { fill_from: Some(copy.snapshot.clone()), size: mib.map(|mib| mib << 20), is_standby, ..to_copy() }
+}
+
+fn copy(ground: &Ground, folder: &Path) -> CopyRecord {
+    match carry_out(ground, (&folder.to_string_lossy(), 3), &to_copy()).0 {
+        CopyOutcome::Copied(copy) if copy.facts.is_some_and(|facts| facts.is_share_read) => copy,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn names(folder: &Path) -> Vec<String> {
+    let mut names = Vec::from_iter(fs::read_dir(folder).expect("a folder").flatten().map(|entry| entry.file_name().display().to_string()));
+    names.sort();
+    names
+}
+
+#[test]
+fn a_standby_follows_copies_and_sizes_and_becomes_the_volume_without_a_transfer() {
+    let ground = Ground::new();
+    let (image, mut rig, source) = (busybox(&ground), ground.connect(), ground.path().join("source"));
+    ground.network.text(&format!("mkdir {0} && head -c 1000000 /dev/urandom >{0}/photo", source.display()));
+    let copies = ["one\n".into(), "two\n".into(), "large\n".repeat(3 << 20)].map(|text: String| {
+        fs::write(source.join("text"), text).expect("the disk works");
+        copy(&ground, &source)
+    });
+    for (round, mib) in [None, Some(32), Some(48), None, Some(16)].into_iter().enumerate() {
+        let (outcome, fetched) = carry_out(&ground, ("db", 7), &to_fill(&copies[round % 2], mib, true));
+        assert_eq!((outcome, fetched > 500_000), (CopyOutcome::Ready, round == 0), "round {round}");
+        assert!(!ground.volumes().join("_/db.7").exists());
+    }
+    let (refused, _) = carry_out(&ground, ("db", 7), &to_fill(&copies[2], Some(16), true));
+    assert!(matches!(&refused, CopyOutcome::Failed(why) if why.contains("`size` of 16 MiB: it needs at least")), "{refused:?}");
+    (0..2).for_each(|_| assert_eq!(carry_out(&ground, ("db", 7), &to_fill(&copies[0], Some(16), false)), (CopyOutcome::Filled, 0)));
+    assert!(matches!(carry_out(&ground, ("db", 7), &to_fill(&copies[1], Some(16), true)).0, CopyOutcome::Failed(_)));
+    assert_eq!(rig.script(&with_size(1, Some(16), "cat /data/text; wc -c </data/photo"), &image), ["one", "1000000"]);
+
+    assert_eq!(carry_out(&ground, ("db", 8), &to_fill(&copies[1], Some(16), true)).0, CopyOutcome::Ready);
+    assert!(delete(&ground, ("db", 8)));
+    assert!(!names(&ground.volumes().join("_")).iter().any(|name| name.contains("db.8") || name.ends_with(".new")));
+}
+
+#[test]
+fn a_standby_without_root_changes_read_only_files_and_folders() {
+    let ground = Ground::of_person();
+    let (_rig, source) = (ground.connect(), ground.path().join("source"));
+    for (change, is_standby) in [("mkdir -p a/b; echo 1 >a/b/c; echo 1 >a/d", true), ("rm -r a/b; echo 2 >a/d; ln a/d a/e", false)] {
+        ground.network.text(&format!("set -e; umask 022; mkdir -p {0}; cd {0}; {change}; chmod -R a-w a", source.display()));
+        let (outcome, _) = carry_out(&ground, ("db", 7), &to_fill(&copy(&ground, &source), None, is_standby));
+        assert_eq!(outcome, if is_standby { CopyOutcome::Ready } else { CopyOutcome::Filled });
+    }
+    let found = ground.network.text(&format!("cd {}/_/db.7; stat -c '%n %a' a a/*; cat a/e", ground.volumes().display()));
+    assert_eq!(found, "a 555\na/d 444\na/e 444\n2\n");
+}
+
+#[test]
+fn a_folder_of_the_node_is_copied_in_a_pause_without_the_keys_and_is_never_changed() {
+    let ground = Ground::new();
+    let (image, mut rig, photos) = (busybox(&ground), ground.connect(), ground.path().join("photos"));
+    let mount = Mount::new(MountSource::Node(photos.display().to_string()), "/photos".into(), false);
+    let script = "cd /photos; echo >a; echo >z; echo began; while :; do echo >>a; echo >>z; done";
+    rig.start(&TaskOrder { volumes: vec![3], ..order(1, &["sh", "-c", script], |_, container| container.mounts = vec![mount]) }, &image);
+    rig.line(1, |line| line == "began");
+    let made = copy(&ground, ground.path());
+    rig.stop(1, 9, 0);
+    assert_eq!(carry_out(&ground, ("db", 7), &to_fill(&made, None, false)).0, CopyOutcome::Filled);
+    let restored = ground.volumes().join("_/db.7");
+    assert_eq!(names(&restored), ["photos"]);
+    let [a, z] = ["a", "z"].map(|name| fs::metadata(restored.join("photos").join(name)).expect("it was copied").len());
+    assert!((z..=z + 1).contains(&a), "the files have {a} and {z} lines");
+
+    symlink("tasks", ground.path().join("link")).expect("the disk works");
+    let refused = [("link", to_copy(), "holds the keys"), ("gone", to_copy(), "No such"), ("photos", to_fill(&made, None, false), "--as")];
+    for (name, order, reason) in refused {
+        let (outcome, _) = carry_out(&ground, (&ground.path().join(name).to_string_lossy(), 3), &order);
+        assert!(matches!(&outcome, CopyOutcome::Failed(why) if why.contains(reason)), "{outcome:?}");
+    }
+    assert!(!delete(&ground, (&photos.to_string_lossy(), 3)));
+    assert_eq!([names(ground.path()), names(&photos)].concat(), ["data", "link", "photos", "tasks", "a", "z"]);
+}
