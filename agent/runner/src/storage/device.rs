@@ -7,7 +7,9 @@
 
 use super::{
     paths::remove,
+    sized::mount_device,
     tool::{self, INPUT},
+    xfs,
 };
 use disco_os::{folder::is_mount_point, process, process::sync_folder_of, syscall};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
@@ -23,6 +25,8 @@ use std::{
 const NOTE: &str = "device";
 /// The label of a file system that is meant for volumes.
 const LABEL: &str = "disco-volumes";
+/// XFS has room for only twelve letters.
+const XFS_LABEL: &str = "disco-volume";
 /// Partition tables, file systems, RAID and LVM keep their signatures within this many bytes of the beginning or the end of a device.
 const EDGE_BYTES: u64 = 8 << 20;
 /// Some formats, such as plain dm-crypt, have no signature, so we must also look for data in the rest of the device. Reading a whole disk
@@ -81,7 +85,7 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         noted => Some(noted?),
     };
-    let found = uuid_of(&File::open(device)?, LABEL)?;
+    let found = own_uuid(&File::open(device)?)?;
     if noted.is_some() && noted != found {
         return refuse(&format!("it is not the device that has this node's volumes; if that one is lost, delete {}", note.display()));
     }
@@ -97,7 +101,8 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     if open_unused(device).is_ok() {
         tool::check(&File::open(device)?, "-p")?;
     }
-    Ok(mount(device, folder, "ext4", MountFlags::NODEV, c"errors=remount-ro")?)
+    let (kind, options) = if xfs::superblock(&File::open(device)?)?.is_some() { ("xfs", c"") } else { ("ext4", c"errors=remount-ro") };
+    Ok(mount(device, folder, kind, MountFlags::NODEV, options)?)
 }
 
 /// Whether any volume exists. Volumes are at `<folder>/<cluster>/<project>/<volume>`. Entries whose names begin with a dot are not volumes.
@@ -120,8 +125,19 @@ pub(super) fn uuid_of(device: &File, label: &str) -> io::Result<Option<String>> 
     let mut block = [0; 1024];
     device.read_exact_at(&mut block, 1024)?;
     let is_ours = block[0x38..0x3a] == [0x53, 0xef] && block[0x78..].starts_with(label.as_bytes()) && block[0x78 + label.len()] == 0;
-    let part = |(from, to): (usize, usize)| block[0x68..][from..to].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    Ok(is_ours.then(|| [(0, 4), (4, 6), (6, 8), (8, 10), (10, 16)].map(part).join("-")))
+    Ok(is_ours.then(|| uuid_text(&block[0x68..])))
+}
+
+/// The UUID of the device's file system, if that is meant for volumes.
+fn own_uuid(device: &File) -> io::Result<Option<String>> {
+    match xfs::superblock(device)? {
+        Some(superblock) => Ok((superblock.label == XFS_LABEL.as_bytes()).then(|| uuid_text(&superblock.uuid))),
+        None => uuid_of(device, LABEL),
+    }
+}
+
+fn uuid_text(uuid: &[u8]) -> String {
+    [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| uuid[part].iter().map(|byte| format!("{byte:02x}")).collect::<String>()).join("-")
 }
 
 /// Fails if the device or one of its partitions is in use (open(2), O_EXCL).
@@ -136,10 +152,13 @@ fn format(device: &Path) -> io::Result<String> {
         return Err(io::Error::other(format!("it is not blank; if you need none of its data, {remedy}")));
     }
     let file = File::open(device)?;
-    // Other tasks are waiting, so save time by not discarding blocks and not clearing the journal. Neither step is needed on a device that
-    // holds only zeros.
-    tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard,lazy_journal_init=1 {INPUT}")), &file, 0)?;
-    uuid_of(&file, LABEL)?.ok_or_else(|| io::Error::other("`mkfs.ext4` did not create a file system"))
+    let bytes = (&file).seek(SeekFrom::End(0))?;
+    if !xfs::try_format(&file, bytes, &format!("-L {XFS_LABEL}"), || mount_device(&file, device).map(drop)) {
+        // Other tasks are waiting, so save time by not discarding blocks, and by not clearing the journal if the device holds only zeros.
+        let lazy = u8::from(is_blank(&file)?);
+        tool::run(tool::command(&format!("mkfs.ext4 -q -F -m 0 -L {LABEL} -E nodiscard,lazy_journal_init={lazy} {INPUT}")), &file, 0)?;
+    }
+    own_uuid(&file)?.ok_or_else(|| io::Error::other("`mkfs` did not create a file system"))
 }
 
 /// Whether the device looks blank: its beginning, its end, and evenly spaced samples in between contain only zeros.

@@ -12,6 +12,7 @@ pub mod paths;
 mod resize;
 pub mod sized;
 mod tool;
+mod xfs;
 
 pub(crate) use look::check_present;
 pub use look::look;

@@ -151,7 +151,7 @@ fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
     File::create(beside(path, GROWS))?;
     sync_folder_of(path)?;
     file.set_len(bytes)?;
-    tool::run(tool::command(&format!("resize2fs {INPUT}")), file, 0)?;
+    sized::fill_file(file, path)?;
     // resize2fs truncates the file if ext4 cannot use a small remainder at its end. Restore the length, because it records the volume's
     // size.
     file.set_len(bytes)?;

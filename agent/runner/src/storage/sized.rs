@@ -1,4 +1,4 @@
-//! A volume with a size is a sparse file that contains an ext4 file system and is mounted through a loop device.
+//! A volume with a size is a sparse file that contains a file system (XFS or ext4) and is mounted through a loop device.
 //!
 //! The volume is never mounted for the whole node. Each process that needs the data mounts it for itself, and the kernel lets all of them
 //! share one file system. When the last of them ends, the kernel unmounts it and frees the loop device. So a crash leaves no mounts behind,
@@ -11,11 +11,12 @@ use super::{
     disk::Note,
     paths::{GROWS, MOUNT, SPARE, beside, remove},
     tool::{self, INPUT},
+    xfs,
 };
 use disco_model::units;
 use disco_os::{process::sync_folder_of, syscall};
 use rustix::{
-    fs::{CWD, RenameFlags, renameat_with},
+    fs::{CWD, RenameFlags, renameat_with, syncfs},
     mount::{
         FsMountFlags, FsOpenFlags, MountAttrFlags, MountPropagationFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
         fsconfig_set_string, fsmount, fsopen, mount_change, move_mount,
@@ -71,9 +72,16 @@ pub(super) fn create(path: &Path, bytes: u64) -> io::Result<()> {
 /// Creates a file that contains an empty file system. Anything that is already at `path` is deleted first.
 pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
     need_root()?;
-    remove(path)?;
-    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
-    file.set_len(bytes)?;
+    let blank = || {
+        remove(path)?;
+        let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+        file.set_len(bytes).map(|()| file)
+    };
+    let file = blank()?;
+    if xfs::try_format(&file, bytes, &format!("-b size={BLOCK_BYTES} -s size={BLOCK_BYTES}"), || mount(path).map(drop)) {
+        return file.sync_all();
+    }
+    let file = blank()?;
     // Set block size, inode ratio and inode size explicitly: mkfs has different defaults for a small file system, and these values cannot
     // change when it grows. No space is reserved for root.
     tool::run(tool::command(&format!("mkfs.ext4 -q -F -m 0 -b {BLOCK_BYTES} -i 8192 -I 256 {INPUT}")), &file, 0)?;
@@ -101,18 +109,28 @@ fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
 
 /// Opens the file's loop device. If there is none, first attaches the file to a free device.
 fn device_for(path: &Path) -> io::Result<File> {
+    patiently(|| match try_lock(path)? {
+        Some(file) => try_bind(&file),
+        None => device_of(&fs::metadata(path)?),
+    })
+}
+
+/// Attaches a locked file to a free loop device.
+fn try_bind(file: &File) -> io::Result<Option<File>> {
     let no_device = |error| io::Error::other(format!("this node has no loop device for it ({error}): `modprobe loop` may help"));
+    let number = File::open("/dev/loop-control").and_then(|control| syscall::free_loop_device(&control)).map_err(no_device)?;
+    let device = File::options().read(true).write(true).open(format!("/dev/loop{number}"));
+    match device.and_then(|device| syscall::bind_loop_device(&device, file, BLOCK_BYTES).map(|()| device)) {
+        // Another process took the device first, and may already have released it. Try again.
+        Err(error) if [Some(libc::EBUSY), Some(libc::ENXIO)].contains(&error.raw_os_error()) => Ok(None),
+        bound => bound.map(Some).map_err(no_device),
+    }
+}
+
+fn patiently(attempt: impl Fn() -> io::Result<Option<File>>) -> io::Result<File> {
     let began = Instant::now();
     while began.elapsed() < PATIENCE {
-        if let Some(file) = try_lock(path)? {
-            let number = File::open("/dev/loop-control").and_then(|control| syscall::free_loop_device(&control)).map_err(no_device)?;
-            let device = File::options().read(true).write(true).open(format!("/dev/loop{number}"));
-            match device.and_then(|device| syscall::bind_loop_device(&device, &file, BLOCK_BYTES).map(|()| device)) {
-                // Another process took the device first, and may already have released it. Try again.
-                Err(error) if [Some(libc::EBUSY), Some(libc::ENXIO)].contains(&error.raw_os_error()) => {}
-                bound => return bound.map_err(no_device),
-            }
-        } else if let Some(device) = device_of(&fs::metadata(path)?)? {
+        if let Some(device) = attempt()? {
             return Ok(device);
         }
         thread::sleep(LOOK_AGAIN);
@@ -139,24 +157,51 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
             "its file system is being enlarged: this will finish when its service next starts",
         ));
     }
-    let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
-    let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_set_string(&context, "source", &name)?;
-    // With `discard`, deleting files in the volume frees space on the node's disk.
-    fsconfig_set_flag(&context, "discard")?;
-    fsconfig_set_string(&context, "errors", "remount-ro")?;
-    fsconfig_create(&context).map_err(|error| io::Error::other(format!("cannot mount {}: {error}", path.display())))?;
-    let mounted = Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?);
+    let mounted = mount_device(&device, path)?;
     // The node may have closed the disk since we first read the note, and the provider may then detach it.
     if disk.is_some() && disk != Some(Note::of_open(path)?) {
         return Err(io::Error::other("its disk was closed on this node in the meantime"));
     }
     // A damaged volume must not be mistaken for one that was never filled: a task would start without its data, and a resize would delete
     // the volume's file.
-    if !mounted.data().try_exists()? && fs::read_dir(mounted.data().with_file_name("lost+found"))?.next().is_some() {
+    let found = mounted.data().with_file_name("lost+found");
+    if !mounted.data().try_exists()? && found.try_exists()? && fs::read_dir(found)?.next().is_some() {
         return Err(io::Error::other(format!("a repair has moved the files of {} to lost+found: move them to `{DATA}`", path.display())));
     }
     Ok(mounted)
+}
+
+/// `path`: the volume or the device, for the error message.
+pub(super) fn mount_device(device: &File, path: &Path) -> io::Result<Mounted> {
+    let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
+    let is_xfs = xfs::superblock(device)?.is_some();
+    let failed = |error| {
+        let hint = if is_xfs { "; it needs a kernel with XFS, and `xfs_repair` if it is damaged" } else { "" };
+        io::Error::other(format!("cannot mount {}: {error}{hint}", path.display()))
+    };
+    let context = fsopen(if is_xfs { "xfs" } else { "ext4" }, FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
+    fsconfig_set_string(&context, "source", &name)?;
+    // With `discard`, deleting files in the volume frees space on the node's disk.
+    fsconfig_set_flag(&context, "discard")?;
+    // Without `nouuid`, XFS refuses the volume while an administrator has a copy of its file mounted.
+    if is_xfs { fsconfig_set_flag(&context, "nouuid") } else { fsconfig_set_string(&context, "errors", "remount-ro") }?;
+    fsconfig_create(&context).map_err(failed)?;
+    Ok(Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?))
+}
+
+/// Makes the file system fill its file, which the caller has locked and enlarged.
+pub(super) fn fill_file(file: &File, path: &Path) -> io::Result<()> {
+    let Some(superblock) = xfs::superblock(file)? else { return tool::run(tool::command(&format!("resize2fs {INPUT}")), file, 0) };
+    let blocks = file.metadata()?.len() / u64::from(BLOCK_BYTES);
+    // XFS cannot use a remainder of less than 64 blocks.
+    if blocks < superblock.blocks + 64 {
+        return Ok(());
+    }
+    // XFS grows only while it is mounted.
+    let mounted = mount_device(&patiently(|| try_bind(file))?, path)?;
+    let root = File::open(mounted.data().with_file_name("."))?;
+    syscall::grow_xfs(&root, blocks)?;
+    Ok(syncfs(root)?)
 }
 
 /// Mounts the volume and returns the mount point, which contains [`DATA`]. This process must have its own mount namespace.

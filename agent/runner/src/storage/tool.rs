@@ -1,5 +1,6 @@
-//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, `blkid` and `cp`.
+//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, `mkfs.xfs`, `blkid` and `cp`.
 
+use super::xfs;
 use std::{
     fs::File,
     io::{self, ErrorKind, Read},
@@ -37,6 +38,7 @@ pub(super) fn code(mut command: Command, input: &File, fine: i32) -> io::Result<
     let name = command.get_program().display().to_string();
     let started = command.stdin(input.try_clone()?).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     let mut child = started.map_err(|error| match error.kind() {
+        ErrorKind::NotFound if name == "mkfs.xfs" => io::Error::other("this node lacks the package xfsprogs"),
         ErrorKind::NotFound => {
             io::Error::other(format!("this node lacks `{name}`: install the packages e2fsprogs, util-linux and coreutils"))
         }
@@ -53,11 +55,14 @@ pub(super) fn code(mut command: Command, input: &File, fine: i32) -> io::Result<
     Err(io::Error::other(format!("`{name}` has failed ({status}): {said}")))
 }
 
-/// Checks and repairs the ext4 file system in a file or on a device.
+/// Checks and repairs the ext4 file system in a file or on a device. Does nothing for XFS, which the kernel recovers when it mounts it.
 ///
 /// # Errors
 /// As [`run`], or e2fsck could not repair all errors.
 pub(super) fn check(input: &File, flags: &str) -> io::Result<()> {
+    if xfs::superblock(input)?.is_some() {
+        return Ok(());
+    }
     // An exit code of up to 3 means that no uncorrected errors remain (e2fsck(8)).
     run(command(&format!("e2fsck {flags} {INPUT}")), input, 3)
 }

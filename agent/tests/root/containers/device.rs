@@ -5,7 +5,7 @@ use crate::containers::{
     sizes::with_size,
 };
 use disco_os::syscall;
-use disco_runner::storage::device::release;
+use disco_runner::storage::device::{provide, release};
 use rustix::mount::{UnmountFlags, unmount};
 use std::{
     fs::{self, File},
@@ -16,8 +16,12 @@ use std::{
 
 /// Creates a blank loop device. Returns the open device and its path. The device exists as long as it is open.
 pub fn disk() -> (File, String) {
+    disk_of(128 << 20)
+}
+
+fn disk_of(bytes: u64) -> (File, String) {
     let content = tempfile::tempfile().expect("a temporary file");
-    content.set_len(128 << 20).expect("the disk works");
+    content.set_len(bytes).expect("the disk works");
     let control = File::open("/dev/loop-control").expect("this test needs loop devices");
     let bind = |_| {
         let path = format!("/dev/loop{}", syscall::free_loop_device(&control).ok()?);
@@ -28,9 +32,13 @@ pub fn disk() -> (File, String) {
     (0..100).find_map(bind).expect("a loop device is free")
 }
 
-/// Formats a device. Sets `PATH`, because the tests inherit that of an ordinary user, which may lack /usr/sbin.
 pub fn make_ext4(device: &str) {
-    let status = Command::new("mkfs.ext4").args(["-q", device]).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").status();
+    make_labelled_ext4(device, "other");
+}
+
+/// Formats a device. Sets `PATH`, because the tests inherit that of an ordinary user, which may lack /usr/sbin.
+fn make_labelled_ext4(device: &str, label: &str) {
+    let status = Command::new("mkfs.ext4").args(["-q", "-L", label, device]).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").status();
     assert!(status.as_ref().is_ok_and(|status| status.success()), "mkfs.ext4 failed: {status:?}");
 }
 
@@ -94,4 +102,22 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     // Simulate a new node by removing the record of the device. That node must be able to use the device.
     fs::remove_file(&note).expect("the disk works");
     assert_eq!(run(Some(&own), None).as_deref(), Ok("1"));
+}
+
+#[test]
+fn a_large_blank_device_can_clone_files_and_one_with_ext4_stays_as_it_is() {
+    for has_ext4 in [false, true] {
+        let ((_open, device), around) = (disk_of(2 << 30), tempfile::tempdir().expect("a temporary folder"));
+        if has_ext4 {
+            make_labelled_ext4(&device, "disco-volumes");
+        }
+        let folder = around.path().join("volumes");
+        let _unmount = Unmount(folder.clone());
+        provide(&folder, Some(&device)).expect("the device is usable");
+        fs::write(folder.join("rows"), "row").expect("the device works");
+        unmount(&folder, UnmountFlags::DETACH).expect("it is mounted");
+        provide(&folder, Some(&device)).expect("the device is recognized");
+        let (rows, clone) = (File::open(folder.join("rows")).expect("it is kept"), File::create(folder.join("clone")).expect("a file"));
+        assert_eq!(rustix::fs::ioctl_ficlone(clone, rows).is_ok(), !has_ext4, "this test needs xfsprogs and a kernel with XFS");
+    }
 }

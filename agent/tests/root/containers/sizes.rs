@@ -1,11 +1,17 @@
 //! Tests volumes with a size limit. These tests need loop devices.
 
 use crate::containers::rig::{Ground, Rig, busybox, layer, order};
+use disco_copies::{Folder, Options, Secret};
 use disco_model::{
     container::{ImageConfig, Mount, MountSource},
     task::{TaskEvent, TaskOrder},
 };
-use std::{fs, os::unix::fs::chown, path::PathBuf};
+use disco_runner::storage::sized;
+use std::{
+    fs,
+    os::unix::fs::{FileExt, chown},
+    path::PathBuf,
+};
 use testkit::wait::{BOUND, until};
 
 const MIB: u64 = 1 << 20;
@@ -121,6 +127,48 @@ fn a_size_is_added_raised_lowered_and_removed_without_a_loss() {
     assert!(!ground.volumes().join("_/.db.7.spare").exists());
     assert_nothing_is_mounted(&ground);
     ground.assert_clean();
+}
+
+#[test]
+fn a_large_volume_has_xfs_and_changes_its_size_like_one_with_ext4() {
+    let ground = Ground::new();
+    let (image, mut rig) = (busybox(&ground), ground.connect());
+    let look = "echo row >>/data/rows; echo $(wc -l </data/rows) $(stat -fc %t /data) $((($(stat -fc %b /data) + 131072) >> 18))";
+    let (xfs, ext4) = ("58465342", "ef53");
+    for (number, (gib, kind)) in (1..).zip([(2, xfs), (5, xfs), (6, xfs), (3, xfs), (1, ext4), (2, ext4)]) {
+        if gib == 6 {
+            // Simulate a crash after the volume's file was enlarged.
+            fs::write(ground.volumes().join("_/.db.7.grows"), "").expect("the disk works");
+            fs::File::options().write(true).open(path(&ground)).and_then(|file| file.set_len(gib << 30)).expect("the disk works");
+        }
+        assert_eq!(rig.script(&with_size(number, Some(gib << 10), look), &image), [format!("{number} {kind} {gib}")]);
+        assert_nothing_is_mounted(&ground);
+    }
+    ground.assert_clean();
+}
+
+#[test]
+fn a_copy_of_a_large_volume_clones_what_has_changed() {
+    let ground = Ground::new();
+    let (image, mut rig) = (busybox(&ground), ground.connect());
+    rig.script(&with_size(1, Some(2048), "cd /data; mkdir b; for f in a b/c d; do head -c 3000000 /dev/urandom >$f; done"), &image);
+    let mounted = sized::mount(&path(&ground)).expect("the volume is sound");
+    let (data, names, mut expected) = (mounted.data(), ["a", "b/c", "d"], Vec::new());
+    let mut pause = |pause: bool| {
+        for name in names {
+            fs::File::options().write(true).open(data.join(name))?.write_all_at(&[pause.into(); 9000], 2_995_000)?;
+            expected.push(fs::read(data.join(name))?);
+        }
+        Ok(())
+    };
+    let (mut place, secret, spool) = (Folder(ground.path().join("repository")), Secret([1; 32]), ground.path().to_owned());
+    let options = Options { spool, spool_bytes_max: 0, host: "n1".into(), tags: vec![], skip: vec![], pause_max: BOUND, parent: None };
+    disco_copies::create(&mut place, &secret).expect("a repository");
+    let copied = disco_copies::copy(&mut place, &secret, &[("data", &data)], &options, &mut pause).expect("a copy");
+    assert!(copied.is_cloned && copied.files == 3, "{copied:?}");
+    let into = ground.path().join("restored");
+    disco_copies::restore(&mut place, &secret, &copied.snapshot, "data", &into).expect("a restored folder");
+    assert!(names.map(|name| fs::read(into.join(name)).expect("a file")) == expected[..3], "the copy has what was there in the pause");
 }
 
 #[test]
