@@ -271,7 +271,7 @@ declare module "*.yml" { const stack: Stack; export default stack }
 
 type EventName =
   | "leader" | "follower" // this node became the leader, or is no longer the leader
-  | "node.joined" | "node.lost" | "node.back" | "node.left" | "node.leaving" | "node.draining" | "node.preferred"
+  | "node.joined" | "node.lost" | "node.back" | "node.left" | "node.leaving" | "node.draining" | "node.preferred" | "node.differed"
   | "instance.started" | "instance.stopped" | "instance.terminated"
   | "instance.ending" | "instance.failed" // ending: `text` says why; failed: a launch was refused (one event for all attempts)
   | "service.updated" | "service.degraded" | "service.healthy"

@@ -34,25 +34,42 @@ pub fn encode<T: minicbor::Encode<()>>(value: &T) -> Vec<u8> {
     bytes
 }
 
+/// Counts or hashes bytes instead of storing them. One type does both, because each writer adds a copy of all encoders to the program.
+struct Tally {
+    bytes: usize,
+    hash: Option<u64>,
+}
+
+impl minicbor::encode::Write for Tally {
+    type Error = core::convert::Infallible;
+    fn write_all(&mut self, bytes: &[u8]) -> Result<(), Self::Error> {
+        self.bytes += bytes.len();
+        self.hash = self.hash.map(|hash| continue_fingerprint(hash, bytes));
+        Ok(())
+    }
+}
+
 /// The length of `encode(value)`.
 pub fn encoded_len<T: minicbor::Encode<()>>(value: &T) -> usize {
-    /// Counts the bytes instead of storing them.
-    struct Counter(usize);
-    impl minicbor::encode::Write for Counter {
-        type Error = core::convert::Infallible;
-        fn write_all(&mut self, bytes: &[u8]) -> Result<(), Self::Error> {
-            self.0 += bytes.len();
-            Ok(())
-        }
-    }
-    let mut counter = Counter(1);
-    minicbor::encode(value, &mut counter).expect("counting cannot fail");
-    counter.0
+    let mut tally = Tally { bytes: 1, hash: None };
+    minicbor::encode(value, &mut tally).expect("counting cannot fail");
+    tally.bytes
 }
 
 /// FNV-1a: equal bytes have equal fingerprints. It gives no protection against an adversary.
 pub fn fingerprint(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
+    continue_fingerprint(0xcbf2_9ce4_8422_2325, bytes)
+}
+
+fn continue_fingerprint(hash: u64, bytes: &[u8]) -> u64 {
+    bytes.iter().fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
+}
+
+/// The fingerprint of `encode(value)`, without the memory for these bytes.
+pub fn fingerprint_of<T: minicbor::Encode<()>>(value: &T) -> u64 {
+    let mut tally = Tally { bytes: 0, hash: Some(fingerprint(&[VERSION])) };
+    minicbor::encode(value, &mut tally).expect("hashing cannot fail");
+    tally.hash.unwrap_or_default()
 }
 
 /// # Errors

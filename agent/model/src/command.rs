@@ -394,6 +394,15 @@ pub enum Command {
         #[n(2)]
         is_last: bool,
     },
+    /// The state of this manager differs from the majority's, so it must set its data aside (kind 8).
+    #[n(135)]
+    NodeDiffered {
+        #[n(0)]
+        node: NodeId,
+        /// Its log has committed entries that the cluster lacks.
+        #[n(1)]
+        had_writes: bool,
+    },
     // ---- several projects on one cluster (kind 6)
     #[n(75)]
     Project {
@@ -444,7 +453,7 @@ impl Command {
             Scale(_) => Topic::Size,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
-            InstanceEnd { .. } | Piece { .. } => Topic::Leader,
+            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } => Topic::Leader,
             AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => Topic::Cluster,
             // Clients cannot request these commands directly. They send another `Op`, from which the leader makes the command.
             TokenCreate { .. } | NodeRemove(_) | NodeDrain { .. } | NodePrefer { .. } | CaIntroduce(_) | KindsAllow(_) => Topic::Leader,
@@ -466,6 +475,7 @@ impl Command {
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
+            NodeDiffered { .. } => false,
             Scale(_) | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) | InstanceSet { .. } | Destroy => false,
             Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => false,
             InstanceSeen { .. } | Leading(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | ServiceScale { .. } => false,
@@ -499,6 +509,7 @@ impl Command {
             Volume(VolumeChange::Damaged { .. }) | Piece { .. } => 8,
             Volume(_) | ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,
+            NodeDiffered { .. } => 8,
             NodePrefer { .. } | MinNodes { .. } => 3,
             CaIntroduce(_) | CaAdvance { .. } | NodeCertificateStatus { .. } => 5,
             KindsAllow(_) | StateCheck | ClockSetBack(_) | ClientsForget(_) | InstanceEnd { .. } | AdminRevoke { .. } => 6,

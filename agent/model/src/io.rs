@@ -7,6 +7,7 @@ use super::{
     authority::{Authorities, CertificateStatus, NextKeys},
     backup::PlainBackup,
     certificate::{CertificateCall, Certified},
+    comparison::StateFacts,
     container::Image,
     copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep},
     disk::{DiskAnswer, DiskCall, DiskOrder},
@@ -37,6 +38,7 @@ pub struct Clocks {
     pub disk: DiskFacts,
     /// Identifies the sending process, as in `Report`.
     pub boot: u64,
+    pub state: Option<StateFacts>,
 }
 
 /// What a manager knows about the disk that holds its copy of the log.
@@ -192,6 +194,11 @@ pub enum Input {
     Doubled(Option<NodeId>),
     /// The driver has read the lists of seeds. As long as this node knows no manager, it also sends its reports to these addresses.
     Seeds(Vec<ManagerAddress>),
+    /// A node with a certificate of the cluster claims that it leads, at this address.
+    Invited {
+        from: NodeId,
+        address: String,
+    },
     /// The status of this node's certificates. Sent when the process starts, and after each change.
     CertificateStatus(CertificateStatus),
     /// The processes of this node that run another program than this one. Sent soon after the start, and after each change.
@@ -292,6 +299,12 @@ pub enum Effect {
     Test {
         node: NodeId,
         address: String,
+    },
+    /// Ask a lost node to send its reports to the address `to`. There is no answer.
+    Invite {
+        node: NodeId,
+        address: String,
+        to: String,
     },
     /// Tell a node to delete the data of a removed volume, or a repository with copies; answered by `VolumeDeleted`.
     DeleteVolume {
@@ -421,6 +434,8 @@ pub enum Level {
 /// One durable transaction. Applied in this order: seat, snapshot, entries, hard state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
+    /// Before the transaction, make a durable copy of the store in the folder `SET_ASIDE`.
+    pub sets_aside: bool,
     /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave the current one.
     pub seat: Option<Seat>,
     /// Replaces the snapshot and drops all entries up to its index (all entries, if `reset_log`).

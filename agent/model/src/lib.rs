@@ -16,6 +16,7 @@ pub mod change;
 pub mod codec;
 pub mod coded;
 pub mod command;
+pub mod comparison;
 mod compat;
 pub mod container;
 pub mod copies;

@@ -25,6 +25,9 @@ coded! {
         NodeDiskFull = "node_disk_full" { node: String, free: u64 },
         NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 },
         WritesLost = "writes_lost" { node: String, index: u64 },
+        StateDiffers = "state_differs" { node: String, leader: String },
+        StateSetAside = "state_set_aside" { node: String, folder: String },
+        WritesSetAside = "writes_set_aside" { node: String, folder: String },
         SecondLeader = "second_leader" { node: String },
         TooFewNodes = "too_few_nodes" { alive: u32, min_nodes: u32, below_min: String },
         InstancesFail = "instances_fail" { instances: Vec<String>, why: String },
@@ -69,6 +72,11 @@ use Problem::*;
 const GIVE_UP: &str = "`disco volume rm` gives up a volume and its data";
 
 impl Problem {
+    pub fn set_aside(node: String, had_writes: bool) -> Problem {
+        let folder = super::comparison::SET_ASIDE.into();
+        if had_writes { Problem::WritesSetAside { node, folder } } else { Problem::StateSetAside { node, folder } }
+    }
+
     /// The volume whose disk cannot be used. A given-up or arriving volume is `NAME.NUMBER`.
     pub fn volume_of_disk(&self) -> Option<&str> {
         match self {
@@ -103,6 +111,8 @@ impl Problem {
             NodeDiskFull { node, .. } => format!("disk of {node}"),
             NodeDiskSlow { node, .. } => format!("slow disk of {node}"),
             WritesLost { .. } => "lost writes".into(),
+            StateDiffers { node, .. } => format!("state of {node}"),
+            StateSetAside { node, .. } | WritesSetAside { node, .. } => format!("former state of {node}"),
             SecondLeader { node } => format!("second leader {node}"),
             TooFewNodes { .. } => "min_nodes".into(),
             InstancesFail { why, .. } => format!("instances: {why}"),
@@ -197,6 +207,21 @@ impl fmt::Display for Problem {
                 f,
                 "writes are lost: node {node} has seen log entry {index}, but the managers came back with older data. Remove other \
                  managers that have newer data with `disco node rm`, restart discod on the workers, and apply your changes again"
+            ),
+            StateDiffers { node, leader } => write!(
+                f,
+                "the state of node {node} differs from that of the leader {leader}, and the majority's will count. If this lasts, start the \
+                 other managers; if they are gone, stop the one with the wrong data, and run `disco recover`"
+            ),
+            StateSetAside { node, folder } => write!(
+                f,
+                "node {node} had another state than the other managers. Its former data is in `{folder}` in its data folder. If this \
+                 happens again, replace the machine"
+            ),
+            WritesSetAside { node, folder } => write!(
+                f,
+                "node {node} had writes that the cluster lost when managers came back with old data. Its former data is in `{folder}` in \
+                 its data folder. Apply your last changes again"
             ),
             SecondLeader { node } => write!(
                 f,

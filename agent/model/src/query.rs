@@ -1,6 +1,5 @@
 //! Requests to a replica, and its answers.
 
-pub use super::report::{LogFacts, LogPosition, ManagerAddress, Report};
 use super::{
     admin::Admins,
     authority::{Authorities, NextKeys, Stage},
@@ -29,6 +28,10 @@ use super::{
     topic::Topic,
     version::{Draft, PlanOf, VersionView},
     volume::{GivenUpVolume, VolumeView},
+};
+pub use super::{
+    comparison::LogPosition,
+    report::{LogFacts, ManagerAddress, Report},
 };
 use alloc::{
     boxed::Box,

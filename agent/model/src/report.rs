@@ -3,12 +3,13 @@
 
 use super::{
     authority::CertificateStatus,
+    comparison::{LogPosition, StateFacts},
     ids::{MemberId, NodeId},
     node::TaskUsers,
     runner::OldProcess,
     task::TaskSeen,
 };
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,19 +48,12 @@ pub struct Report {
     /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.
     pub lacks_memory_controller: bool,
     pub old_processes: Vec<OldProcess>,
+    /// Only members have a state.
+    pub state: Option<Box<StateFacts>>,
 }
 
 /// A report is refused with this code if a second process may be running with the same node id.
 pub const DOUBLED: &str = "doubled";
-
-/// The position of a log entry. Positions compare as in a Raft election: first by term, then by index.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct LogPosition {
-    #[n(0)]
-    pub term: u64,
-    #[n(1)]
-    pub index: u64,
-}
 
 /// What a member says about its log when it answers a report. An older build sends nothing, in which case the default is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -75,6 +69,13 @@ pub struct LogFacts {
     pub committed: LogPosition,
     #[n(4)]
     pub leads: bool,
+    /// The reported seat has left the group, and its log has entries that the cluster lacks. The node must set its data aside.
+    #[n(5)]
+    pub forked_seat: Option<MemberId>,
+    /// The member has stepped down because most voters have another state, so a leader need not have its entries.
+    #[n(6)]
+    #[cbor(default)]
+    pub is_outvoted: bool,
 }
 
 /// The address of a manager, and the id of that node if it is known. Every node has a certificate from the cluster's CA, so a certificate

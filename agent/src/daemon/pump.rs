@@ -118,6 +118,7 @@ impl Pump {
             Effect::Reply { ticket, answer } => self.handle.answer(ticket, answer),
             Effect::AddMember { node, address, member, keyring } => self.peers.add_member(node, &address, member, &keyring),
             Effect::RemoveMember { node, address, member } => self.peers.remove_member(node, &address, member),
+            Effect::Invite { node, address, to } => self.peers.invite(node, &address, to),
             Effect::Test { node, address } => self.peers.test(node, address),
             Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
             Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),

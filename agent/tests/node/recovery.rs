@@ -211,3 +211,66 @@ fn a_worker_reveals_that_the_only_manager_has_lost_writes() {
     restore(&mut manager);
     manager.until("the status names the loss", |status| says(&status.problems, "writes are lost: node w has seen"));
 }
+
+#[test]
+fn a_voter_with_writes_that_the_others_have_lost_sets_its_data_aside_and_is_named() {
+    let mut odd = Daemon::originate();
+    odd.until("the node leads", |status| status.leader.is_some());
+    let [mut absent, mut forgetful] = ["n2", "n3"].map(|name| Daemon::join(name, &odd.token("manager"), &[&odd.address]));
+    odd.until("three voters", |status| status.voters.len() == 3);
+    let set = |node: &Daemon, key, value| drop(until("the write succeeds", BOUND, || node.set(key, value).ok()));
+    let has = |node: &Daemon, value: &str| {
+        let answers = || node.read(true, v1::read_request::Query::Status(v1::StatusQuery {})).ok();
+        until("the node has the value", BOUND, || answers().and_then(|_| own_value(node, "k")).filter(|own| own == value.as_bytes()));
+    };
+    set(&odd, "k", "old");
+    has(&absent, "old");
+    has(&forgetful, "old");
+    back_up(&mut forgetful);
+    absent.kill();
+    // The later writes store that the first one is committed.
+    ["k", "k2", "k3"].into_iter().for_each(|key| set(&odd, key, "precious"));
+    odd.kill();
+    restore(&mut forgetful);
+    absent.start();
+    (0..9).for_each(|_| set(&absent, "other", "v"));
+
+    odd.start();
+    has(&odd, "old");
+    let status = absent.until("the status names the node", |status| says(&status.problems, "node n1 had writes that the cluster lost"));
+    assert!(says(&status.problems, "`set-aside`"), "{:?}", status.problems);
+    assert!(status.events.iter().any(|event| event.name == "node.differed" && event.subject == "n1"), "{:?}", status.events);
+    // The node counts for the majority again.
+    forgetful.kill();
+    set(&odd, "k", "new");
+
+    absent.kill();
+    odd.kill();
+    fs::copy(odd.data().join("set-aside/store-1.redb"), odd.data().join("store.redb")).expect("the former store was kept");
+    odd.start();
+    has(&odd, "precious");
+}
+
+#[test]
+fn a_worker_that_missed_the_replacement_of_all_managers_finds_the_cluster_again() {
+    let mut old = Daemon::originate();
+    old.until("the node leads", |status| status.leader.is_some());
+    let mut worker = Daemon::join("w", &old.token("worker"), &[&old.address]);
+    let worker_is = |state| move |status: &v1::Status| status.nodes.iter().any(|node| node.name == "w" && node.state == state);
+    old.until("the worker is ready", worker_is("ready"));
+    worker.kill();
+    let advice = "all managers were replaced while node w was lost";
+    assert!(!says(&old.until("the worker is lost", worker_is("lost")).notes, advice));
+    let new = Daemon::join("n2", &old.token("manager"), &[&old.address]);
+    old.until("a learner", |status| status.learners.len() == 1);
+    until("the old manager is gone", BOUND, || {
+        let _ = new.write(Op::NodeRemove(v1::NodeRemove { node: "n1".into() }));
+        new.status().ok().filter(|status| status.nodes.len() == 2)
+    });
+    old.kill();
+    new.until("the status says what to do", |status| says(&status.notes, advice) && says(&status.notes, &new.address));
+
+    worker.start();
+    worker.until_it_says("add the address of a present manager to `seeds`");
+    assert!(!says(&new.until("the worker is back", worker_is("ready")).notes, advice));
+}

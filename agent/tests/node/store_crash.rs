@@ -30,6 +30,7 @@ fn batch(number: u64) -> Batch {
         reset_log: false,
     });
     Batch {
+        sets_aside: false,
         seat: (number == 1).then_some(Seat::Take(MemberId(7))),
         snapshot,
         entries: vec![LogRecord { index: number, bytes: entry(number) }],

@@ -38,6 +38,7 @@ Peer/Raft        | unauthenticated | tls     | removed | denied | denied  | yes 
 Peer/Snapshot    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Report      | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Echo        | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/Invite      | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Callbacks   | unauthenticated | tls     | removed | yes    | yes     | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Enlist      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/Discharge   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
@@ -115,6 +116,7 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Peer/Snapshot" => peer.snapshot(stream::empty()).await.map(drop),
         "Peer/Report" => peer.report(v1::ReportRequest::default()).await.map(drop),
         "Peer/Echo" => peer.echo(v1::EchoData::default()).await.map(drop),
+        "Peer/Invite" => peer.invite(v1::Invitation::default()).await.map(drop),
         "Peer/Callbacks" => peer.callbacks(v1::Done {}).await.map(drop),
         "Peer/Enlist" => peer.enlist(v1::AddMemberRequest { member: 1, keyring: vec![] }).await.map(drop),
         "Peer/Discharge" => peer.discharge(v1::RemoveMemberRequest::default()).await.map(drop),

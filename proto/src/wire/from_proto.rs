@@ -145,6 +145,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         applied: request.applied,
         leads: request.leads,
         doubled: request.doubled,
+        state: records("state", &request.state)?,
         old_processes: request.old_processes.iter().take(OLD_PROCESSES_MAX).filter_map(old_process).collect(),
     })
 }

@@ -114,6 +114,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         applied: report.applied,
         leads: report.leads,
         doubled: report.doubled,
+        state: report.state.as_ref().map(codec::encode).unwrap_or_default(),
         old_processes: old_processes(&report.old_processes),
         tasks: codec::encode(&report.tasks),
         round_trip_ms: report.round_trip_ms,

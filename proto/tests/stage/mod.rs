@@ -307,6 +307,10 @@ impl v1::join_server::Join for Echo {
 
 #[tonic::async_trait]
 impl v1::peer_server::Peer for Echo {
+    async fn invite(&self, _: Request<v1::Invitation>) -> Result<Response<v1::Done>, Status> {
+        Ok(Response::new(v1::Done {}))
+    }
+
     async fn raft(&self, request: Request<Streaming<v1::RaftBatch>>) -> Result<Response<v1::Done>, Status> {
         let mut batches = request.into_inner();
         let mut next = 0;

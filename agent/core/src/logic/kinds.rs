@@ -51,6 +51,10 @@ pub(crate) const ORDERED_REMOVAL: u32 = 8;
 pub const COMPOSE: u32 = 8;
 /// Refusals and notes of tasks are stored with their codes, and the digest of the state leaves out sentences.
 pub const CODES: u32 = 8;
+/// Managers compare their states, and the state records its leaders for that.
+pub(crate) const COMPARED_STATES: u32 = 8;
+/// The state records which seats were given out after a node was lost.
+pub(crate) const STRANDED_NODES: u32 = 8;
 /// An apply is one version, with its secrets and images.
 pub(crate) const VERSIONS: u32 = 8;
 /// The limits are those of `limits`, and a command may take several log entries.

@@ -411,6 +411,17 @@ impl World {
         self.at(self.now, Event::Tell { host, life: Some(life), input: input.unwrap_or(directed) });
     }
 
+    /// Carries out `Effect::Invite`.
+    pub fn invite_lost_node(&mut self, leader: usize, node: NodeId, at: &str, address: String) {
+        let Some(host) = self.host_at(at).filter(|host| self.machines[*host].identity.node == node) else { return };
+        let (from, here, there) = (self.machines[leader].identity.node, Endpoint::Host(leader), Endpoint::Host(host));
+        let is_admitted = self.machines[host].running().is_some_and(|running| !running.removed.contains(&from));
+        let is_cut = self.network.is_cut(here, there) || self.network.is_cut(there, here) || self.refuses_calls(here, host);
+        if is_admitted && !is_cut && self.believe_each_other(here, there) {
+            self.at(self.now + 1, Event::Tell { host, life: Some(self.machines[host].life), input: Input::Invited { from, address } });
+        }
+    }
+
     /// Simulates a DNS lookup. Each machine's disco.toml contains a DNS name that resolves to the managers.
     pub fn managers_in_dns(&self) -> Vec<ManagerAddress> {
         let managers = self.hosts().into_iter().filter(|host| self.consensus(*host).is_some());

@@ -23,6 +23,8 @@ pub enum Tail {
 #[derive(Default)]
 pub struct Disk {
     pub durable: Restored,
+    /// The former contents of the store that were set aside.
+    pub aside: Vec<Restored>,
     pub keyring: Option<Keyring>,
     /// True once a batch was written. From then on, this machine must not create a cluster.
     pub formed: bool,
@@ -53,6 +55,7 @@ impl Disk {
         if batch.hard_state.is_some() {
             self.hard_state_before = self.durable.hard_state.clone();
         }
+        self.aside.extend(batch.sets_aside.then(|| self.durable.clone()));
         take(&mut self.durable, batch);
         self.formed = true;
         (number, !self.queue.is_empty())

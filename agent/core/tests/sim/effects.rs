@@ -51,7 +51,7 @@ impl World {
         if self.machines[host].running().is_none() {
             return;
         }
-        if !self.old_disks.outcasts.contains(&host) {
+        if !self.old_disks.outcasts.contains(&host) && !self.forks.has_begun {
             self.watch(host);
         }
         let world = self.now;
@@ -77,6 +77,9 @@ impl World {
                 if self.old_disks.outcasts.contains(&host) => {}
             Effect::Persist { number, batch } => {
                 self.check_batch(host, &batch);
+                if batch.sets_aside {
+                    self.sets_aside(host, life);
+                }
                 if let (Some(snapshot), Some(running)) = (&batch.snapshot, self.machines[host].running())
                     && snapshot.reset_log
                 {
@@ -95,6 +98,9 @@ impl World {
                 }
             }
             Effect::Send { node, address, to, messages, mut clocks } => {
+                if self.mutant == Some(Mutant::StatesNotCompared) {
+                    clocks.state = None;
+                }
                 if let (Some(Mutant::OneClockForAll), Some(skew_ms)) =
                     (self.mutant, self.host_of(node).map(|host| self.machines[host].skew_ms))
                 {
@@ -119,6 +125,7 @@ impl World {
                 let to = self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
                 self.call(Caller::RemoveMember { host, life, node, member }, to, Principal::Node(from), body, 3_000);
             }
+            Effect::Invite { node, address, to } => self.invite_lost_node(host, node, &address, to),
             Effect::Test { node, address } => self.test_reach(host, node, address),
             Effect::DeleteVolume { node, address, number, .. } => {
                 let to = self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
@@ -158,6 +165,7 @@ impl World {
             Effect::ScriptEnd { project } => self.script_ends(host, project),
             Effect::Log { level, text } => {
                 assert!(!text.contains("does not allow yet"), "violation: n{host}: {text}");
+                assert!(self.forks.has_begun || !text.contains("have another state"), "violation: n{host}: {text}");
                 self.check_log_line(host, &text);
                 self.trace.line(self.now, || format!("n{host} log {level:?}: {text}"));
             }

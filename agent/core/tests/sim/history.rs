@@ -6,7 +6,7 @@ use crate::{
     authority::RENEWED_SOON_MS,
     containers::machines_with_data,
     counts::{Count, Counts},
-    epilogue,
+    epilogue, forks,
     node::Process,
     time::LED_MS,
     world::World,
@@ -38,6 +38,9 @@ pub struct Outcome {
 /// # Panics
 /// When a checker finds a violation, or the cluster does not come to rest.
 pub fn play_in(world: &mut World) {
+    if world.options.forks {
+        return forks::play_in(world);
+    }
     world.begin_workload();
     world.begin_faults();
     let safety = world.options.safety_ms;

@@ -26,6 +26,7 @@ mod effects;
 mod epilogue;
 mod faults;
 mod filled;
+mod forks;
 mod gauntlet;
 mod guests;
 mod health;

@@ -163,6 +163,8 @@ mutants! {
     FirstAddressReported "first-address-reported" |o| { group(o); calm(o); o.move_every_ms = 2_000 },
     // The answers to reports do not say where the answering manager's log ends.
     LogsNotCompared "logs-not-compared" |o| { group(o); calm(o); (o.ending_is_old, o.safety_ms) = (true, 4_000) },
+    // Raft messages say nothing about the sender's state.
+    StatesNotCompared "states-not-compared" |o| *o = Options { forks: true, duplicate: o.duplicate, ..Options::calm() },
     // All processes of a node report the same process id (`boot`), so two running copies of the node cannot be distinguished.
     OneProcessNumber "one-process-number" |o| { group(o); calm(o); o.ending_is_doubled = true },
     // After it starts, a member votes without first contacting the other managers.

@@ -106,6 +106,8 @@ pub struct Options {
     /// with a second machine that has a copy of a disk.
     pub ending_is_old: bool,
     pub ending_is_doubled: bool,
+    /// Whether the history consists of managers whose states differ (`forks.rs`).
+    pub forks: bool,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
@@ -267,6 +269,7 @@ impl Options {
             ending_is_hidden: false,
             ending_is_old: false,
             ending_is_doubled: false,
+            forks: false,
             members_return: false,
             old_disk_every_ms: 0,
             double_every_ms: 0,

@@ -5,7 +5,7 @@
 //!
 //! A *history* is one run of the simulator with one seed.
 
-use crate::{counts::Counts, history, options::Options, rng::Rng, trace::Lines, world::World};
+use crate::{counts::Counts, forks, history, options::Options, rng::Rng, trace::Lines, world::World};
 use disco_core::logic::raft::Consensus;
 use disco_model::{
     command::Command,
@@ -30,6 +30,12 @@ pub const PLAYS: &[(&str, &str)] = &[
     ("one_seven_one", include_str!("../raft_scripts/one_seven_one.txt")),
     ("a_voter_that_is_behind_votes_for_a_new_one", include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt")),
     ("a_removed_node_stays_out", include_str!("../raft_scripts/a_removed_node_stays_out.txt")),
+    ("a_forked_log_is_set_aside", include_str!("../raft_scripts/a_forked_log_is_set_aside.txt")),
+    ("a_damaged_state_is_set_aside", include_str!("../raft_scripts/a_damaged_state_is_set_aside.txt")),
+    (
+        "a_worker_misses_the_replacement_of_all_managers",
+        include_str!("../raft_scripts/a_worker_misses_the_replacement_of_all_managers.txt"),
+    ),
 ];
 
 /// The maximum time for one step, in simulated milliseconds.
@@ -133,6 +139,16 @@ impl Stage {
                 let host = self.who(who)?;
                 let hosts = self.world.hosts();
                 self.world.network.isolate(host, &hosts);
+                Ok(())
+            }
+            ["isolate", who, "from", "later", "machines", "too"] => {
+                let host = self.who(who)?;
+                self.world.network.isolate(host, &Vec::from_iter(0..100));
+                Ok(())
+            }
+            ["keep", "machines"] => self.write(Op::Command(forks::keep_machines())),
+            [fault @ ("fork" | "damage"), words @ ..] => {
+                forks::perform(&mut self.world, fault, words);
                 Ok(())
             }
             ["heal"] => {

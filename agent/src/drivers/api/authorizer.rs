@@ -57,8 +57,15 @@ impl Authorizer {
     /// current list of nodes. The caller learns only the leader's address. The leader then decides whether the caller still belongs to the
     /// cluster.
     pub(crate) fn leader_for_unlisted<T>(&self, request: &Request<T>) -> Option<(NodeId, String)> {
-        let caller = request.extensions().get::<Caller>()?;
-        matches!(self.callers.check(caller), Err(Refusal::Unknown(_))).then(|| self.leader())?
+        self.unlisted(request).and_then(|_| self.leader())
+    }
+
+    /// The caller, if it has a node's certificate of this cluster but is missing from this node's list of nodes.
+    pub(crate) fn unlisted<T>(&self, request: &Request<T>) -> Option<NodeId> {
+        match self.callers.check(request.extensions().get::<Caller>()?) {
+            Err(Refusal::Unknown(node)) => Some(node),
+            _ => None,
+        }
     }
 
     /// Accepts an administrator or a manager. `what` completes "only administrators and managers may …".

@@ -7,6 +7,7 @@
 use crate::drivers::inbox::ReplicaHandle;
 use async_channel::{Receiver, Sender};
 use disco_model::{
+    codec,
     ids::{MemberId, NodeId},
     io::{Clocks, Input},
     limits::RAFT_MESSAGE_BYTES_MAX,
@@ -59,6 +60,7 @@ impl Link {
             cluster_ms: clocks.cluster_ms,
             disk_slowest_ms: clocks.disk.slowest_ms,
             disk_free: clocks.disk.free,
+            state: clocks.state.as_ref().map(codec::encode).unwrap_or_default(),
         };
         let mut batch = empty();
         for message in messages {

@@ -145,6 +145,16 @@ impl Peers {
         });
     }
 
+    /// Asks a lost node to send its reports to the address `to`.
+    pub(crate) fn invite(&self, node: NodeId, address: &str, to: String) {
+        let channel = self.channel(address, Expected::Node(node));
+        self.spawn(async move {
+            if let Err(status) = channel.peer_client().invite(v1::Invitation { address: to }).await {
+                log::debug!("cannot invite node {node}: {}", status.message());
+            }
+        });
+    }
+
     /// Sends this node's regular report to the first manager that answers. Reports the result as `ReportAnswered` or `Removed`.
     pub fn report(&self, report: Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) {
         let peers = self.clone();

@@ -10,6 +10,7 @@
 //!   Only then does it open the file itself: a damaged file stays unchanged.
 //! - After a failed write it is unknown what reached the disk, so the node stops (`Input::StoreFailed`).
 
+mod aside;
 mod error;
 mod overlay;
 mod thread;
@@ -114,9 +115,16 @@ impl Store {
         if self.broken {
             return Err(StoreError::Broken { path: self.path.clone() });
         }
-        let result = transact(&self.database, &self.path, |transaction| apply(transaction, batch));
+        let copied = if batch.sets_aside { self.set_aside() } else { Ok(()) };
+        let result = copied.and_then(|()| transact(&self.database, &self.path, |transaction| apply(transaction, batch)));
         self.broken = result.is_err();
         result
+    }
+
+    fn set_aside(&self) -> Result<(), StoreError> {
+        let copy = aside::copy(&self.path).map_err(|e| StoreError::io("keep a copy of", &self.path, e))?;
+        log::warn!("the former content of the store is in {}", copy.display());
+        Ok(())
     }
 }
 

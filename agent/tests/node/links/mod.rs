@@ -258,6 +258,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         applied: 0,
         leads: false,
         doubled: false,
+        state: None,
         address: "127.0.0.1:1".into(),
         cpus: 1,
         memory: 1,

@@ -1,7 +1,7 @@
 //! Checks messages from peers before raft-rs gets them: raft-rs trusts its peers and panics on an invalid message.
 
 use super::{Consensus, codec::decode};
-use disco_model::{ids::MemberId, limits::RAFT_MESSAGE_BYTES_MAX};
+use disco_model::{ids::MemberId, io::Batch, limits::RAFT_MESSAGE_BYTES_MAX};
 use raft::eraftpb::{Message, MessageType};
 use std::sync::Arc;
 
@@ -21,11 +21,14 @@ impl Consensus {
         Ok(())
     }
 
-    /// Processes a snapshot whose data was sent separately from the message.
-    pub(crate) fn step_snapshot(&mut self, from: MemberId, bytes: &[u8], data: Vec<u8>) -> Result<(), String> {
+    /// Processes a snapshot whose data was sent separately from the message. Returns a batch if it replaces all data of this member.
+    pub(crate) fn step_snapshot(&mut self, from: MemberId, bytes: &[u8], data: Vec<u8>, incarnation: u64) -> Result<Option<Batch>, String> {
         let message = self.checked(from, bytes)?;
         if message.get_msg_type() != MessageType::MsgSnapshot {
             return Err("not a snapshot message".into());
+        }
+        if !message.context.is_empty() {
+            return Ok(self.replacing_batch(&message, incarnation, data));
         }
         let meta = message.get_snapshot().get_metadata();
         let position = (meta.index, meta.term);
@@ -36,7 +39,7 @@ impl Consensus {
         if wanted != Some(position) {
             self.incoming = earlier;
         }
-        Ok(())
+        Ok(None)
     }
 
     fn checked(&self, from: MemberId, bytes: &[u8]) -> Result<Message, String> {

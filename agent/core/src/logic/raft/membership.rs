@@ -18,6 +18,12 @@ pub struct Membership {
 }
 
 impl Membership {
+    /// A joint configuration needs a majority of the old voters and a majority of the new ones.
+    pub(crate) fn is_majority(&self, counts: impl Fn(&MemberId) -> bool) -> bool {
+        let majority = |voters: &[MemberId]| voters.iter().filter(|member| counts(member)).count() > voters.len() / 2;
+        majority(&self.voters) && (!self.is_joint() || majority(&self.outgoing))
+    }
+
     pub(super) fn from_raft(conf: &ConfState, pending: bool) -> Membership {
         let sorted = |ids: &[u64]| {
             let mut members: Vec<MemberId> = ids.iter().copied().map(MemberId).collect();

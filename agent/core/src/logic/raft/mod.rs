@@ -10,6 +10,7 @@ mod incoming;
 mod log;
 mod membership;
 mod promises;
+mod replacement;
 mod status;
 
 pub use membership::{Change, Membership};
@@ -125,6 +126,9 @@ pub struct Consensus {
     supported: Supported,
     /// See `take_forgetful`.
     forgetful: Option<MemberId>,
+    /// See `set_suspended`. Each member comes with the term of its suspension.
+    suspended: Vec<(u64, MemberId)>,
+    abstains: bool,
 }
 
 /// Returns the batch that starts a new single-member group: a snapshot at `index` with `member` as the only voter. The first membership
@@ -133,6 +137,7 @@ pub fn originate(member: MemberId, index: u64, term: u64, state: Arc<Vec<u8>>) -
     let conf = ConfState::from((vec![member.0], vec![]));
     let hard_state = HardState { term, commit: index, ..HardState::default() };
     Batch {
+        sets_aside: false,
         seat: Some(Seat::Take(member)),
         snapshot: Some(SnapshotRecord { index, meta: encode(&snapshot_meta(index, term, &conf)), data: state, reset_log: true }),
         entries: Vec::new(),
@@ -198,6 +203,8 @@ impl Consensus {
             reconfigured_in: None,
             supported: Supported::NONE,
             forgetful: None,
+            suspended: Vec::new(),
+            abstains: false,
         };
         consensus.draw_timeout();
         Ok(consensus)

@@ -55,7 +55,15 @@ impl Consensus {
     pub fn log_facts(&self, epoch: u32) -> LogFacts {
         let index = self.commit_index();
         let committed = LogPosition { term: self.node.raft.raft_log.term(index).unwrap_or(0), index };
-        LogFacts { epoch, term: self.term(), last: self.last_position(), committed, leads: self.is_leader() }
+        LogFacts {
+            epoch,
+            term: self.term(),
+            last: self.last_position(),
+            committed,
+            leads: self.is_leader(),
+            forked_seat: None,
+            is_outvoted: self.abstains,
+        }
     }
 
     /// If a member was just found to have lost acknowledged entries, returns that member. It may be this member itself.
@@ -69,7 +77,7 @@ impl Consensus {
     }
 
     pub(super) fn may_lead(&self) -> bool {
-        self.last_position() >= self.supported.log
+        !self.abstains && self.last_position() >= self.supported.log
     }
 
     /// A sole voter elects itself without sending a message, so the only way to prevent its election is to withhold ticks.
@@ -81,7 +89,11 @@ impl Consensus {
     /// Whether the message may be sent. A member that supports no candidate sends no pre-vote requests, because it may be a clone of
     /// another node. The other members must not mistake the clone's messages for messages of the original.
     pub(super) fn may_send(&self, message: &Message) -> bool {
-        message.get_msg_type() != MessageType::MsgRequestPreVote || self.supported != Supported::NONE
+        match message.get_msg_type() {
+            MessageType::MsgRequestPreVote => self.supported != Supported::NONE,
+            MessageType::MsgAppend | MessageType::MsgSnapshot => !self.is_suspended(message.to),
+            _ => true,
+        }
     }
 
     /// Returns whether the message may be passed on to raft-rs.
@@ -103,6 +115,7 @@ impl Consensus {
                 self.check_commit(message);
                 true
             }
+            MessageType::MsgAppendResponse if message.term == self.term() && self.is_suspended(message.from) => false,
             MessageType::MsgAppendResponse if message.reject && [FORGOTTEN, UNSURE].contains(&&message.context[..]) => {
                 self.probe_again(message);
                 false

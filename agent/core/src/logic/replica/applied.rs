@@ -36,6 +36,10 @@ impl Applied {
         self.at = now;
     }
 
+    pub(super) fn changed_at(&self) -> u64 {
+        self.at
+    }
+
     pub(super) fn checked(&self) -> Option<(u64, u64)> {
         self.checked
     }

@@ -245,6 +245,11 @@ impl Replica {
     ) {
         let asked_at = self.contact.asked_at.take();
         self.monitors.returning.report_ended(asked_at, leader.is_some());
+        if managers.is_empty() && !self.hears_leader() {
+            self.monitors.stranded.report_failed(asked_at.unwrap_or(self.now.mono), self.now.mono, &mut self.outbox);
+        } else {
+            self.monitors.stranded.found_leader();
+        }
         if leader.is_some() {
             self.contact.measure_round_trip(asked_at, self.now.mono);
             self.contact.leader = leader;
@@ -263,6 +268,10 @@ impl Replica {
                 self.contact.learn(managers, removed, authorities, index);
             }
         }
+    }
+
+    fn hears_leader(&self) -> bool {
+        self.seat.consensus().is_some_and(|consensus| consensus.leader().is_some() && consensus.leader_silent_ms() <= LEADER_SILENT_MS)
     }
 
     fn wants_to_report(&self) -> bool {
@@ -302,6 +311,9 @@ impl Replica {
     pub(super) fn send_report_if_due(&mut self) {
         let leaderless = self.seat.consensus().is_some_and(|c| c.leader().is_none());
         self.contact.watch_leader(leaderless, self.now.mono);
+        if self.hears_leader() {
+            self.monitors.stranded.found_leader();
+        }
         if self.outbox.has_stopped() || self.contact.awaits_answer(self.now.mono) || self.report_due().is_none_or(|at| self.now.mono < at) {
             return;
         }
@@ -327,6 +339,7 @@ impl Replica {
             applied: self.tasks.newest_index(self.applied.index()),
             leads: self.leading.is_some(),
             doubled: false,
+            state: self.state_facts().map(Box::new),
             old_processes: self.contact.old_processes.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
         };
         let try_in_order = if report.leads {
@@ -337,7 +350,12 @@ impl Replica {
         self.outbox.push(Effect::Report {
             report,
             try_in_order,
-            others: possible_managers(&self.state, &self.config, self.leading.is_some()).collect(),
+            others: self
+                .monitors
+                .stranded
+                .invitations()
+                .chain(possible_managers(&self.state, &self.config, self.leading.is_some()))
+                .collect(),
         });
     }
 

@@ -14,6 +14,7 @@ use super::{
     own_seat::OwnSeat,
     propose::{Refusal, forget_clients},
     reports::Allowances,
+    verdicts::Verdicts,
 };
 use crate::logic::{
     notices::Notices,
@@ -44,6 +45,7 @@ pub(super) struct Leading {
     /// When this node became the leader.
     pub(super) since: u64,
     pub(super) old_data: OldData,
+    pub(super) verdicts: Verdicts,
     pub(super) observed: Observed,
     /// Log index of this term's `Leading` entry: planning begins once it is applied.
     begins_at: Option<u64>,
@@ -76,6 +78,7 @@ impl Leading {
             term,
             since: now,
             old_data: OldData::default(),
+            verdicts: Verdicts::default(),
             observed,
             uploads: Uploads::default(),
             begins_at: None,
@@ -281,6 +284,7 @@ impl Replica {
         for decision in decisions {
             proposed |= self.execute(decision);
         }
+        self.monitors.stranded.invite_lost_nodes(&self.state, &self.config, self.now.mono, &mut self.outbox);
         self.notify();
         self.upload_backup();
         proposed

@@ -16,6 +16,8 @@
 //! - `contact.rs`: reports that this node sends when it does not hear from a leader
 //! - `moved.rs`: new addresses of managers while no node leads
 //! - `returning.rs`, `old_data.rs`, `doubled.rs`: data folders that are old copies, or are in use on two machines
+//! - `comparing.rs`, `digests.rs`, `verdicts.rs`: managers whose states differ
+//! - `stranded.rs`: nodes that know none of the present managers
 //! - `tasks.rs`, `hidden.rs`: this node's own tasks; links for nodes that the leader cannot connect to
 //! - `leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
 //! - `scripting/`: which script hook runs when
@@ -31,10 +33,12 @@ mod access;
 mod applied;
 mod backup;
 mod certificates;
+mod comparing;
 mod config;
 mod contact;
 mod copies;
 mod description;
+mod digests;
 mod disk;
 mod disks;
 mod dns;
@@ -63,8 +67,10 @@ mod sealed;
 mod seat;
 mod secrets;
 mod shutdown;
+mod stranded;
 mod tasks;
 mod time;
+mod verdicts;
 mod views;
 
 use super::{
@@ -75,6 +81,7 @@ use super::{
 };
 use access::Trust;
 use applied::Applied;
+use comparing::Comparing;
 pub use config::{Build, Config, Genesis, Timings};
 use contact::Contact;
 use disco_model::{
@@ -97,6 +104,7 @@ use rotation::KeyDistribution;
 use scripting::Scripting;
 use shutdown::Stopping;
 use std::sync::Arc;
+use stranded::Stranded;
 use tasks::Tasks;
 use time::Time;
 
@@ -154,6 +162,8 @@ struct Monitors {
     moved: Moved,
     returning: Returning,
     outage: Outage,
+    comparing: Comparing,
+    stranded: Stranded,
 }
 
 impl Replica {
@@ -174,6 +184,8 @@ impl Replica {
                 processes: Processes::default(),
                 moved: Moved::default(),
                 returning: Returning::default(),
+                comparing: Comparing::default(),
+                stranded: Stranded::default(),
                 outage: Outage::new(config.timings.notice_after_ms),
             },
             trust: Trust::default(),
@@ -238,7 +250,9 @@ impl Replica {
                 self.time.hear_clocks(from, clocks, &self.state, self.leading.is_some(), self.now.mono);
                 self.monitors.disks.hear(from, clocks.disk, &self.state, self.now.mono);
                 self.monitors.processes.hear(from, clocks.boot, None, &self.state, self.now.mono);
-                self.handle_raft(from, to, &messages);
+                if self.hear_state(from, clocks.state) {
+                    self.handle_raft(from, to, &messages);
+                }
             }
             Input::Snapshot { from, to, message, data } => self.handle_snapshot(from, to, &message, data),
             Input::SnapshotSent { to, ok } => self.seat.consensus_mut().into_iter().for_each(|consensus| consensus.snapshot_sent(to, ok)),
@@ -277,6 +291,7 @@ impl Replica {
             Input::LogSeen(node, log) => self.handle_log_seen(node, log),
             Input::Doubled(by) => self.handle_doubled(by),
             Input::Seeds(more) => self.config.seeds.extend(more),
+            Input::Invited { from, address } => self.monitors.stranded.handle_invitation(from, address),
             Input::CertificateStatus(certificate_status) => self.handle_certificate_status(certificate_status),
             Input::OldProcesses(list) => self.contact.old_processes.set(list),
             Input::Removed => self.tasks.handle_removed(self.now.mono),
@@ -338,6 +353,9 @@ impl Replica {
             }
             self.applied.compact(&self.state, &self.config, &mut self.seat, self.now.mono, &mut self.outbox);
             self.check_leadership();
+            if self.compare_states() {
+                continue;
+            }
             self.update_tasks();
             self.call_due_scripts();
             let has_proposed = self.lead();

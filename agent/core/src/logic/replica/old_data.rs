@@ -1,7 +1,7 @@
 //! Lets the leader handle nodes that run from an old copy of their data folder. The leader gives such a node its seat again, and reports
 //! its findings in the status.
 
-use super::{Replica, own_seat::OwnSeat};
+use super::{Replica, comparing::compares, own_seat::OwnSeat};
 use crate::logic::{
     plan::{Call, CallKey},
     state::State,
@@ -88,7 +88,9 @@ impl Replica {
     pub(super) fn check_reported_data(&mut self, report: &Report) {
         let is_settled = self.leads_settled();
         let (Some(leading), Some(consensus)) = (&mut self.leading, self.seat.consensus()) else { return };
-        if report.applied > consensus.last_index() {
+        // A member that takes part in the comparison of states is named there.
+        let is_compared = report.state.is_some() && compares(&self.state, &self.config);
+        if report.applied > consensus.last_index() && !is_compared {
             leading.old_data.ahead = Some((report.node, report.applied, self.now.mono));
         }
         // If the node reports an older seat or none, its data predates its current seat, so give it that seat again. If the report is

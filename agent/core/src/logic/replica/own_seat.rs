@@ -38,6 +38,8 @@ pub(super) struct SeatChange {
 pub(super) enum Kind {
     /// Once the batch is durable, start from its data as this member.
     Begin(Box<Batch>, MemberId),
+    /// Like `Begin`, but the batch has the leader's snapshot.
+    Replace(Box<Batch>, MemberId),
     Take(MemberId),
     Leave,
 }

@@ -7,10 +7,7 @@
 //! higher than any index that a node remembers from the old log.
 
 use super::{Config, Replica, contact::Contact, own_seat::OwnSeat, reads::Reads};
-use crate::logic::{
-    raft::{Membership, originate},
-    state::State,
-};
+use crate::logic::{raft::originate, state::State};
 use disco_model::{
     ids::{MemberId, NodeId, Ticket},
     io::{Effect, Level},
@@ -27,12 +24,6 @@ const TERM_JUMP: u64 = 1 << 10;
 
 /// A majority that can communicate elects a leader within this time.
 const ELECTS_WITHIN_MS: u64 = 10_000;
-
-/// A joint configuration needs a majority of the old voters and a majority of the new ones.
-fn is_majority(group: &Membership, counts: impl Fn(&MemberId) -> bool) -> bool {
-    let majority = |voters: &[MemberId]| voters.iter().filter(|member| counts(member)).count() > voters.len() / 2;
-    majority(&group.voters) && (!group.is_joint() || majority(&group.outgoing))
-}
 
 impl Replica {
     /// `lost`: the managers that are gone for good, according to the client. If it is empty, the answer only lists the managers that do
@@ -95,6 +86,7 @@ impl Replica {
         self.contact = Contact::knowing(Vec::new(), Vec::new(), self.now.mono);
         (self.state, self.pending.reads) = (State::default(), Reads::default());
         self.applied.set_index(0);
+        self.monitors.comparing.forget_state();
         if let Some(keyring) = &mut self.config.keyring {
             keyring.epoch = state.epoch;
             self.outbox.push(Effect::Keyring(Some(keyring.clone())));
@@ -116,7 +108,7 @@ fn check_lost(
     }
     let group = seat.group();
     let is_lost = |member: &MemberId| state.node_of_member(*member).is_some_and(|n| lost.contains(&n.id));
-    if !is_majority(&group, |member| !is_lost(member)) {
+    if !group.is_majority(|member| !is_lost(member)) {
         return Ok(());
     }
     // A majority seems to be left. But some of these managers may have given up their seats without this node's knowledge, and then no
@@ -124,7 +116,7 @@ fn check_lost(
     // has been no leader for `ELECTS_WITHIN_MS`. And the other remaining managers have no majority without this node, so they cannot
     // form a second cluster.
     let all_named = view.missing.iter().all(|n| lost.contains(&n.id));
-    let needed = !is_majority(&group, |member| !is_lost(member) && Some(*member) != seat.member());
+    let needed = !group.is_majority(|member| !is_lost(member) && Some(*member) != seat.member());
     if all_named && needed && contact.leaderless_for_ms(now) >= ELECTS_WITHIN_MS {
         return Ok(());
     }

@@ -17,7 +17,7 @@ use disco_model::{
     io::Clocks,
     node::is_address,
     problem::Problem,
-    query::{Answer, Report},
+    query::{Answer, LogFacts, Report},
     report::DOUBLED,
     task::Orders,
     volume::VolumeChange,
@@ -51,7 +51,7 @@ impl Allowances {
             Command::TaskSeen { node, .. } | Command::NodeCertificateStatus { node, .. } | Command::NodeDescribe { node, .. } => {
                 (*node, false)
             }
-            Command::Volume(VolumeChange::Zone { node, .. }) => (*node, false),
+            Command::Volume(VolumeChange::Zone { node, .. }) | Command::NodeDiffered { node, .. } => (*node, false),
             Command::NodeUpdate { node, .. } => (*node, true),
             _ => return true,
         };
@@ -125,6 +125,11 @@ impl Replica {
         let (task_users, old_processes) = (report.task_users, report.old_processes.clone());
         let lacks_memory_controller = report.lacks_memory_controller;
         let has_way_back = !report.unreached.contains(&self.config.address);
+        // The node does not count as heard yet, because the plan would then let it delete its data.
+        if leave_seat.is_some() && self.check_former_member(&report) {
+            let log = LogFacts { forked_seat: leave_seat, ..self.seat.log_facts(&self.state) };
+            return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log });
+        }
         self.check_reported_data(&report);
         if is_recorded {
             self.monitors.moved.confirm_address(reporter);

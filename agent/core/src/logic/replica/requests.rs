@@ -280,11 +280,13 @@ impl Replica {
         let topic = self.state.completed_by(&proposal.command).as_ref().unwrap_or(&proposal.command).topic();
         let set_back = matches!(proposal.command, Command::ClockSetBack(_));
         let checks = proposal.command == Command::StateCheck;
-        let from = proposal.stamp_ms.max(self.state.stamp_ms);
+        let stamp_ms = proposal.stamp_ms;
+        let from = stamp_ms.max(self.state.stamp_ms);
         let (applied_at, outcome) = (self.config.build.apply)(&mut self.state, index, term, proposal);
         if checks {
             self.applied.record_check(index, &self.state);
         }
+        self.digest_if_due(index, stamp_ms);
         let to = self.state.stamp_ms;
         if to < from && set_back {
             self.time.clock_mut().set_back(SetBack { from, to }, self.now.mono);
@@ -363,10 +365,13 @@ impl Replica {
 
     /// Names the managers that are missing, as far as this node knows.
     fn why_leaderless(&self) -> String {
-        if let Some(why) = self.monitors.processes.why_refused(self.now.mono) {
+        if let Some(why) = self.monitors.processes.why_refused(self.now.mono).or_else(|| Some(self.differing_states().next()?.to_string()))
+        {
             return why;
         }
-        let Some(consensus) = self.seat.consensus() else { return "this node knows no leader yet".into() };
+        let Some(consensus) = self.seat.consensus() else {
+            return self.monitors.stranded.advice().unwrap_or("this node knows no leader yet").into();
+        };
         let group = consensus.membership();
         let leaves = group.outgoing.iter().filter(|m| !group.voters.contains(m));
         let is_missed = |m: &&MemberId| **m != consensus.member() && self.contact.is_missed(**m, &self.state, self.now.mono);

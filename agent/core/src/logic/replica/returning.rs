@@ -117,6 +117,14 @@ impl Returning {
     }
 
     fn hear_log(&mut self, node: NodeId, log: &LogFacts, state: &State, consensus: &mut Consensus, now: u64) {
+        if log.is_outvoted {
+            // Forget what may have come from that member, and ask the others again.
+            if consensus.last_position() < self.committed && self.committed <= log.committed {
+                (self.committed, self.preferred) = Default::default();
+                self.ask(now);
+            }
+            return self.asking.iter_mut().for_each(|asking| asking.answered.extend([node]));
+        }
         let was_recovered = log.epoch > state.epoch;
         if was_recovered || self.is_asking() {
             self.committed = self.committed.max(log.committed);
@@ -147,6 +155,9 @@ impl Returning {
 impl Replica {
     pub(super) fn handle_log_seen(&mut self, node: NodeId, log: LogFacts) {
         let Some(consensus) = self.seat.consensus_mut() else { return };
+        if log.forked_seat == Some(consensus.member()) {
+            return self.give_up_seat(None, true);
+        }
         let was_recovered = log.epoch > self.state.epoch;
         self.monitors.returning.hear_log(node, &log, &self.state, consensus, self.now.mono);
         if was_recovered && consensus.is_leader() {

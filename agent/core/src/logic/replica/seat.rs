@@ -34,12 +34,17 @@ impl Replica {
     }
 
     fn seat_changed(&mut self, change: SeatChange) {
+        let stored = |batch: Batch, member| Restored {
+            member: Some(member),
+            snapshot: batch.snapshot,
+            entries: Vec::new(),
+            hard_state: batch.hard_state,
+        };
         let begun = match change.kind {
+            Kind::Replace(batch, member) => self.resume(member, &stored(*batch, member)),
             Kind::Begin(batch, member) => {
-                let restored =
-                    Restored { member: Some(member), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
                 // This process has just written the data, so it need not check with other nodes whether the data on its disk is outdated.
-                self.resume(member, &restored).map(|()| self.monitors.returning = Returning::default())
+                self.resume(member, &stored(*batch, member)).map(|()| self.monitors.returning = Returning::default())
             }
             Kind::Take(member) => self.resume(member, &Restored { member: Some(member), ..Restored::default() }),
             Kind::Leave => {
@@ -91,25 +96,28 @@ impl Replica {
         if self.seat.member() != Some(member) {
             return self.outbox.reply(ticket, Answer::Written { index: 0, result: Written::Done });
         }
-        self.give_up_seat(Some(ticket));
+        self.give_up_seat(Some(ticket), false);
     }
 
     /// Leaves the seat if the leader's answer to a report says that the seat is no longer in the group. If the leader cannot connect to
     /// this node, that answer is the only way for the node to find out.
     pub(super) fn leave_seat(&mut self, seat: Option<MemberId>) {
         if !self.seat.is_changing() && seat.is_some() && self.seat.member() == seat {
-            self.give_up_seat(None);
+            self.give_up_seat(None, false);
         }
     }
 
-    fn give_up_seat(&mut self, ticket: Option<Ticket>) {
+    pub(super) fn give_up_seat(&mut self, ticket: Option<Ticket>, sets_aside: bool) {
         self.vacate();
+        if sets_aside {
+            self.disown_state();
+        }
         self.config.keyring = None;
-        self.seat.change(Kind::Leave, Batch { seat: Some(Seat::Leave), ..Batch::default() }, ticket, &mut self.outbox);
+        self.seat.change(Kind::Leave, Batch { sets_aside, seat: Some(Seat::Leave), ..Batch::default() }, ticket, &mut self.outbox);
     }
 
     /// Forgets all data that belongs to the seat, but keeps the list of managers, to which the node will send reports.
-    fn vacate(&mut self) {
+    pub(super) fn vacate(&mut self) {
         self.keep_orders();
         let Some(consensus) = self.seat.vacate() else { return };
         self.leading = None;
@@ -118,6 +126,7 @@ impl Replica {
         self.contact = Contact::knowing(managers, self.state.removed.iter().copied().collect(), self.now.mono);
         self.state = State::default();
         self.applied.set_index(0);
+        self.monitors.comparing.forget_state();
         self.pending.forget_requests();
     }
 
@@ -185,10 +194,11 @@ impl Replica {
             self.contact.record_sender(sender, from);
         }
         self.contact.heard_member(sender, self.now.mono);
-        match data {
-            None => consensus.step(sender, bytes),
-            Some(data) => consensus.step_snapshot(sender, bytes, data),
+        let Some(data) = data else { return consensus.step(sender, bytes) };
+        if let Some(batch) = consensus.step_snapshot(sender, bytes, data, self.monitors.comparing.incarnation(&self.config))? {
+            self.replace_data(to, batch);
         }
+        Ok(())
     }
 }
 

@@ -113,6 +113,11 @@ impl Tasks {
         }
     }
 
+    /// Waits for new orders, whatever their log index. Until then, no task starts or ends.
+    pub(super) fn forget_orders(&mut self) {
+        (self.answered, self.orders_are_old) = (None, true);
+    }
+
     /// Must be called when the state's tasks or services may have changed.
     pub(super) fn orders_changed(&mut self) {
         self.orders_are_old = true;

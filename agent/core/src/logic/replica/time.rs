@@ -142,6 +142,7 @@ impl Replica {
         let leads = self.leading.is_some();
         Clocks {
             boot: self.config.boot,
+            state: self.state_facts(),
             wall_ms: self.now.wall,
             cluster_ms: if leads { self.time.reading(self.now.mono) } else { 0 },
             disk: self.monitors.disks.facts(self.now.mono),

@@ -1,6 +1,6 @@
 //! The answers to queries about the state.
 
-use super::{Replica, applied::Applied, backup::backup_note, certificates::certificates_view, own_seat::OwnSeat};
+use super::{Replica, applied::Applied, backup::backup_note, certificates::certificates_view, own_seat::OwnSeat, stranded::stranded_notes};
 use crate::logic::{
     plan,
     plan::Unplaced,
@@ -60,6 +60,8 @@ impl Replica {
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
         status.notes.extend(self.leading.as_ref().and_then(|leading| leading.old_data.note(&self.state, &self.seat, self.now.mono)));
+        status.notes.extend(self.state_notes());
+        status.notes.extend(stranded_notes(&self.state, &self.config));
         status.notes.extend(self.memory_note());
         status.notes.extend(backup_note(&self.state));
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
@@ -82,6 +84,7 @@ impl Replica {
         let leaderless = || self.leaderless().map(|why| Problem::NoLeader { why }).into_iter().collect();
         let mut problems = self.with_plan_input(|input| plan::problems(input, unplaced)).unwrap_or_else(leaderless);
         problems.extend(self.time.clock_problems(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now));
+        problems.extend(self.state_problems());
         problems.extend(self.label_problems());
         problems.extend(self.monitors.disks.full_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono));
         if let Some(leading) = &self.leading {

@@ -12,6 +12,7 @@ use disco_model::{
     node::{NodeState, Role, is_address},
     notice::{Posted, is_web_address},
     project::Project,
+    query::LogPosition,
     refusal::Reason,
     settings::{Settings, SettingsChange},
     token::TokenRecord,
@@ -78,6 +79,9 @@ impl State {
             return (index, Outcome::refused(BUSY, "too many clients wrote within the last minute; try again".into()));
         }
         self.stamp_ms = self.stamp_ms.max(proposal.stamp_ms);
+        if let Command::Leading(leader) = command {
+            self.extend_lineage(LogPosition { term, index }, leader, proposal.stamp_ms);
+        }
         // A script's command carries the term in which the script ran (the fence), so that an earlier leader's script cannot change
         // anything.
         let outcome = match proposal.fence {
@@ -162,6 +166,7 @@ impl State {
             Command::ImageSet { name, digest, bytes } => self.image_set(name, digest, bytes),
             Command::ImageRemove(name) => self.image_remove(&name),
             Command::StateCheck => Outcome::Done,
+            Command::NodeDiffered { node, had_writes } => self.node_differed(node, had_writes),
             Command::Piece { .. } => Outcome::refused("invalid", "the pieces make no command".into()),
             Command::Noticed(problems) => self.notice(problems),
             Command::Project { project, change } => self.change_project(index, &project, change),
@@ -329,6 +334,7 @@ impl State {
         node.since_ms = stamp;
         node.reason = super::events::bounded(reason, 256);
         let name = node.name.clone();
+        self.record_absence(id);
         match (before, state) {
             (NodeState::Joining, NodeState::Ready) => self.event("node.joined", &name, reason),
             (_, NodeState::Ready) => self.event("node.back", &name, reason),

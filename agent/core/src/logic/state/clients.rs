@@ -6,6 +6,7 @@
 
 use super::apply::Outcome;
 use disco_model::{
+    codec::fingerprint_of,
     coded::Coded,
     ids::{NodeId, RequestId},
     limits::{ANSWERS_PER_CLIENT_MAX, CLIENTS_MAX, CLIENTS_MAX_BEFORE},
@@ -88,15 +89,14 @@ impl Clients {
         self.clients.get(&id.client).is_some_and(|client| id.sequence <= client.forgotten)
     }
 
-    /// A copy without the sentences of refusals.
-    pub(super) fn without_words(&self) -> Clients {
-        let mut copy = self.clone();
-        for answer in copy.clients.values_mut().flat_map(|client| &mut client.answers) {
-            if let Stored::Refused(_, why) = &mut answer.outcome {
-                why.clear();
-            }
-        }
-        copy
+    /// A fingerprint for each client, without the sentences of refusals.
+    pub(super) fn fingerprints(&self) -> impl Iterator<Item = u64> {
+        self.clients.iter().map(|(id, Client { used, answers, forgotten })| {
+            answers.iter().fold(fingerprint_of(&(id, used, forgotten)), |before, answer| match &answer.outcome {
+                Stored::Refused(code, _) => fingerprint_of(&(before, answer.sequence, answer.index, code)),
+                _ => fingerprint_of(&(before, answer)),
+            })
+        })
     }
 
     pub fn len(&self) -> usize {

@@ -16,6 +16,7 @@ mod described;
 mod disks;
 mod events;
 mod filled;
+mod fingerprint;
 mod given_up;
 mod hand_over;
 mod images;
@@ -23,6 +24,7 @@ mod ingress;
 mod instances;
 mod join;
 mod kv;
+mod lineage;
 mod links;
 mod local_volumes;
 mod losses;
@@ -41,6 +43,7 @@ mod services;
 mod shared_folders;
 mod sizes;
 mod stack_secrets;
+mod stranded;
 mod task_table;
 mod tasks;
 mod time;
@@ -55,6 +58,7 @@ pub use disco_model::units::rough;
 pub use disks::DiskVolume;
 pub(super) use events::bounded;
 pub(super) use instances::HOUR_MS;
+pub use lineage::Lineage;
 pub(crate) use pieces::into_pieces;
 pub use projects::ProjectRecord;
 pub use restore::{ClusterBackup, Origin};
@@ -212,6 +216,12 @@ pub struct State {
     /// The beginning of a command whose last piece is still to come (kind 8).
     #[n(67)]
     pub pieces: Option<minicbor::bytes::ByteVec>,
+    /// `None` until the first election at kind 8.
+    #[n(68)]
+    pub lineage: Option<Lineage>,
+    /// For each lost node, `next_member` at the time of its loss (kind 8); `None` if there is none.
+    #[n(69)]
+    pub lost_before: Option<BTreeMap<NodeId, u64>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

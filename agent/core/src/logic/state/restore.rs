@@ -173,7 +173,7 @@ impl State {
             // These belong to the old nodes and machines, or to the old CA. Only the old managers had the files of pushed images.
             ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
-            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _,
+            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _,
         } = backup.state;
         (self.settings, self.kv, self.kv_bytes, self.script, self.projects) = (settings, kv, kv_bytes, script, projects);
         (self.services, self.tasks, self.last_task, self.users, self.volumes) = (services, tasks, last_task, users, volumes);

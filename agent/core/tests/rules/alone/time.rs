@@ -64,6 +64,7 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, lacks_memory
         applied: 0,
         leads: false,
         doubled: false,
+        state: None,
         address: format!("127.0.0.{id}:1"),
         cpus: 1,
         memory,

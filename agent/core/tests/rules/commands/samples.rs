@@ -106,6 +106,7 @@ samples! {
     ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],
     ServiceDue: [Command::ServiceDue { service: "web".into(), due_ms: Some(1_000), next_ms: 2_000, node: Some(NodeId(2)) }],
     NodeDescribe: [Command::NodeDescribe { node: NodeId(2), name: "n2".into(), labels: texts("zone") }],
+    NodeDiffered: [Command::NodeDiffered { node: NodeId(1), had_writes: true }],
     Noticed: [Command::Noticed(texts("node n2 lost"))],
     ServiceRun: [Command::ServiceRun("web".into())],
     InstanceEnd: [instance_end(EndReason::TooMany)],

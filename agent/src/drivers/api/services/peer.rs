@@ -51,7 +51,8 @@ impl Peer for PeerService {
             }
             let to = member(batch.to_member)?;
             let disk = DiskFacts { slowest_ms: batch.disk_slowest_ms, free: batch.disk_free };
-            let clocks = Clocks { wall_ms: batch.wall_ms, cluster_ms: batch.cluster_ms, disk, boot: batch.boot };
+            let state = from_proto::records("state", &batch.state)?;
+            let clocks = Clocks { wall_ms: batch.wall_ms, cluster_ms: batch.cluster_ms, disk, boot: batch.boot, state };
             self.send_peer_message(Input::Raft { from, to, messages: batch.messages, clocks }).await?;
         }
         Ok(Response::new(Done {}))
@@ -110,6 +111,12 @@ impl Peer for PeerService {
     async fn echo(&self, request: Request<v1::EchoData>) -> Result<Response<v1::EchoData>, Status> {
         self.0.authorizer.node(&request)?;
         Ok(Response::new(request.into_inner()))
+    }
+
+    async fn invite(&self, request: Request<v1::Invitation>) -> Result<Response<Done>, Status> {
+        let from = self.0.authorizer.node(&request).or_else(|refused| self.0.authorizer.unlisted(&request).ok_or(refused))?;
+        self.send_peer_message(Input::Invited { from, address: request.into_inner().address }).await?;
+        Ok(Response::new(Done {}))
     }
 
     type CallbacksStream = logs::Replies<v1::CallbackRequest>;

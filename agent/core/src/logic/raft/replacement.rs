@@ -1,0 +1,77 @@
+//! Replaces all data of a member whose state differs. Raft cannot do that, because it never takes back a committed entry.
+//!
+//! The leader first suspends the member: it forgets what the member has acknowledged, and exchanges only heartbeats with it. So a snapshot
+//! of all committed entries contains everything that the group relies on this member for. The member keeps its seat, term and vote.
+
+use super::{Consensus, Outgoing, codec::encode, snapshot_meta};
+use disco_model::{
+    ids::MemberId,
+    io::{Batch, Seat, SnapshotRecord},
+    query::LogPosition,
+};
+use raft::eraftpb::{HardState, Message, MessageType};
+use std::sync::Arc;
+
+impl Consensus {
+    pub(crate) fn position_of(&self, index: u64) -> Option<LogPosition> {
+        Some(LogPosition { term: self.term_at(index)?, index })
+    }
+
+    /// Whether this leader certainly lacks an entry that a member of its term has applied.
+    pub(crate) fn lacks(&self, entry: LogPosition) -> bool {
+        entry.index > self.last_index() || self.term_at(entry.index).is_some_and(|term| term != entry.term)
+    }
+
+    fn term_at(&self, index: u64) -> Option<u64> {
+        // raft-rs answers 0 for an entry that it does not have.
+        self.node.raft.raft_log.term(index).ok().filter(|term| *term > 0)
+    }
+
+    /// A member that abstains votes for others, but is not elected itself.
+    pub(crate) fn set_abstaining(&mut self, abstains: bool) {
+        self.abstains = abstains;
+    }
+
+    /// Leader only. A suspension ends with the term.
+    pub(crate) fn set_suspended(&mut self, member: MemberId, is_suspended: bool) {
+        if self.is_suspended(member.0) == is_suspended {
+            return;
+        }
+        let (term, last) = (self.term(), self.last_index());
+        self.suspended.retain(|(since, other)| *since == term && *other != member);
+        self.suspended.extend(is_suspended.then_some((term, member)));
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(member.0) {
+            progress.become_probe();
+            (progress.matched, progress.next_idx) = (0, last + 1);
+        }
+    }
+
+    pub(super) fn is_suspended(&self, member: u64) -> bool {
+        self.suspended.contains(&(self.term(), MemberId(member)))
+    }
+
+    /// The snapshot that replaces the data of one incarnation of a member. `state` must contain all committed entries.
+    pub(crate) fn replacement(&self, to: MemberId, incarnation: u64, state: Vec<u8>) -> Option<Outgoing> {
+        let at = self.position_of(self.node.raft.raft_log.applied())?;
+        let context = incarnation.to_be_bytes().to_vec();
+        let mut message = Message { to: to.0, from: self.member.0, term: self.term(), context, ..Message::default() };
+        message.set_msg_type(MessageType::MsgSnapshot);
+        *message.mut_snapshot().mut_metadata() = snapshot_meta(at.index, at.term, &self.node.store().conf);
+        Some(Outgoing::Snapshot { to, message: encode(&message), data: Arc::new(state) })
+    }
+
+    /// The batch that stores a replacement. `None` if the message is late: this member may have acknowledged newer entries since.
+    pub(super) fn replacing_batch(&self, message: &Message, incarnation: u64, data: Vec<u8>) -> Option<Batch> {
+        if message.context != incarnation.to_be_bytes() || message.term != self.term() || self.leader() != Some(MemberId(message.from)) {
+            return None;
+        }
+        let meta = message.get_snapshot().get_metadata();
+        Some(Batch {
+            sets_aside: true,
+            seat: Some(Seat::Take(self.member)),
+            snapshot: Some(SnapshotRecord { index: meta.index, meta: encode(meta), data: Arc::new(data), reset_log: true }),
+            entries: Vec::new(),
+            hard_state: Some(encode(&HardState { commit: meta.index, ..self.node.raft.hard_state() })),
+        })
+    }
+}
