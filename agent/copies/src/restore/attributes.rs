@@ -5,11 +5,11 @@ use rustix::{
     fd::{BorrowedFd, OwnedFd},
     fs::{
         AtFlags, FileType, Gid, Mode, OFlags, Stat, Timespec, Timestamps, Uid, XattrFlags, chmodat, chownat, fchmod, fchown, flistxattr,
-        fremovexattr, fsetxattr, futimens, mkdirat, openat, statat, utimensat,
+        flistxattr_query, fremovexattr, fsetxattr, futimens, mkdirat, openat, statat, utimensat,
     },
     io::Errno,
 };
-use std::{io, mem::MaybeUninit};
+use std::io;
 
 /// The mode of a file until it is complete.
 pub(super) const PRIVATE: Mode = Mode::RUSR.union(Mode::WUSR);
@@ -78,16 +78,13 @@ pub(super) fn finish_link(folder: BorrowedFd<'_>, name: &[u8], node: &Node) -> i
 }
 
 /// Even a new file can have attributes: it inherits the default access control list of its folder.
-// The buffer must not become a part of each stack frame of a recursive caller.
-#[inline(never)]
 fn remove_other_attributes(file: BorrowedFd<'_>, node: &Node) -> io::Result<()> {
-    // The kernel's limit for the list of names.
-    let mut buffer = [MaybeUninit::<u8>::uninit(); 64 << 10];
-    let (names, _) = match flistxattr(file, &mut buffer) {
-        Err(Errno::OPNOTSUPP) => return Ok(()),
-        listed => listed?,
+    let mut names = match flistxattr_query(file) {
+        Ok(0) | Err(Errno::OPNOTSUPP) => return Ok(()),
+        length => vec![0_u8; length?],
     };
-    for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
+    let length = flistxattr(file, &mut names[..])?;
+    for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         match node.extended_attributes.iter().all(|attribute| attribute.name.as_bytes() != name).then(|| fremovexattr(file, name)) {
             // XFS lists an access control list under two names.
             None | Some(Err(Errno::NODATA)) => {}

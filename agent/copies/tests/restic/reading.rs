@@ -144,7 +144,7 @@ fn property_a_standby_equals_its_copy_after_any_changes_and_interruptions() {
     let changes = vec((0..16_u8, 0..NAMES.len(), 0..NAMES.len(), any::<u16>()), 1..14);
     // Each visit names a copy, and after how many reads the connection breaks.
     let values = (vec((changes, 0..2_u8), 4), vec((0..4_usize, 1..16_u32), 10));
-    testkit::property::check(24, values, |(rounds, visits)| {
+    testkit::property::check(48, values, |(rounds, visits)| {
         let scene = Scene::new();
         let outside = scene.around.path().join("outside");
         fs::create_dir(&outside).and_then(|()| fs::write(outside.join("a"), "text")).expect("the disk works");
