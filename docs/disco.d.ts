@@ -231,7 +231,8 @@ declare class Cluster {
    * In configure(): sets the options of a volume.
    * `backup`: how the volume is copied (docs/backups.md). By default, it is copied every night. With `false`, only `disco volume backup`
    * copies it.
-   * `backup.every`: the interval between copies; default "1d", at least "15m".
+   * `name` may be a folder of the node that a service writes to, like "/mnt/photos". It has only `backup`, which is off unless it is named here.
+   * `backup.every`: the interval between copies; default "1d", at least "1m".
    * `backup.before`: a command that runs in the volume's service before each copy.
    * `backup.pause`: how long the services may be paused for a copy; default "10s", at most "5m". With 0, they are not paused.
    * `backup.skip`: patterns of files to leave out.
@@ -276,6 +277,7 @@ type EventName =
   | "instance.ending" | "instance.failed" // ending: `text` says why; failed: a launch was refused (one event for all attempts)
   | "service.updated" | "service.degraded" | "service.healthy"
   | "task.started" | "task.exited"
+  | "volume.renamed" | "volume.copies_deleted" // the latter: before `keep` was over, or the last ones; `text` says why
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // a removed volume keeps its data until "volume.deleted"
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
   | "image.pushed" | "image.removed"

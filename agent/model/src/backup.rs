@@ -69,6 +69,17 @@ pub struct Backup {
 pub static NIGHTLY: Backup =
     Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
 
+/// The default for a folder of a node. It may be a whole disk, or be copied by other means.
+static ON_REQUEST: Backup =
+    Backup { every_ms: None, before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
+
+impl Backup {
+    /// The options of a volume or a node's folder that cluster.js does not name.
+    pub fn usual(volume: &str) -> &'static Backup {
+        if volume.starts_with('/') { &ON_REQUEST } else { &NIGHTLY }
+    }
+}
+
 /// A folder in S3, or in an S3-compatible store.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Bucket {
@@ -96,7 +107,13 @@ pub struct PlainBackup {
 
 impl Backups {
     pub fn of(&self, volume: &str) -> &Backup {
-        self.volumes.get(volume).unwrap_or(&NIGHTLY)
+        self.volumes.get(volume).unwrap_or(Backup::usual(volume))
+    }
+
+    /// Whether a volume has options that kind 7 would refuse or ignore.
+    pub(crate) fn has_volumes_of_kind_8(&self) -> bool {
+        let is_often = |backup: &Backup| backup.every_ms.is_some_and(|every| every < super::limits::COPY_OFTEN_MS);
+        self.volumes.iter().any(|(name, backup)| name.starts_with('/') || is_often(backup))
     }
 
     pub fn kept_ms(&self) -> u64 {

@@ -1,5 +1,6 @@
 //! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder that is a `restic` repository.
 
+pub use super::copy_record::{CopyFacts, CopyRecord, EarlierCopy, restore_command};
 use super::{
     backup::{Backup, Bucket},
     ids::{ClusterId, NodeId},
@@ -19,7 +20,8 @@ pub struct Repository {
     pub volume: u64,
     #[n(1)]
     pub keeper: Keeper,
-    /// The volume's full name. The password is derived from this name, so the password stays the same when a new repository is created.
+    /// The full name that the volume had at its first copy. The password is derived from it, so it is the same for all its repositories.
+    /// See [`Repository::volume_name`].
     #[n(10)]
     pub name: String,
     /// How many copies of the volume have failed since the last good one.
@@ -69,29 +71,18 @@ pub struct Repository {
     /// refer to the damaged data instead of storing it again.
     #[n(19)]
     pub damaged_ms: Option<u64>,
-}
-
-/// A compact record of a copy. It must be small, because the state lists many copies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct EarlierCopy {
-    /// See [`CopyRecord::at_ms`].
-    #[n(0)]
-    pub at_ms: u64,
-    /// The first 16 hexadecimal digits of the snapshot's id.
-    #[n(1)]
-    id: u64,
-}
-
-impl EarlierCopy {
-    /// `None`: the id of its snapshot is not hexadecimal.
-    pub fn of(copy: &CopyRecord) -> Option<EarlierCopy> {
-        Some(EarlierCopy { at_ms: copy.at_ms, id: u64::from_str_radix(copy.snapshot.get(..16)?, 16).ok()? })
-    }
-
-    /// The beginning of the snapshot's id.
-    pub fn snapshot(&self) -> String {
-        format!("{:016x}", self.id)
-    }
+    /// The volume's name, if it is not `name`: after a rename, and for a folder of a node (kind 8, as are the next fields).
+    #[n(20)]
+    pub owner: Option<String>,
+    /// Set if the volume has got other data since the newest copy: the number of the volume that was copied.
+    #[n(21)]
+    pub former: Option<u64>,
+    /// The last copy before the volume lost most of its data. It stays, with all older ones, until the data is back or a person accepts.
+    #[n(22)]
+    pub held: Option<CopyRecord>,
+    /// The shares of the packs have been read back without a gap, up to the share of this time.
+    #[n(23)]
+    pub read_until_ms: Option<u64>,
 }
 
 /// Where the files of a repository are stored.
@@ -123,7 +114,26 @@ impl Repository {
             origin: None,
             earlier: Vec::new(),
             damaged_ms: None,
+            owner: None,
+            former: None,
+            held: None,
+            read_until_ms: None,
         }
+    }
+
+    /// The full name to which these copies belong.
+    pub fn volume_name(&self) -> &str {
+        self.owner.as_ref().unwrap_or(&self.name)
+    }
+
+    /// The newest copy, unless the volume has got other data since.
+    pub fn current(&self) -> Option<&CopyRecord> {
+        self.newest.as_ref().filter(|_| self.former.is_none())
+    }
+
+    /// The listed copies, the oldest first.
+    pub fn listed(&self) -> impl Iterator<Item = EarlierCopy> {
+        self.earlier.iter().copied().chain(self.newest.as_ref().and_then(EarlierCopy::of))
     }
 
     /// The node that has the repository; `None`: it is in a bucket.
@@ -152,6 +162,30 @@ impl Repository {
     pub fn at_ms(&self) -> Option<u64> {
         self.newest.as_ref().map(|copy| copy.at_ms)
     }
+}
+
+/// The newest copy of a volume with `on_loss`, unpacked on the node that would take over.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Standby {
+    /// The number of the volume that it would become.
+    #[n(0)]
+    pub number: u64,
+    #[n(1)]
+    pub node: NodeId,
+    /// The volume's full name, which is part of the folder's name.
+    #[n(2)]
+    pub name: String,
+    /// What the node has unpacked. `None`: nothing yet.
+    #[n(3)]
+    pub snapshot: Option<String>,
+    /// How many attempts have failed in a row, also on earlier nodes.
+    #[n(4)]
+    pub failures: u32,
+    /// Why the last attempt on this node has failed, or empty.
+    #[n(5)]
+    pub problem: String,
+    #[n(6)]
+    pub changed_ms: u64,
 }
 
 /// Volumes on their way to another node. They move together because services use them together.
@@ -233,43 +267,6 @@ pub struct BucketAccess {
     pub key: SecretValue,
 }
 
-/// One copy of a volume.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct CopyRecord {
-    /// The id of the snapshot, as `restic` shows it.
-    #[n(0)]
-    pub snapshot: String,
-    /// The point in time that the copy captures, in milliseconds since 1970.
-    #[n(1)]
-    pub at_ms: u64,
-    /// The size of all files.
-    #[n(2)]
-    pub bytes: u64,
-    /// True if the whole copy was read back from the other node, and the data matched its digests.
-    #[n(3)]
-    pub is_proved: bool,
-    /// `None`: a node or a leader of an earlier release has made the copy (kind 8).
-    #[n(4)]
-    pub facts: Option<CopyFacts>,
-}
-
-/// What a node has noticed while it made a copy.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct CopyFacts {
-    /// The number of files, not counting folders.
-    #[n(0)]
-    pub files: u64,
-    /// How long the services were paused.
-    #[n(1)]
-    pub paused_ms: u64,
-    /// The volume's file system can clone files, so the pause does not grow with their size.
-    #[n(2)]
-    pub is_cloned: bool,
-    /// The node has read back [`CopyOrder::share`], and all that this copy has stored.
-    #[n(3)]
-    pub is_share_read: bool,
-}
-
 /// The copy that fills a new volume.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CopySource {
@@ -290,6 +287,9 @@ pub struct CopySource {
     #[n(8)]
     #[cbor(default)]
     pub is_filled: bool,
+    /// Set while an older copy may take the place of a damaged one: the repository with which the restore began (kind 8).
+    #[n(9)]
+    pub began_with: Option<u64>,
 }
 
 /// An order to copy data between a volume and a repository. The two may be on different nodes.

@@ -269,9 +269,13 @@ pub(crate) const VOLUME_BYTES_MIN: u64 = 16 << 20;
 pub(crate) const VOLUME_BYTES_MAX: u64 = 15 << 40;
 /// Maximum number of repositories in the cluster. A repository is a folder with the copies of one volume.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
-/// Maximum number of repositories with copies of the same volume. If a copy goes into an additional repository, one of the older
-/// repositories is deleted.
-pub const REPOSITORIES_PER_VOLUME_MAX: usize = 2;
+/// Maximum number of repositories with copies of the same volume. Two are usual; each damage and each change of place adds one. Beyond
+/// the limit, the repository with the shortest history is deleted before its time, and an event says so.
+pub const REPOSITORIES_PER_VOLUME_MAX: usize = 12;
+/// A first copy of more than this waits for a person, and no update waits for it. It takes long, and its traffic may cost money.
+pub const COPY_UNASKED_BYTES_MAX: u64 = 10 << 30;
+/// All stored data of a repository is read back within this time, a share after each copy.
+pub const COPIES_READ_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
 /// Copies go into the same repository for this long, and then into a new one. The space of old copies is freed only when their whole
 /// repository is deleted. `keep` in cluster.js overrides this duration, and must lie between the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
@@ -286,7 +290,9 @@ pub const RESTORE_AFTER_MS_MIN: u64 = 20_000;
 pub(crate) const COPY_PAUSE_MS: u64 = 10_000;
 /// The longest `backup.pause`, and the shortest `backup.every`.
 pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
-pub(crate) const COPY_EVERY_MS_MIN: u64 = 900_000;
+pub(crate) const COPY_EVERY_MS_MIN: u64 = 60_000;
+/// Copies come more often than this only while their pauses are short. It is also the shortest `backup.every` of kind 7.
+pub const COPY_OFTEN_MS: u64 = 900_000;
 /// The default and minimum values for `rate` in cluster.js, which limits the bytes that a copy transfers per second.
 pub const COPY_RATE: u64 = 20 << 20;
 pub(crate) const COPY_RATE_MIN: u64 = 64 << 10;
@@ -294,8 +300,8 @@ pub(crate) const COPY_RATE_MIN: u64 = 64 << 10;
 pub const ZONE_BYTES_MAX: usize = 64;
 /// Maximum amount of data that a copy may spool on the local disk before uploading it.
 pub const COPY_SPOOL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// How long the leader waits for one copy to finish.
-pub const COPY_MS_MAX: u64 = 24 * 3_600_000;
+/// How long the leader waits for one copy or restore that makes progress. At the default rate, that is enough for 25 TB.
+pub const COPY_MS_MAX: u64 = 30 * 24 * 3_600_000;
 /// How long the data of a removed volume is kept, so that a user can restore it.
 pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
 /// How long the data of a new volume may take to arrive.

@@ -2,6 +2,7 @@
 
 use super::{
     coded::coded,
+    copy_record::restore_command,
     units::{rough, size, utc},
 };
 use alloc::{format, string::String, vec::Vec};
@@ -56,6 +57,8 @@ coded! {
         DiskStray = "disk_stray" { disk: String },
         /// Without `age_ms`, the volume has no copy.
         CopyOverdue = "copy_overdue" { volume: String, age_ms: Option<u64>, why: Option<String> },
+        /// `snapshot` is the last copy that has the data.
+        VolumeShrunk = "volume_shrunk" { volume: String, bytes: u64, had_bytes: u64, snapshot: String },
         BucketKeyMissing = "bucket_key_missing" { bucket: String, why: String },
         BackupFails = "backup_fails" { bucket: String, why: String },
         CertificateFails = "certificate_fails" { name: String, why: String },
@@ -135,6 +138,7 @@ impl Problem {
             | DiskNotDetached { volume, .. } => format!("disk of {volume}"),
             DiskStray { disk } => format!("disk {disk}"),
             CopyOverdue { volume, .. } => format!("copies of {volume}"),
+            VolumeShrunk { volume, .. } => format!("data of {volume}"),
             BucketKeyMissing { bucket, .. } => format!("copies to s3://{bucket}"),
             BackupFails { .. } => "backup".into(),
             CertificateFails { name, .. } => format!("certificate for {name}"),
@@ -298,6 +302,14 @@ impl fmt::Display for Problem {
                 write!(f, "the newest copy of volume {volume} is {} old{}", rough(*ms), because(why))
             }
             CopyOverdue { volume, age_ms: None, why } => write!(f, "volume {volume} has no copy{}", because(why)),
+            VolumeShrunk { volume, bytes, had_bytes, snapshot } => write!(
+                f,
+                "volume {volume} has lost most of its data or files (its copy has {}, and had {}), so the older copies stay: {} brings \
+                 the data back, and `disco volume backup {volume} --accept` says that it is meant",
+                size(*bytes),
+                size(*had_bytes),
+                restore_command(volume, snapshot)
+            ),
             BucketKeyMissing { bucket, why } => write!(f, "copies to s3://{bucket} need a key: {why}"),
             BackupFails { bucket, why } => write!(f, "cannot store the cluster's backup in s3://{bucket}: {why}"),
             CertificateFails { name, why } => write!(f, "no new certificate for {name}: {why}"),

@@ -52,6 +52,16 @@ impl Project {
         }
     }
 
+    /// The full name of a volume. That of a node's folder is its path.
+    pub fn volume_name(&self, written: &str) -> String {
+        if written.starts_with('/') { written.into() } else { self.full_name(written) }
+    }
+
+    /// The reverse of `volume_name`.
+    pub fn short_volume_name<'a>(&self, full_name: &'a str) -> Cow<'a, str> {
+        if full_name.starts_with('/') { full_name.into() } else { self.short_name(full_name) }
+    }
+
     /// The reverse of `full_name`: the service's name as written in this project's files.
     pub fn short_name<'a>(&self, full_name: &'a str) -> Cow<'a, str> {
         match split(full_name) {

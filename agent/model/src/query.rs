@@ -27,7 +27,7 @@ use super::{
     token::{ShownToken, TokenLabels, TokenRecord},
     topic::Topic,
     version::{Draft, PlanOf, VersionView},
-    volume::{GivenUpVolume, VolumeView},
+    volume::{GivenUpVolume, LeftCopies, VolumeView},
 };
 pub use super::{
     comparison::LogPosition,
@@ -426,6 +426,7 @@ pub struct StatusView {
     pub unreachable: BTreeMap<NodeId, String>,
     pub volumes: Vec<VolumeView>,
     pub given_up_volumes: Vec<GivenUpVolume>,
+    pub left_copies: Vec<LeftCopies>,
     /// The declared sizes of the volumes above, by their names.
     pub volume_sizes: BTreeMap<String, u64>,
     /// The disks of the volumes above, by the volumes' numbers.

@@ -149,7 +149,8 @@ impl Declaration {
         let SettingsChange { notify, certificates, dns, .. } = &self.settings;
         let is_new = self.backups.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
         let of_settings = if is_new { self.settings.kind().max(7) } else { 2 };
-        self.services.values().map(ServiceSpec::kind).fold(of_settings, u32::max)
+        let of_volumes = self.backups.iter().filter(|backups| backups.has_volumes_of_kind_8()).map(|_| 8);
+        self.services.values().map(ServiceSpec::kind).chain(of_volumes).fold(of_settings, u32::max)
     }
 
     /// The images of the services, by their names.
@@ -184,7 +185,7 @@ impl Declaration {
         let mut backups = self.backups;
         if let Some(backups) = &mut backups {
             backups.volumes =
-                core::mem::take(&mut backups.volumes).into_iter().map(|(name, how)| (project.full_name(&name), how)).collect();
+                core::mem::take(&mut backups.volumes).into_iter().map(|(name, how)| (project.volume_name(&name), how)).collect();
             backups.sizes = core::mem::take(&mut backups.sizes).into_iter().map(|(name, size)| (project.full_name(&name), size)).collect();
             backups.disks = core::mem::take(&mut backups.disks).into_iter().map(|(name, gib)| (project.full_name(&name), gib)).collect();
         }

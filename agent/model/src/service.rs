@@ -9,6 +9,7 @@ use super::{
     schedule::{Runs, Schedule},
     task_seen::HeldFiles,
     units::{self, option},
+    update_copy::{UpdateCopies, UpdateCopy},
 };
 use alloc::{
     borrow::ToOwned,
@@ -440,6 +441,9 @@ pub struct ServiceRecord {
     /// What its tasks have last reported as held back. It stays when these tasks are gone, because they may fail for lack of the files.
     #[n(12)]
     pub held_files: Option<Vec<HeldFiles>>,
+    /// See [`ServiceRecord::copies`] (kind 8).
+    #[n(13)]
+    pub update_copies: Option<Vec<UpdateCopy>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -457,6 +461,11 @@ pub enum Rollout {
 impl ServiceRecord {
     pub fn spec(&self) -> &ServiceSpec {
         self.specs.get(&self.version).expect("the newest version's spec is always kept")
+    }
+
+    /// The copies of its volumes that were asked for when it last got a new image.
+    pub fn copies(&self) -> UpdateCopies<'_> {
+        UpdateCopies(self.update_copies.as_deref().unwrap_or_default())
     }
 
     /// The version that `rollback` restores: of the versions up to `last_completed`, the newest whose spec differs from the current one.

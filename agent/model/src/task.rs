@@ -200,6 +200,14 @@ pub struct TaskOrder {
     #[n(30)]
     #[cbor(default)]
     pub filled: Vec<u64>,
+    /// The numbers of the volumes whose last copy had data. The value says whether it was more than programs clear away by themselves.
+    #[n(31)]
+    #[cbor(default)]
+    pub had_data: BTreeMap<u64, bool>,
+    /// One of its volumes was renamed. A runner of kind 7 would not find the folder, and would make an empty one.
+    #[n(32)]
+    #[cbor(default)]
+    pub has_renamed_volume: bool,
 }
 
 impl TaskOrder {

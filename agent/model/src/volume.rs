@@ -7,7 +7,7 @@ use super::{
     copies::{CopyRecord, CopySource, MoveStep, Repository},
     disk::DiskChange,
     ids::{NodeId, OperationId},
-    limits::{IMPORT_MS_MAX, VOLUME_KEPT_MS},
+    limits::{COPY_MS_MAX, IMPORT_MS_MAX, VOLUME_KEPT_MS},
     topic::Topic,
 };
 use alloc::{string::String, vec::Vec};
@@ -28,6 +28,22 @@ pub struct VolumeRecord {
     /// `Some(true)` once the volume has got its first content (kind 8). From then on, a missing folder is an error, and not a new volume.
     #[n(3)]
     pub is_filled: Option<bool>,
+    /// If it was restored, or is being restored: the time of the copy (kind 8).
+    #[n(4)]
+    pub restored_ms: Option<u64>,
+    /// Set once it was renamed (kind 8). A service that still asks for one of these names waits, instead of beginning empty.
+    #[n(5)]
+    pub former_names: Option<Vec<String>>,
+}
+
+impl VolumeRecord {
+    pub fn new(node: NodeId, made_ms: u64, number: u64) -> VolumeRecord {
+        VolumeRecord { node, made_ms, number, is_filled: None, restored_ms: None, former_names: None }
+    }
+
+    pub fn had_name(&self, name: &str) -> bool {
+        self.former_names.iter().flatten().any(|former| former == name)
+    }
 }
 
 /// A volume that is not in use: either it was given up, or it is new and its data is still arriving. The data stays on the node until it is
@@ -71,6 +87,7 @@ impl GivenUpVolume {
     pub fn kept_ms(&self) -> Option<u64> {
         match self.import {
             _ if self.stays => None,
+            Some(_) if self.record.restored_ms.is_some() => Some(COPY_MS_MAX),
             Some(_) => Some(IMPORT_MS_MAX),
             None => Some(VOLUME_KEPT_MS),
         }
@@ -94,6 +111,21 @@ pub struct VolumeView {
     pub copies: Vec<(u64, Repository)>,
     /// If the volume is being moved: the destination node and the current step.
     pub moves: Option<(NodeId, MoveStep)>,
+    /// It is copied only when a person asks.
+    pub is_left_out: bool,
+    /// How long its copies would outlive it. 0: they go with its data, as before kind 8.
+    pub kept_ms: u64,
+    /// The node that would take over, and whether it has unpacked the newest copy.
+    pub standby: Option<(NodeId, bool)>,
+}
+
+/// In the status: the copies that a removed volume has left.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeftCopies {
+    pub name: String,
+    pub copies: Vec<(u64, Repository)>,
+    /// When the last of them will be deleted.
+    pub deleted_ms: u64,
 }
 
 /// A change to the volumes, as it appears in the log.
@@ -136,7 +168,8 @@ pub enum VolumeChange {
         #[n(3)]
         replace: bool,
     },
-    /// Orders the deletion of a given-up volume's data. Unless `early` is set, this is refused until the retention time is over.
+    /// Orders the deletion of a given-up volume's data, or from kind 8 on also of a repository. Unless `early` is set, this is refused
+    /// until the retention time is over.
     #[n(3)]
     Delete {
         #[n(0)]
@@ -293,17 +326,63 @@ pub enum VolumeChange {
         #[n(3)]
         is_filled: bool,
     },
+    /// Gives a volume and its copies another name in the same project. Both names are full names.
+    #[n(22)]
+    Rename {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        to: String,
+        /// If a volume has the name `to`, give that one up.
+        #[n(2)]
+        replace: bool,
+    },
+    /// A person says that this volume has lost its data on purpose. See [`Repository::held`].
+    #[n(23)]
+    Accept(#[n(0)] String),
+    /// Chooses the standby node for this volume and those that are used with it. `None`: the volume needs none any more.
+    #[n(24)]
+    Standby {
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: Option<NodeId>,
+    },
+    /// The standby with this number has unpacked `snapshot`, unless there is a `problem`.
+    #[n(25)]
+    Unpacked {
+        #[n(0)]
+        number: u64,
+        #[n(1)]
+        snapshot: String,
+        /// A message for the user, or empty.
+        #[n(2)]
+        problem: String,
+    },
 }
 
 impl VolumeChange {
+    /// See `Command::kind`.
+    pub(crate) fn kind(&self) -> u32 {
+        use self::VolumeChange::*;
+        match self {
+            Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
+            Copied { copy, .. } if copy.facts.is_some() => 8,
+            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => 7,
+            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => 7,
+            Lost { .. } | Disk { .. } | Located { .. } => 7,
+        }
+    }
+
     /// Who may ask for this change.
     pub fn topic(&self) -> Topic {
         use self::VolumeChange::*;
         match self {
             Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => Topic::Cluster,
+            Rename { .. } | Accept(_) => Topic::Cluster,
             // The leader proposes these changes when a node reports the result of its work.
             Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
-            Lost { .. } | Disk { .. } | Located { .. } | Damaged { .. } => Topic::Leader,
+            Lost { .. } | Disk { .. } | Located { .. } | Damaged { .. } | Standby { .. } | Unpacked { .. } => Topic::Leader,
         }
     }
 }

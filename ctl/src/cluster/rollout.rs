@@ -203,6 +203,7 @@ impl Reported {
             match service.map(|service| (service, Progress::of(service, &status.nodes))) {
                 None => awaited.tell(&mut seen, format!("{name} was removed")),
                 Some((service, progress)) => {
+                    awaited.tell_copies(&mut seen, service);
                     let crashed = service.tasks.iter().find(|task| task.version == awaited.version && has_crashed(task));
                     awaited.crashed = crashed.map(|task| task.id.clone()).or(awaited.crashed.take());
                     if let Some(failure) = stopped(service, &progress, awaited.version) {
@@ -264,6 +265,12 @@ impl Awaited {
             self.line.clone_from(&line);
             seen.lines.push(line);
         }
+    }
+
+    /// Reports each step of the copies before an update once.
+    fn tell_copies(&mut self, seen: &mut Seen, service: &v1::Service) {
+        let lines = service.copy_notes.iter().filter(|_| service.roll == "going").map(|note| plain(&format!("{}: {note}", service.name)));
+        seen.lines.extend(lines.filter(|line| self.reached.insert(line.clone())));
     }
 
     /// Says why the service is late.

@@ -5,7 +5,7 @@
 use super::session::ClusterSession;
 use crate::{
     cluster::status_watch::StatusWatch,
-    render::volumes::{self, keeper_of},
+    render::volumes::{self, ListedCopy, keeper_of},
     terminal::{
         message::{Exit, Failure},
         out::now_ms,
@@ -17,11 +17,16 @@ use crate::{
 use disco_model::refusal::Reason;
 use proto::v1::{self, write_request::Op};
 
-/// Copies the volume to another node, or to the project's bucket.
-pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> Result<Exit, Failure> {
+/// Copies the volume to another node, or to the project's bucket. `accept`: it may have lost most of its data.
+pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>, accept: bool) -> Result<Exit, Failure> {
     let what = format!("cannot copy volume `{name}`");
-    let full = session.project()?.full_name(name);
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let named = |full: &str| status.volumes.iter().find(|volume| volume.name == full);
+    // `/data` also means the first project's volume `data`.
+    let full =
+        Some(session.project()?.full_name(name)).filter(|full| named(full).is_some()).unwrap_or(session.project()?.volume_name(name));
+    let before: Vec<&str> = named(&full).iter().flat_map(|volume| &volume.copies).map(|copies| copies.snapshot.as_str()).collect();
+    let pause = named(&full).and_then(volumes::pause).map(|pause| format!("; the last copy paused its services for {pause}"));
     let node = to.map(|to| node_named(&status, to)).transpose()?.map(|node| node.id.clone()).unwrap_or_default();
     let op = Op::VolumeCopy(v1::VolumeCopy { name: full.clone(), node });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
@@ -44,7 +49,7 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
                 return Err(Failure::negative(what).because(why).hint("the cluster makes the copy when the node is back"));
             }
             if !std::mem::replace(&mut told, true) {
-                progress.line(format!("{full} is being copied to {}", keeper_of(due, status)));
+                progress.line(format!("{full} is being copied to {}{}", keeper_of(due, status), pause.as_deref().unwrap_or_default()));
             }
             continue;
         }
@@ -54,6 +59,16 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
         let done = done.ok_or_else(|| Failure::negative(what.as_str()).because("the volume was removed meanwhile"))?;
         if !done.problem.is_empty() {
             return Err(Failure::negative(what).because(done.problem.as_str()));
+        }
+        if done.damaged || done.snapshot.is_empty() || before.contains(&done.snapshot.as_str()) {
+            return Err(Failure::negative(what).because("the volume or its copies have changed meanwhile").hint("try again"));
+        }
+        match volume.and_then(volumes::shrunk) {
+            _ if accept => {
+                session.client.write(Op::VolumeAccept(v1::VolumeAccept { name: full.clone() })).await.map_err(|e| e.failure(what))?;
+            }
+            Some(shrunk) => session.out.say(format!("warning: {full} {shrunk}, and --accept says that it is meant")),
+            None => {}
         }
         let words = format!("volume {full} is copied to {} ({})", keeper_of(done, status), size(done.bytes));
         return session.changed(&reply, words);
@@ -66,28 +81,54 @@ pub struct Target<'a> {
     pub name: Option<&'a str>,
     /// Use the last copy made at or before this time. `None`: use the newest copy.
     pub at_ms: Option<u64>,
+    /// Use the copy whose id begins with this.
+    pub snapshot: Option<&'a str>,
     pub yes: bool,
+}
+
+impl Target<'_> {
+    pub fn names_copy(&self) -> bool {
+        self.at_ms.is_some() || self.snapshot.is_some()
+    }
+}
+
+/// Chooses the copy to restore. The flag says that it must be this one; otherwise the cluster goes back from it to a sound one.
+fn choose<'a>(volume: &'a v1::Volume, status: &v1::Status, target: &Target, what: &str) -> Result<(ListedCopy<'a>, bool), Failure> {
+    let all = volumes::copies(volume);
+    let oldest_ms = all.first().map(|oldest| oldest.at_ms).ok_or_else(|| {
+        Failure::negative(what).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
+    })?;
+    let lacks = |why: String| Failure::negative(what).because(why).hint(format!("`disco volume copies {}` lists them", volume.name));
+    if let Some(id) = target.snapshot {
+        let mut fitting = all.into_iter().filter(|copy| copy.snapshot.starts_with(id) || id.starts_with(copy.snapshot));
+        return match (fitting.next(), fitting.next()) {
+            (Some(copy), None) if !id.is_empty() => Ok((copy, true)),
+            _ => Err(lacks(format!("`{id}` is not the id of exactly one of its copies"))),
+        };
+    }
+    // Take the last copy up to a time even if it is unreachable, because the user would not expect a much older copy from another node.
+    if let Some(at_ms) = target.at_ms {
+        let why = format!("it has no copy from that time or before: the oldest one is {} old", age(now_ms(), oldest_ms));
+        return all.into_iter().rfind(|copy| copy.at_ms <= at_ms).map(|copy| (copy, true)).ok_or_else(|| lacks(why));
+    }
+    let is_reachable = |id: &str| id.is_empty() || status.nodes.iter().any(|node| node.id == id && is_alive(node));
+    let newest = all.into_iter().max_by_key(|copy| (is_reachable(&copy.place.node), copy.at_ms)).expect("there is an oldest one");
+    // Nobody restores a volume to get nothing.
+    Ok(volumes::held(volume).filter(|_| newest.place.bytes == 0).map_or((newest, false), |held| (held, true)))
 }
 
 /// Creates a volume from a copy. Unless `target` gives a different name, the new volume replaces the existing one.
 pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, target: Target<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{}` from a copy", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
-    let all = volumes::copies(volume);
-    let oldest = all.first().ok_or_else(|| {
-        Failure::negative(what.as_str()).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
-    })?;
-    let until = all.iter().filter(|copy| target.at_ms.is_none_or(|at_ms| copy.at_ms <= at_ms));
-    // Without a requested time, prefer a copy that is reachable: in a bucket or on a live node. With a requested time, take the last copy
-    // up to that time even if it is unreachable, because the user would not expect a much older copy from another node.
-    let copy = until.max_by_key(|copy| (target.at_ms.is_some() || copy.place.node.is_empty() || is_alive(&copy.place.node), copy.at_ms));
-    let copy = copy.ok_or_else(|| {
-        let why = format!("it has no copy from that time or before: the oldest one is {} old", age(now_ms(), oldest.at_ms));
-        Failure::negative(what.as_str()).because(why).hint(format!("`disco volume copies {}` lists them", volume.name))
-    })?;
+    let (copy, is_chosen) = choose(volume, status, &target, &what)?;
     let copies = copy.place;
     let name = match target.name {
         Some(name) => session.project()?.full_name(name),
+        None if volume.name.starts_with('/') => {
+            let hint = "`--as NAME` restores it into a volume, and `disco volume inspect NAME` shows where its files are";
+            return Err(Failure::negative(what).because("the cluster never writes into a folder of a node").hint(hint));
+        }
         None => volume.name.clone(),
     };
     let node = match target.to {
@@ -102,7 +143,10 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         }
     };
     let old = age(now_ms(), copy.at_ms);
-    if name == volume.name {
+    if let Some(shrunk) = volumes::shrunk(volume).filter(|_| !is_chosen) {
+        session.out.say(format!("warning: the newest copy of {} {shrunk}", volume.name));
+    }
+    if name == volume.name && !volume.node.is_empty() {
         let lost = format!("Later writes to {name} are not in the copy; they stay on {}", volumes::place_of(volume, status));
         let question = format!("The copy is {old} old. {lost}. Continue with the copy on {}?", node.name);
         if !ask(session.out, target.yes, &question).await? {
@@ -110,7 +154,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         }
     }
     let import = u64::from_be_bytes(disco_pki::random_bytes());
-    let at_ms = target.at_ms.map(|_| copy.at_ms);
+    let at_ms = is_chosen.then_some(copy.at_ms);
     let request = v1::VolumeFromCopy { name: name.clone(), node: node.id.clone(), repository: copies.repository, import, at_ms };
     let reply = session.client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);
@@ -125,22 +169,32 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
             continue;
         }
-        let source = status.volumes.iter().flat_map(|volume| &volume.copies).find(|copies| copies.repository == repository);
+        let now = status.volumes.iter().chain(&status.left_copies).find(|now| now.name == volume.name).unwrap_or(volume);
+        let source = now.copies.iter().find(|copies| copies.repository == repository);
         let why = source.map(|copies| copies.problem.as_str()).filter(|why| !why.is_empty());
         let is_damaged = source.is_some_and(|copies| copies.damaged);
         // Volume numbers only increase, so the restored volume has a higher number than the volume that it replaces.
         if let Some(new) = status.volumes.iter().find(|new| new.name == name && new.number > newest_number && new.node == node.id) {
-            if let Some(why) = why.filter(|_| is_damaged && name != volume.name) {
+            let taken = volumes::copies(now).into_iter().find(|taken| taken.at_ms == new.restored_ms);
+            let taken = taken.as_ref().unwrap_or(&copy);
+            if taken.at_ms < copy.at_ms {
+                session.out.say(format!("warning: the newest copy ({old} old) is damaged, so this is the newest sound one"));
+            } else if let Some(why) = why.filter(|_| is_damaged && name != volume.name) {
                 let list = format!(".{}.lost", volumes::numbered(new).rsplit('/').next().unwrap_or_default());
                 let hint =
                     format!("the file {list} on {} lists them, beside the folder that `disco volume inspect {name}` shows", node.name);
                 return Err(Failure::negative(format!("volume {name} has only a part of the copy")).because(why).hint(hint));
             }
-            return session.changed(&reply, format!("volume {name} is on {} now, with data that is {old} old", node.name));
+            let (old, which) = (age(now_ms(), taken.at_ms), taken.describe());
+            return session.changed(&reply, format!("volume {name} is on {} now, with data that is {old} old ({which})", node.name));
         }
+        // The last attempt may have been with another repository.
+        let failed = now.copies.iter().filter(|copies| !copies.problem.is_empty()).max_by_key(|copies| copies.changed_ms);
+        let why = why.or(failed.map(|copies| copies.problem.as_str()));
         let failure = Failure::negative(what).because(why.unwrap_or("the new volume was removed meanwhile"));
         let salvage = if name == volume.name { ", and `--as NAME` restores the readable files into another volume" } else { "" };
-        return Err(if is_damaged { failure.hint(format!("`--at TIME` takes another copy{salvage}")) } else { failure });
+        let other = if is_chosen { "`--at TIME` takes another copy" } else { "no older copy could take its place" };
+        return Err(if is_damaged { failure.hint(format!("{other}{salvage}")) } else { failure });
     }
 }
 

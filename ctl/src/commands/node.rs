@@ -107,9 +107,19 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         };
         return Err(Failure::negative(what).because(because).hint(hint));
     }
+    if let Some(volume) = status.volumes.iter().find(|volume| volumes::held(volume).is_some_and(|held| held.place.node == node.id)) {
+        let because = format!("it has the last copy of the data that volume {} has lost", volume.name);
+        let hint =
+            format!("restore that data if you need it, as `disco status` says; then run `disco volume backup {} --accept`", volume.name);
+        return Err(Failure::negative(what).because(because).hint(hint));
+    }
     let instance = node.instance.as_ref().map(|id| format!(" and terminate instance {id}")).unwrap_or_default();
     let aside = volumes::aside_on(&status, &node.id).map(|old| format!("{} (may be newer than its copy)", volumes::numbered(old)));
-    let data: Vec<String> = volumes::on(&status, &node.id).map(|volume| volumes::sentence(volume, &status)).chain(aside).collect();
+    let data: Vec<String> = volumes::on(&status, &node.id)
+        .map(|volume| volumes::sentence(volume, &status))
+        .chain(aside)
+        .chain(volumes::copies_on(&status, &node.id))
+        .collect();
     let data = if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
     if !ask(session.out, yes, &format!("Remove node {} ({}){instance}?{data}", node.name, screen::standing(&status, node))).await? {
         return Err(Failure::negative("nothing was removed"));

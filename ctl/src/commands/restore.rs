@@ -17,7 +17,7 @@ use crate::{
     },
     project::{Project, disks, load, ports, restore::Backup, take_over::Consent},
     provider::site_of,
-    render::volumes::{disk_problem, newest, numbered},
+    render::volumes::{copies, disk_problem, newest, numbered},
     script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
@@ -123,7 +123,7 @@ fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
 async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> Result<v1::Status, Failure> {
     let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     for (volume, node) in places(old, &status) {
-        let Some(copies) = newest(volume) else { continue };
+        let Some(copies) = newest(volume).filter(|_| !volume.name.starts_with('/')) else { continue };
         let request = v1::VolumeFromCopy {
             name: volume.name.clone(),
             node: node.id.clone(),
@@ -138,6 +138,11 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
     loop {
         let status = watch.next(client).await.map_err(|e| e.failure(CANNOT))?;
         if arriving(status).next().is_none() {
+            for volume in status.volumes.iter().filter(|volume| volume.copies.iter().any(|copies| copies.damaged)) {
+                if let Some(taken) = copies(volume).into_iter().find(|copy| copy.at_ms == volume.restored_ms) {
+                    progress.line(format!("volume {} has damaged copies: it got the newest sound one, {}", volume.name, taken.describe()));
+                }
+            }
             return Ok(status.clone());
         }
         if let Some(problem) = stuck_disk(status) {
@@ -184,6 +189,13 @@ fn lacks(old: &State, status: &v1::Status) -> Vec<Lack> {
     let volumes = unfilled(status).map(|volume| {
         let name = &volume.name;
         let text = match newest(volume) {
+            Some(_) if name.starts_with('/') => format!(
+                "{name} was a folder of an old node: fill it from `disco volume restore {name} --as NAME`, and run `disco volume rm {name}`"
+            ),
+            Some(copies) if copies.damaged => format!(
+                "volume {name} has only damaged copies: `disco volume restore {name} --as rest` saves what is readable, and \
+                 `disco volume rename rest {name}` goes on with that"
+            ),
             Some(copies) => format!("volume {name} was not filled from its copy: {}", copies.problem),
             None if name.starts_with('/') => format!("{name} was a folder of an old node: fill it, and run `disco volume rm {name}`"),
             None => format!(

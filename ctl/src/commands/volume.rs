@@ -1,4 +1,4 @@
-//! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node. To "give up" a volume means to remove it from
+//! `disco volume ls | inspect | rm | restore | move | rename`: folders with data, each on one node. To "give up" a volume means to remove it from
 //! the cluster. Its node keeps the data for a time (normally 7 days), so that the user can bring the volume back.
 
 use super::{
@@ -15,6 +15,7 @@ use crate::{
         out::now_ms,
         progress::Progress,
         prompt::ask,
+        text::age,
     },
 };
 use disco_model::{project::Project, refusal::Reason, spelling::nearest};
@@ -29,12 +30,15 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
         VolumeCommand::Move { name, node, yes } => relocate(session, &name, &node, yes).await,
         VolumeCommand::Refill { name, from, to, yes } => refill(session, &name, &from, to.as_deref(), yes).await,
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
-        VolumeCommand::Backup { name, to } => backup::run(session, &name, to.as_deref()).await,
+        VolumeCommand::Backup { name, to, accept } => backup::run(session, &name, to.as_deref(), accept).await,
+        VolumeCommand::Rename { name, to, yes } => rename(session, &name, &to, yes).await,
+        VolumeCommand::Forget { name, yes } => forget(session, &name, yes).await,
         VolumeCommand::Copies { name } => copies(session, &name).await,
         VolumeCommand::Password { name } => password(session, &name).await,
-        VolumeCommand::Restore { name, to, new_name, at, yes } => {
+        VolumeCommand::Restore { name, to, new_name, at, snapshot, yes } => {
             let at_ms = at.map(|at| at.at_ms(now_ms()));
-            restore(session, &name, Target { to: to.as_deref(), name: new_name.as_deref(), at_ms, yes }).await
+            restore(session, &name, Target { to: to.as_deref(), name: new_name.as_deref(), at_ms, snapshot: snapshot.as_deref(), yes })
+                .await
         }
     }
 }
@@ -79,11 +83,11 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
 
 async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let status = session.client.status(false).await.map_err(|e| e.failure(format!("cannot list the copies of volume `{name}`")))?;
-    let volume = find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
+    let volume = with_copies(&status, &session.project()?, name)?;
     if session.out.json {
         let one = |copy: screen::ListedCopy| {
             let [node, bucket] = [&copy.place.node, &copy.place.bucket].map(|text| Some(text).filter(|text| !text.is_empty()));
-            serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "snapshot": copy.snapshot })
+            serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "snapshot": copy.snapshot, "damaged": copy.place.damaged })
         };
         session.out.document(&screen::copies(volume).into_iter().map(one).collect())?;
     } else {
@@ -96,7 +100,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
 async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let what = format!("cannot show the password of the copies of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let volume = find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
+    let volume = with_copies(&status, &session.project()?, name)?;
     if volume.copies.is_empty() {
         return Err(Failure::negative(what).because("it has no copies"));
     }
@@ -147,6 +151,15 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
     let Some(volume) = find(&status.volumes, &project, name) else {
+        let full = project.volume_name(name);
+        if let Some(renamed) = status.volumes.iter().find(|volume| volume.former_names.contains(&full)) {
+            if !ask(session.out, yes, &format!("{full} was renamed to {}, which stays. Let {full} begin empty?", renamed.name)).await? {
+                return Err(Failure::negative("nothing was changed"));
+            }
+            let reply =
+                give_up(&mut session, &v1::Volume { name: full.clone(), ..Default::default() }).await.map_err(|e| e.failure(what))?;
+            return session.changed(&reply, format!("services that use {full} get an empty volume"));
+        }
         let volume = find_given_up(&status.given_up_volumes, &project, name).filter(|_| name.contains('.'));
         return delete(session, volume.ok_or_else(|| unknown(&status, name))?, &status, yes).await;
     };
@@ -159,9 +172,10 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         (true, _) => "The folder stays",
         _ if volume.disk.is_some() => "Its disk costs money for 7 more days, and is then deleted",
         (false, true) => "Its data is deleted after 7 days",
+        (false, false) if volume.kept_ms > 0 => "No node has its data",
         (false, false) => "The cluster forgets its copies, and no command brings it back",
     };
-    if !ask(session.out, yes, &format!("{then}. Give up {}?", screen::sentence(volume, &status))).await? {
+    if !ask(session.out, yes, &format!("{then}{}. Give up {}?", screen::fate_of_copies(volume), screen::sentence(volume, &status))).await? {
         return Err(Failure::negative("nothing was removed"));
     }
     let reply = give_up(&mut session, volume).await.map_err(|e| e.failure(what))?;
@@ -188,9 +202,10 @@ async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) ->
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
     let given_up = find_given_up(&status.given_up_volumes, &project, name)
-        .filter(|_| target.to.is_none() && target.name.is_none() && target.at_ms.is_none());
+        .filter(|old| !old.ending || name.contains('.'))
+        .filter(|_| target.to.is_none() && target.name.is_none() && !target.names_copy());
     let Some(volume) = given_up else {
-        let copied = find(&status.volumes, &project, name).ok_or_else(|| unknown(&status, name))?;
+        let copied = with_copies(&status, &project, name)?;
         return backup::restore(session, copied, &status, target).await;
     };
     let yes = target.yes;
@@ -216,8 +231,8 @@ async fn refill(mut session: ClusterSession, name: &str, from: &str, to: Option<
     let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
     let present = find(&status.volumes, &session.project()?, name);
     if let Some(present) = present {
-        let question =
-            format!("Replace {} with {from}? Its data and its copies are deleted after 7 days.", screen::sentence(present, &status));
+        let deleted = if present.kept_ms > 0 { "Its data is" } else { "Its data and its copies are" };
+        let question = format!("Replace {} with {from}? {deleted} deleted after 7 days.", screen::sentence(present, &status));
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
@@ -225,6 +240,55 @@ async fn refill(mut session: ClusterSession, name: &str, from: &str, to: Option<
     let own =
         present.map(|volume| volume.node.as_str()).filter(|id| status.nodes.iter().any(|node| node.id == *id && backup::is_alive(node)));
     import::run(session, name, from, to.or(own), present.is_some()).await
+}
+
+async fn rename(mut session: ClusterSession, name: &str, to: &str, yes: bool) -> Result<Exit, Failure> {
+    let what = format!("cannot rename volume `{name}`");
+    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let project = session.project()?;
+    let volume = find(&status.volumes, &project, name).ok_or_else(|| unknown(&status, name))?;
+    let other = find(&status.volumes, &project, to).filter(|other| other.number != volume.number);
+    let waits = (!volume.used_by.is_empty()).then(|| format!("{} cannot run until you apply the new name", volume.used_by.join(", ")));
+    let replaces = other.map(|other| format!("{} is given up, and its data is deleted after 7 days", screen::sentence(other, &status)));
+    let effects: Vec<String> = replaces.into_iter().chain(waits.clone()).collect();
+    if !effects.is_empty() && !ask(session.out, yes, &format!("Rename {name} to {to}? Then {}.", effects.join("; "))).await? {
+        return Err(Failure::negative("nothing was changed"));
+    }
+    let rename = v1::VolumeRename { name: volume.name.clone(), to: project.volume_name(to), replace: other.is_some() };
+    let reply = session.client.write(write_request::Op::VolumeRename(rename)).await.map_err(|e| e.failure(what))?;
+    let aside = other.map(|other| format!("the data that had this name is {} for 7 days", screen::numbered(other)));
+    let words: Vec<String> = [format!("volume {name} is {to} now")].into_iter().chain(aside).chain(waits).collect();
+    session.changed(&reply, words.join("; "))
+}
+
+/// Deletes repositories before `keep` is over.
+async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
+    let what = format!("cannot delete copies of volume `{name}`");
+    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let volume = with_copies(&status, &session.project()?, name)?;
+    let is_removed = volume.node.is_empty();
+    let sound = volume.copies.iter().filter(|copies| !copies.damaged && copies.node != volume.node);
+    // Nothing goes that is not older than a sound copy, or than the last copy of lost data.
+    let held_ms = volume.copies.iter().map(|copies| copies.held_ms).find(|at_ms| *at_ms > 0);
+    let before_ms = if is_removed { u64::MAX } else { held_ms.or(sound.map(|copies| copies.at_ms).max()).unwrap_or(0) };
+    let old: Vec<_> = volume.copies.iter().filter(|copies| (1..before_ms).contains(&copies.at_ms) && !copies.due).collect();
+    let Some(newest_ms) = old.iter().map(|copies| copies.at_ms).max() else {
+        let hint = format!("copies are deleted a repository at a time; after `disco volume rm {name}`, this command deletes all");
+        return Err(Failure::negative(what).because("it has no repository before that of its newest sound copy").hint(hint));
+    };
+    let which = match is_removed {
+        true => format!("ALL copies of the removed volume {}", volume.name),
+        false => format!("the earlier repositories of volume {}, whose newest copy is {} old", volume.name, age(now_ms(), newest_ms)),
+    };
+    if !ask(session.out, yes, &format!("Delete {which}? Nothing brings them back.")).await? {
+        return Err(Failure::negative("nothing was deleted"));
+    }
+    let mut reply = v1::WriteReply::default();
+    for copies in old {
+        let op = write_request::Op::VolumeDelete(v1::VolumeDelete { number: copies.repository });
+        reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
+    }
+    session.changed(&reply, format!("deleting {which}"))
 }
 
 /// Tells the cluster to move a volume, and waits for the result.
@@ -268,6 +332,9 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
 
 fn unknown(status: &v1::Status, name: &str) -> Failure {
     let failure = Failure::negative(format!("there is no volume `{name}`")).not_found(Some(Reason::NoVolume { volume: name.into() }));
+    if status.left_copies.iter().any(|left| left.name == name) {
+        return failure.hint(format!("`disco volume restore {name}` brings it back, and `disco volume forget {name}` deletes its copies"));
+    }
     let others = status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
     match nearest(name, others) {
         Some(near) => failure.hint(format!("did you mean `{near}`?")),
@@ -278,8 +345,14 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
 /// Finds a volume by the short name that this project uses for it, or by its full name. A short name never matches another project's
 /// volume, because otherwise a command could delete the wrong data. For a bind-mounted folder, the name is its absolute path.
 fn find<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
-    let full = if name.starts_with('/') { name.to_owned() } else { project.full_name(name) };
+    let full = project.volume_name(name);
     volumes.iter().find(|volume| volume.name == full)
+}
+
+/// Finds the copies of a name. Those of a removed volume come without a node. `NAME.NUMBER` means the copies of `NAME`.
+fn with_copies<'a>(status: &'a v1::Status, project: &Project, name: &str) -> Result<&'a v1::Volume, Failure> {
+    let full = find_given_up(&status.given_up_volumes, project, name).map_or_else(|| project.volume_name(name), |old| old.name.clone());
+    status.volumes.iter().chain(&status.left_copies).find(|volume| volume.name == full).ok_or_else(|| unknown(status, name))
 }
 
 /// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up volume of that name.

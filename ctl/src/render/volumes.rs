@@ -6,13 +6,14 @@ use crate::terminal::{
     table::Table,
     text::{Paint, age, short, size},
 };
-use disco_model::disk::DiskStep;
-use disco_model::problem::Problem;
+use disco_model::{copies::restore_command, disk::DiskStep, problem::Problem, units::duration};
 use proto::v1;
 
 /// A table with one line for each volume.
 pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["VOLUME", "NODE", "USED BY", "AGE", "NEWEST COPY", "PROVED", "NOTE"]);
+    let copy =
+        |volume| newest(volume).map_or("-".into(), |copies| format!("{} ago on {}", age(now_ms, copies.at_ms), keeper_of(copies, status)));
     for volume in &status.volumes {
         let users = if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
         let node = status.nodes.iter().find(|node| node.id == volume.node);
@@ -29,15 +30,19 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             }
             Some(node) if node.state == "lost" => format!("{} is lost", node.name),
             Some(_) if !volume.moves_to.is_empty() => moves(volume, status),
-            Some(_) => problem(volume).map(|why| format!("no new copy: {why}")).unwrap_or_default(),
-        };
-        let copy = match newest(volume) {
-            Some(copies) => format!("{} ago on {}", age(now_ms, copies.at_ms), keeper_of(copies, status)),
-            None => "-".to_owned(),
+            Some(_) => {
+                shrunk(volume).or_else(|| problem(volume).map(|why| format!("no new copy: {why}"))).unwrap_or_else(|| {
+                    match newest(volume).filter(|copies| !copies.of_other_data) {
+                        _ if volume.left_out => "not copied, except by `disco volume backup`".into(),
+                        None => "its data has no copy yet".into(),
+                        Some(_) => standby(volume, status).map(|standby| format!("standby {standby}")).unwrap_or_default(),
+                    }
+                })
+            }
         };
         let proved = volume.copies.iter().map(|copies| copies.proved_ms).max().filter(|at_ms| *at_ms > 0);
         let proved = proved.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
-        table.row(&[&volume.name, node_of(volume, status), &users, &age(now_ms, volume.made_ms), &copy, &proved, &note]);
+        table.row(&[&volume.name, node_of(volume, status), &users, &age(now_ms, volume.made_ms), &copy(volume), &proved, &note]);
     }
     for volume in &status.given_up_volumes {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
@@ -49,6 +54,11 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         };
         let note = disk(volume).into_iter().chain([note]).collect::<Vec<_>>().join("; ");
         table.row(&[&numbered(volume), node_of(volume, status), "-", &age(now_ms, volume.made_ms), "-", "-", &note]);
+    }
+    for left in &status.left_copies {
+        let note =
+            format!("removed; its copies are deleted in {}, or by `disco volume forget {}`", age(left.deleted_ms, now_ms), left.name);
+        table.row(&[&left.name, "-", "-", "-", &copy(left), "-", &note]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
@@ -71,6 +81,50 @@ pub struct ListedCopy<'a> {
     /// The id of the copy's snapshot, or the beginning of that id.
     pub snapshot: &'a str,
     pub place: &'a v1::VolumeCopies,
+}
+
+impl ListedCopy<'_> {
+    /// `the copy 4f1c09aa of 2026-12-21 03:12:40.518`
+    pub fn describe(&self) -> String {
+        format!("the copy {} of {}", short(self.snapshot), local_time::written(self.at_ms, local_time::zone(self.at_ms)))
+    }
+}
+
+/// The last copy before the volume lost most of its data.
+pub fn held(volume: &v1::Volume) -> Option<ListedCopy<'_>> {
+    copies(volume).into_iter().find(|copy| copy.at_ms == copy.place.held_ms)
+}
+
+/// The rest of a sentence about a volume that has lost most of its data.
+pub fn shrunk(volume: &v1::Volume) -> Option<String> {
+    let held = held(volume).filter(|held| newest(volume).is_some_and(|newest| !newest.of_other_data && newest.at_ms > held.at_ms))?;
+    Some(format!("has lost most of its data: {} brings it back", restore_command(&volume.name, held.snapshot)))
+}
+
+/// How long the newest copy has paused the services.
+pub fn pause(volume: &v1::Volume) -> Option<String> {
+    newest(volume)?.paused_ms.map(duration)
+}
+
+/// `n3 is ready`
+fn standby(volume: &v1::Volume, status: &v1::Status) -> Option<String> {
+    let state = if volume.standby_ready { "is ready" } else { "lacks the newest copy" };
+    (!volume.standby.is_empty()).then(|| format!("{} {state}", name_of(&volume.standby, &status.nodes)))
+}
+
+/// For the question before a volume is given up. Empty, or it begins with `; `.
+pub fn fate_of_copies(volume: &v1::Volume) -> String {
+    let stay = volume.kept_ms > 0 && !copies(volume).is_empty();
+    if stay { format!("; its copies are deleted after {}", age(volume.kept_ms, 0)) } else { String::new() }
+}
+
+/// The copies that would be lost with a node, like `ALL copies of volume data`.
+pub fn copies_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = String> {
+    status.volumes.iter().chain(&status.left_copies).filter_map(move |volume| {
+        let places = || volume.copies.iter().filter(|copies| copies.at_ms > 0).map(|copies| copies.node.as_str());
+        let which = if places().all(|place| place == node) { "ALL" } else { "some" };
+        places().any(|place| place == node).then(|| format!("{which} copies of volume {}", volume.name))
+    })
 }
 
 /// Returns all of the volume's copies that the cluster lists, oldest first.
@@ -115,7 +169,11 @@ pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
 /// Where the newest copy is.
 pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     // Ignore copies on the volume's own node, because they would be lost together with the volume.
-    volume.copies.iter().filter(|copies| copies.at_ms > 0 && copies.node != volume.node).max_by_key(|copies| copies.at_ms)
+    volume
+        .copies
+        .iter()
+        .filter(|copies| copies.at_ms > 0 && (copies.node.is_empty() || copies.node != volume.node))
+        .max_by_key(|copies| copies.at_ms)
 }
 
 /// Why the last attempt to copy the volume failed.
@@ -160,6 +218,10 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
         let (age, node) = (age(now_ms, copies.at_ms), keeper_of(copies, status));
         lines.push(("newest copy", format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot)));
     }
+    let grows =
+        if newest(volume).is_some_and(|copies| copies.cloned) { "with clones" } else { "without clones, so it grows with the data" };
+    lines.extend(pause(volume).map(|pause| ("last pause", format!("{pause}, {grows}"))));
+    lines.extend(standby(volume, status).map(|standby| ("standby", standby)));
     if volume.deleted_ms > now_ms {
         lines.push(("deleted in", age(volume.deleted_ms, now_ms)));
     }
@@ -222,7 +284,7 @@ mod tests {
 VOLUME       NODE  USED BY  AGE  NEWEST COPY    PROVED   NOTE
 data         n2    db       60s  30s ago on n1  60s ago  n2 is lost; `disco volume restore data` goes on with the copy
 shop/data    n1    db       60s  30s ago on n2  60s ago  no new copy: the disk is full
-/mnt/photos  n1    -        60s  -              -
+/mnt/photos  n1    -        60s  -              -        its data has no copy yet
 data.3       n1    -        60s  -              -        given up, deleted in 3d; `disco volume restore data.3`
 ";
         let squeeze = |text: &str| text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>();

@@ -67,6 +67,8 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
             volume(VolumeChange::Import { name: new.name, node: node_id(&new.node)?, import: new.import, replace: new.replace })
         }
         Wire::VolumeMove(v1::VolumeMove { name, node }) => volume(VolumeChange::Move { name, node: node_id(&node)? }),
+        Wire::VolumeRename(v1::VolumeRename { name, to, replace }) => volume(VolumeChange::Rename { name, to, replace }),
+        Wire::VolumeAccept(v1::VolumeAccept { name }) => volume(VolumeChange::Accept(name)),
         Wire::VolumeDelete(v1::VolumeDelete { number }) => volume(VolumeChange::Delete { number, early: true }),
         Wire::VolumeCopy(v1::VolumeCopy { name, node }) => {
             let node = if node.is_empty() { None } else { Some(node_id(&node)?) };

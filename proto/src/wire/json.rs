@@ -129,15 +129,19 @@ pub fn volume(volume: &v1::Volume) -> Value {
             "node": some(&copies.node), "bucket": some(&copies.bucket),
             "at_ms": (copies.at_ms > 0).then_some(copies.at_ms), "bytes": copies.bytes, "snapshot": some(&copies.snapshot),
             "proved_ms": (copies.proved_ms > 0).then_some(copies.proved_ms),
-            "due": copies.due, "problem": some(&copies.problem),
+            "due": copies.due, "problem": some(&copies.problem), "damaged": copies.damaged,
         })
     });
     let copies: Vec<Value> = copies.collect();
+    let newest = volume.copies.iter().filter(|copies| copies.paused_ms.is_some()).max_by_key(|copies| copies.at_ms);
+    let standby = (!volume.standby.is_empty()).then(|| json!({ "node": volume.standby, "ready": volume.standby_ready }));
     let disk =
         volume.disk.as_ref().map(|disk| json!({ "id": some(&disk.id), "bytes": disk.bytes, "zone": disk.zone, "state": disk.state }));
     json!({
         "name": name, "node": node, "made_ms": made_ms, "used_by": used_by, "number": number, "deleted_ms": deleted_ms, "copies": copies,
-        "moves_to": some(&volume.moves_to), "size": volume.size, "disk": disk,
+        "moves_to": some(&volume.moves_to), "size": volume.size, "disk": disk, "standby": standby,
+        "pause_ms": newest.and_then(|copies| copies.paused_ms), "cloned": newest.map(|copies| copies.cloned),
+        "restored_ms": (volume.restored_ms > 0).then_some(volume.restored_ms),
     })
 }
 

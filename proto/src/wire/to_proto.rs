@@ -24,7 +24,7 @@ use disco_model::{
     schedule::{Run, Schedule},
     service::{Rollout, single_of},
     task::{Exit, Orders, TaskRecord, TaskState},
-    volume::{GivenUpVolume, VolumeRecord, VolumeView},
+    volume::{GivenUpVolume, LeftCopies, VolumeRecord, VolumeView},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -186,6 +186,7 @@ pub fn status(view: StatusView) -> v1::Status {
         script_error: first.error,
         projects: view.projects.into_iter().map(projects::status).collect(),
         volumes: view.volumes.into_iter().map(|one| with_size(volume(one, view.cluster))).collect(),
+        left_copies: view.left_copies.into_iter().map(|left| left_copies(left, view.cluster)).collect(),
         given_up_volumes: view.given_up_volumes.into_iter().map(given_up_volume).map(with_size).collect(),
         images: view.images.into_iter().map(image).collect(),
         certificates: view.certificates.into_iter().map(certificate).collect(),
@@ -194,7 +195,7 @@ pub fn status(view: StatusView) -> v1::Status {
 }
 
 fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
-    let VolumeRecord { node, made_ms, number, .. } = view.record;
+    let VolumeRecord { node, made_ms, number, restored_ms, former_names, .. } = view.record;
     let copies = view.copies.into_iter().map(|one| copies(one, cluster)).collect();
     let moves_to = view.moves.map(|(to, _)| to.to_string()).unwrap_or_default();
     let move_step = view.moves.map_or("", |(_, step)| match step {
@@ -211,8 +212,19 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
         copies,
         moves_to,
         move_step: move_step.into(),
+        left_out: view.is_left_out,
+        kept_ms: view.kept_ms,
+        restored_ms: restored_ms.unwrap_or_default(),
+        standby: view.standby.map(|(node, _)| node.to_string()).unwrap_or_default(),
+        standby_ready: view.standby.is_some_and(|(_, is_ready)| is_ready),
+        former_names: former_names.unwrap_or_default(),
         ..Default::default()
     }
+}
+
+fn left_copies(left: LeftCopies, cluster: ClusterId) -> v1::Volume {
+    let copies = left.copies.into_iter().map(|one| copies(one, cluster)).collect();
+    v1::Volume { name: left.name, copies, deleted_ms: left.deleted_ms, ..Default::default() }
 }
 
 fn with_disk(volume: v1::Volume, disk: &DiskRecord) -> v1::Volume {
@@ -225,10 +237,28 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
     let node = copies.node().map(|node| node.to_string()).unwrap_or_default();
     let bucket = copies.folder(cluster, repository).map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path)).unwrap_or_default();
     let earlier = copies.earlier.iter().map(|copy| v1::EarlierCopy { at_ms: copy.at_ms, snapshot: copy.snapshot() }).collect();
-    let Repository { newest, is_due: due, problem, changed_ms, proved_ms, damaged_ms, .. } = copies;
+    let Repository { newest, is_due: due, problem, changed_ms, proved_ms, damaged_ms, held, former, .. } = copies;
+    let facts = newest.as_ref().and_then(|copy| copy.facts);
     let (snapshot, at_ms, bytes) = newest.map(|copy| (copy.snapshot, copy.at_ms, copy.bytes)).unwrap_or_default();
     let (proved_ms, damaged) = (proved_ms.unwrap_or_default(), damaged_ms.is_some());
-    v1::VolumeCopies { repository, node, bucket, at_ms, bytes, snapshot, due, problem, changed_ms, proved_ms, earlier, damaged }
+    v1::VolumeCopies {
+        repository,
+        node,
+        bucket,
+        at_ms,
+        bytes,
+        snapshot,
+        due,
+        problem,
+        changed_ms,
+        proved_ms,
+        earlier,
+        damaged,
+        held_ms: held.map_or(0, |held| held.at_ms),
+        paused_ms: facts.map(|facts| facts.paused_ms),
+        cloned: facts.is_some_and(|facts| facts.is_cloned),
+        of_other_data: former.is_some(),
+    }
 }
 
 fn given_up_volume(volume: GivenUpVolume) -> v1::Volume {
@@ -243,6 +273,7 @@ fn given_up_volume(volume: GivenUpVolume) -> v1::Volume {
         import: volume.import,
         from_copy: volume.copy.is_some(),
         replaced: volume.is_replaced,
+        ending: volume.is_over,
         ..Default::default()
     }
 }
@@ -274,6 +305,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         public: record.spec().public.iter().flat_map(|public| &public.names).map(PublicName::to_string).collect(),
         runs: runs.map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect()).unwrap_or_default(),
         held_files: record.held_files.iter().flatten().map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() }).collect(),
+        copy_notes: record.copies().notes(),
         restart_with: record.spec().restart_with.clone().unwrap_or_default(),
         desired,
         running,

@@ -41,8 +41,6 @@ pub(crate) const LOCAL_VOLUMES: u32 = 8;
 pub(crate) const FILLED_VOLUMES: u32 = 8;
 /// Nodes report damaged copies of volumes.
 pub(crate) const DAMAGED_COPIES: u32 = 8;
-/// A volume that is taken back gets its copies back, too.
-pub(crate) const COPIES_TAKEN_BACK: u32 = 8;
 /// A task hands its data and its host name over to its successor, and services that depend on it restart.
 pub(crate) const HAND_OVER: u32 = 8;
 /// The tasks of removed services end after the tasks that depend on them.
@@ -62,3 +60,10 @@ pub(crate) const CAPACITY: u32 = 8;
 /// A secret holds the provider's script. A launch may make a second machine: the record follows the one that has joined, and the token of
 /// an ended launch is void.
 pub(crate) const SCRIPT_PROVIDER: u32 = 8;
+/// Copies belong to a volume's name and stay for `keep`. A restore goes back from a damaged copy to an older one. Folders of nodes can be
+/// copied.
+pub const HISTORY: u32 = 8;
+/// A volume is copied before a new image starts on it.
+pub(crate) const UPDATE_COPIES: u32 = 8;
+/// A volume with `on_loss` has a standby.
+pub(crate) const STANDBYS: u32 = 8;

@@ -14,7 +14,7 @@ use crate::{
     tasks::TaskStep,
     world::{Event, World},
 };
-use disco_core::logic::state::State;
+use disco_core::logic::{kinds::HISTORY, state::State};
 use disco_model::{
     command::{Command, ProjectChange},
     container::Image,
@@ -59,6 +59,8 @@ pub struct Volumes {
     /// The volumes that users want to replace with copies.
     replaced_by_copies: BTreeSet<u64>,
     pub restores: Restores,
+    /// The names that have copies.
+    copied: BTreeSet<String>,
     /// For each volume, how many times a process has begun to use it. The simulation has no real data, so this counter represents the
     /// volume's content.
     writers: BTreeMap<u64, u64>,
@@ -82,6 +84,7 @@ impl Volumes {
     pub fn begins(&mut self, state: &State) {
         (self.begin, self.kept) = (state.volumes.as_ref().map_or(0, |volumes| volumes.last), numbers(state));
         self.users.clear();
+        self.copied.clear();
         self.restores = Restores::default();
     }
 
@@ -90,6 +93,7 @@ impl Volumes {
     pub fn changed(&mut self, before: &BTreeSet<u64>, after: &State, command: &Command, asked: bool) {
         let left = numbers(after);
         self.restores.changed(after, command, &left);
+        self.check_history(after, command);
         for number in before.difference(&left) {
             // A volume may disappear only for these reasons. `Restore` is among them, because the restored volume replaces the current one.
             let may = match command {
@@ -152,6 +156,16 @@ impl Volumes {
         {
             self.replaced.entry(*number).or_insert(image);
         }
+    }
+
+    /// Checks that copies stay with their name. No history is as long as `keep`, so only the removal of their node may end them.
+    fn check_history(&mut self, after: &State, command: &Command) {
+        let kept = after.repositories().map(|(_, copies)| copies).filter(|copies| copies.newest.is_some() && !copies.is_over);
+        let found = kept.filter(|copies| after.volume(copies.volume_name()).is_none_or(|volume| volume.number == copies.volume));
+        let names: BTreeSet<String> = found.filter(|_| after.allows(HISTORY)).map(|copies| copies.volume_name().to_owned()).collect();
+        let lost = self.copied.difference(&names).next().filter(|_| !matches!(command, Command::NodeRemove(_)));
+        assert!(lost.is_none(), "violation: {command:?} takes all copies from volume {lost:?}");
+        self.copied = names;
     }
 
     /// Checks that a new task shares a volume only with tasks of other services, and only if those services still declare the volume.
@@ -347,8 +361,10 @@ impl World {
             world.host_at(address).is_some_and(|host| world.machines[host].identity.node == *node && world.is_up(host))
         };
         let Access::Node(keeper) = &order.keeper else { unreachable!("no simulated script names a bucket") };
-        // Once the faults have ended, the steps of a move no longer fail at random, because services wait until the move is complete.
-        let luck = if self.workload.patient && order.step.is_some() { 9 } else { self.rng.below(10) };
+        // Once the faults have ended, the steps of a move no longer fail at random, because services wait until the move is complete. Nor
+        // does the copy before an update, which would stop the update.
+        let is_awaited = self.replica(host).is_some_and(|replica| !replica.state().awaited_volumes().is_empty());
+        let luck = if self.workload.patient && (order.step.is_some() || is_awaited) { 9 } else { self.rng.below(10) };
         // Each restore leads to a new copy, so users must stop restoring before the cluster can come to rest.
         let is_ending = self.workload.quiet || (self.options.on_loss && self.workload.patient);
         let outcome = match (luck, &order.fill_from) {
@@ -356,6 +372,7 @@ impl World {
             (2, _) if order.step.is_none() => CopyOutcome::Damaged { why: "a pack is missing".into(), is_filled: false },
             (1 | 2, _) => CopyOutcome::Failed("the disk is full".into()),
             _ if !is_up(self, keeper) || !is_up(self, &order.holder) => CopyOutcome::Failed("a node does not answer".into()),
+            _ if order.is_standby => CopyOutcome::Ready,
             (_, Some(data)) => {
                 self.checkers.machines.volumes.arrived.entry(order.volume).or_insert_with(|| data.clone());
                 CopyOutcome::Filled

@@ -110,7 +110,7 @@ impl Building {
                 continue;
             }
             if self.task.order.filled.contains(&number) {
-                storage::check_present(name.clone(), path.clone()).await?;
+                storage::check_present(name.clone(), path.clone(), self.task.order.had_data.get(&number).copied()).await?;
             }
             let size = self.task.order.sizes.get(&number).copied();
             let what = match size {

@@ -50,7 +50,15 @@ pub fn folder_of(runner: &Path, cluster: ClusterId) -> PathBuf {
 /// The name is malformed. The error is a message for the user.
 pub fn path_of(runner: &Path, cluster: ClusterId, name: &str, number: u64) -> Result<PathBuf, String> {
     let (project, folder) = names_of(name, Some(number))?;
-    Ok(folder_of(runner, cluster).join(project).join(folder))
+    let around = folder_of(runner, cluster).join(project);
+    Ok(around.join(stored_name(&around, &folder)))
+}
+
+/// The name under which the volume `NAME.NUMBER` is in the folder `around`. A renamed volume keeps its folder, so only the number counts.
+fn stored_name(around: &Path, name: &str) -> String {
+    let Some((_, number)) = name.split_once('.').filter(|_| fs::symlink_metadata(around.join(name)).is_err()) else { return name.into() };
+    let mut stored = fs::read_dir(around).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    stored.find(|other| other.split_once('.').is_some_and(|(first, last)| is_name(first) && last == number)).unwrap_or_else(|| name.into())
 }
 
 /// The name of the folder with all volumes of the project, and the name of the volume's folder in it. `name`: the volume's full name. The
@@ -71,6 +79,7 @@ pub(crate) fn names_of(name: &str, number: Option<u64>) -> Result<(String, Strin
 /// process must be separate from the node's.
 pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), String> {
     let around = format!("{volumes}/{project}");
+    let name = &stored_name(Path::new(&around), name);
     let path = Path::new(&around).join(name);
     let opened = match sized::needs_mount(&path) {
         true => sized::attach(&path).and_then(|mounted| open_in(&mounted.to_string_lossy(), sized::DATA)),
@@ -152,7 +161,8 @@ impl Unfilled {
 
 /// Opens the folder in which the node notes what it has brought into a volume from beside cluster.js. No container sees it.
 pub(crate) fn open_notes(volumes: &str, project: &str, name: &str) -> Result<OwnedFd, String> {
-    let path = paths::beside(&Path::new(volumes).join(project).join(name), paths::NOTES);
+    let around = Path::new(volumes).join(project);
+    let path = paths::beside(&around.join(stored_name(&around, name)), paths::NOTES);
     let opened = fs::create_dir_all(&path).and_then(|()| fs::File::open(&path));
     opened.map(OwnedFd::from).map_err(cannot(format!("open {}", path.display())))
 }

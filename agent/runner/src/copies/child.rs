@@ -17,7 +17,7 @@ use crate::{
 use disco_copies::{Options, Place, Secret, Share};
 use disco_model::{
     copies::{CopyFacts, CopyOutcome, CopyRecord},
-    limits::COPY_SPOOL_BYTES_MAX,
+    limits::{COPY_SPOOL_BYTES_MAX, COPY_UNASKED_BYTES_MAX},
     runner::VolumeData,
 };
 use disco_os::{
@@ -34,9 +34,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// If a volume is larger than this, the user must request its first copy explicitly. Such a copy takes a long time, and the traffic between
-/// the nodes may cost money.
-const UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// This process lowers its priority so that copies do not slow down services. The change is small, because at a very low priority a copy
 /// would never finish on a node whose processors are always busy.
 const NICE: i32 = 5;
@@ -131,7 +128,13 @@ fn carry_out(
         at_ms: order.at_ms + since,
         bytes: copied.bytes,
         is_proved: order.is_to_prove,
-        facts: Some(CopyFacts { files: copied.files, paused_ms, is_cloned: copied.is_cloned, is_share_read: share.is_some() }),
+        facts: Some(CopyFacts {
+            files: copied.files,
+            paused_ms,
+            is_cloned: copied.is_cloned,
+            is_share_read: share.is_some(),
+            read_until_ms: None,
+        }),
     }))
 }
 
@@ -155,7 +158,7 @@ fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Opt
     if data.bytes > room / 2 {
         return Some((format!("it has {has} GiB, more than half of the {free} GiB that the other node has free"), true));
     }
-    let waits = is_first && (data.bytes > UNASKED_BYTES_MAX || data.is_partial);
+    let waits = is_first && (data.bytes > COPY_UNASKED_BYTES_MAX || data.is_partial);
     waits.then(|| (format!("its first copy transfers {has} GiB or more: `disco volume backup {name}` begins it"), false))
 }
 

@@ -13,12 +13,18 @@ use std::{
 /// The time limit for counting. It is short, because the user is waiting for the answer.
 const COUNT_FOR: Duration = Duration::from_secs(10);
 
-/// Checks that this node still has a volume that was filled earlier. `name`: its full name.
+/// Checks that this node still has a volume that was filled earlier. `name`: its full name. `had_much`: see `TaskOrder::had_data`.
 ///
 /// # Errors
-/// Nothing is at its path. The message is meant for the user. The path comes last, because the status shortens long messages.
-pub(crate) async fn check_present(name: String, path: PathBuf) -> Result<(), String> {
+/// Nothing is at its path, or only an empty folder. The message is meant for the user. The path comes last, because the status shortens
+/// long messages.
+pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<bool>) -> Result<(), String> {
     helpers::unblock(move || match fs::symlink_metadata(&path) {
+        Ok(about) if had_much.is_some_and(|had_much| had_much || is_untouched(&about)) && is_empty(&path) => Err(format!(
+            "volume {name} is empty, but its copy has data: put the files back, or run `disco volume restore {name}` or \
+             `disco volume backup {name} --accept` (start empty); it is {}",
+            path.display()
+        )),
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
             "the folder of volume {name} is gone: put it back, or run `disco volume restore {name}` (newest copy) or \
@@ -28,6 +34,15 @@ pub(crate) async fn check_present(name: String, path: PathBuf) -> Result<(), Str
         Err(error) => Err(format!("cannot use the volume {name}: {}: {error}", path.display())),
     })
     .await
+}
+
+fn is_empty(folder: &Path) -> bool {
+    fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none())
+}
+
+/// Whether nothing was ever added to this folder or removed from it. Then no service has emptied it: it has replaced the real one.
+fn is_untouched(folder: &fs::Metadata) -> bool {
+    folder.created().is_ok_and(|created| folder.modified().is_ok_and(|modified| modified == created))
 }
 
 /// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and marks the result as partial.

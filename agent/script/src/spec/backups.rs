@@ -24,16 +24,18 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
     let mut backups =
         declared.get("backups").map(target).transpose().map_err(|why| format!("cluster.backups(): {why}"))?.unwrap_or_default();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
-        if !is_name(name) {
+        let is_folder = name.starts_with('/');
+        if !is_name(name) && !is_folder {
             return Err(format!("`{}` is not a valid name for a volume", cut(name)));
         }
         let named = |why| format!("volume `{name}`: {why}");
-        let fields = Fields::of(options, "", &["backup", "size", "disk", "on_loss"], &[]).map_err(named)?;
+        let known: &[&str] = if is_folder { &["backup"] } else { &["backup", "size", "disk", "on_loss"] };
+        let fields = Fields::of(options, "", known, &[]).map_err(named)?;
         backups.volumes.insert(name.clone(), volume(&fields).map_err(named)?);
         backups.sizes.extend(fields.read("size", size).map_err(named)?.map(|bytes| (name.clone(), bytes)));
         backups.disks.extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }
-    backups.volumes.retain(|_, backup| *backup != NIGHTLY);
+    backups.volumes.retain(|name, backup| name.starts_with('/') || *backup != NIGHTLY);
     backups.check(disco_model::limits::VOLUMES_MAX)?;
     Ok((backups != Backups::default()).then(|| Box::new(backups)))
 }
@@ -122,7 +124,7 @@ mod tests {
             (volume(json!({ "on_loss": { "restore": "5s" } })), "`on_loss.restore` must be at least 20 s"),
             (volume(json!({ "on_loss": "restore" })), "`on_loss` must be \"wait\" or"),
             (volume(json!({ "on_loss": {} })), "`on_loss` must be \"wait\" or"),
-            (volume(json!({ "backup": { "every": "1m" } })), "`backup.every` must be at least"),
+            (volume(json!({ "backup": { "every": "59s" } })), "`backup.every` must be at least"),
             (volume(json!({ "backup": { "pause": "1h" } })), "`backup.pause` must be at most"),
             (volume(json!({ "backup": { "before": "sync" } })), "`backup.before` must be a list"),
             (backups(json!({ "keep": { "days": 7 } })), "`keep` must be a duration"),

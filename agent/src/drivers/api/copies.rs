@@ -46,6 +46,8 @@ const AHEAD: usize = 4;
 /// How often an idle node sends a keepalive message, and how long a node may be silent before the leader aborts the copy.
 const SIGN_EVERY: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long a copy may go on without a request. A search for changes in a large volume makes none.
+const STILL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long the command `backup.before` may take.
 const BEFORE_MAX: Duration = Duration::from_secs(3600);
 
@@ -264,7 +266,7 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
     };
     let mut holder = Side::open(api, &order.holder, ask(COPY, order.volume)).await?;
     holder.send(codec::encode(&ChildOrder::of(order))).await?;
-    let mut free_at = Instant::now();
+    let (mut free_at, mut moved) = (Instant::now(), Instant::now());
     loop {
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
@@ -301,10 +303,14 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
                     holder.send(piece).await?
                 }
                 // This loop did not read from either side while it was waiting above. So reset the timeouts of both sides.
-                (keeper.heard, holder.heard) = (Instant::now(), Instant::now());
+                moved = Instant::now();
+                (keeper.heard, holder.heard) = (moved, moved);
             }
             Some((_, Err(status))) => return Err(status),
             None => {}
+        }
+        if moved.elapsed() > STILL_MAX {
+            return Err(gone(holder.what, "has made no progress for a day"));
         }
         keeper.check()?;
         holder.check()?;

@@ -202,7 +202,8 @@ impl Client {
         match &call {
             TaskCall::Start { order, .. }
                 if self.fetches.has_old_runner.load(Ordering::Relaxed)
-                    && order.spec.container.as_ref().is_some_and(|container| container.needs_newer_runner()) =>
+                    && (order.has_renamed_volume
+                        || order.spec.container.as_ref().is_some_and(|container| container.needs_newer_runner())) =>
             {
                 self.open.remove(&id);
                 self.tell(order.number, TaskEvent::NotStarted { why: OLD_RUNNER.into() });

@@ -66,6 +66,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         went_back: None,
         host: None,
         held_files: None,
+        update_copies: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {
@@ -91,6 +92,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         wrong_clocks: vec![],
         volumes: vec![],
         given_up_volumes: vec![],
+        left_copies: vec![],
         volume_sizes: Default::default(),
         disks: Default::default(),
         task_users: Default::default(),

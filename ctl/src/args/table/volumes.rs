@@ -1,6 +1,6 @@
 //! The commands for volumes.
 
-use super::{Command, STALE, Spec, YES, needs, valued};
+use super::{Command, STALE, Spec, YES, needs, switch, valued};
 use crate::args::units::{self, Since};
 use crate::terminal::message::Failure;
 
@@ -25,6 +25,16 @@ pub enum VolumeCommand {
     Backup {
         name: String,
         to: Option<String>,
+        accept: bool,
+    },
+    Rename {
+        name: String,
+        to: String,
+        yes: bool,
+    },
+    Forget {
+        name: String,
+        yes: bool,
     },
     Copies {
         name: String,
@@ -44,12 +54,13 @@ pub enum VolumeCommand {
         to: Option<String>,
         yes: bool,
     },
-    /// `to`, `new_name` and `at` apply only when the volume is restored from a copy.
+    /// `to`, `new_name`, `at` and `snapshot` apply only when the volume is restored from a copy.
     Restore {
         name: String,
         to: Option<String>,
         new_name: Option<String>,
         at: Option<Since>,
+        snapshot: Option<String>,
         yes: bool,
     },
 }
@@ -92,7 +103,7 @@ Owners (as numbers), modes, links and extended attributes stay the same. To read
         flags: &[YES],
         summary: "give up a volume; its data is deleted after 7 days",
         about: "A service that uses the volume restarts with an empty one. The cluster never removes a node with volumes, and never ends
-its machine, until you give up these volumes. `disco volume restore` brings a volume back as long as its data exists.
+its machine, until you give up these volumes. `disco volume restore` brings a volume back as long as its data or copies exist.
 To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `disco volume ls` shows it.
 A volume with `disk` does not keep its machine from ending. AWS charges for the disk until its data is deleted.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
@@ -104,14 +115,20 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
             valued("to", "NODE", "the node that gets the copy (default: the volume's node; if that node is lost, the one with the copy)"),
             valued("as", "NEW", "restore the copy as a separate volume with this name"),
             valued("at", "TIME", "use the last copy made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
+            valued("snapshot", "ID", "use the copy with this id, as `disco volume copies` shows it"),
             valued("from", "FOLDER", "use the files in a local folder instead of a copy"),
             YES,
         ],
         summary: "bring back a volume that was given up, or restore it from a copy",
-        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as or --at, the volume is restored from a copy\n(the newest one, unless you give --at). The replaced data stays on its node; with --from, it stays for 7 days.",
+        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as, --at or --snapshot, it is restored from a copy\n(the newest sound one, unless you choose one). The replaced data stays on its node; with --from, it stays for 7 days.",
         parse: |w| {
-            let [to, new_name] = ["to", "as"].map(|flag| w.value(flag).map(str::to_owned));
+            let [to, new_name, snapshot] = ["to", "as", "snapshot"].map(|flag| w.value(flag).map(str::to_owned));
             let at = w.value("at").map(units::since).transpose()?;
+            if snapshot.is_some() && (at.is_some() || w.value("from").is_some()) {
+                return Err(
+                    Failure::error("--snapshot chooses a copy, so it goes with neither --at nor --from").hint("leave out one of them")
+                );
+            }
             if let Some(from) = w.value("from").map(str::to_owned) {
                 if at.is_some() {
                     return Err(Failure::error("--at chooses a copy, but --from takes a folder").hint("leave out one of them"));
@@ -119,7 +136,7 @@ A volume with `disk` does not keep its machine from ending. AWS charges for the 
                 let name = new_name.unwrap_or_else(|| w.required(0));
                 return Ok(Command::Volume(VolumeCommand::Refill { name, from, to, yes: w.switch("yes") }));
             }
-            Ok(Command::Volume(VolumeCommand::Restore { name: w.required(0), to, new_name, at, yes: w.switch("yes") }))
+            Ok(Command::Volume(VolumeCommand::Restore { name: w.required(0), to, new_name, at, snapshot, yes: w.switch("yes") }))
         },
     },
     Spec {
@@ -132,6 +149,23 @@ The cluster completes the move even if you interrupt this command. To cancel the
 If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.
 A volume with `disk` is not copied: its disk is attached to the new node, which must be in the same zone.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Move { name: w.required(0), node: w.required(1), yes: w.switch("yes") })),
+    },
+    Spec {
+        words: &["volume", "rename"],
+        operands: &[needs("NAME"), needs("NEW")],
+        flags: &[YES],
+        summary: "give a volume and its copies another name",
+        about: "Services that use the old name stop, and wait until you have applied the new one. No data is transferred.
+A volume that has the new name already is given up, as by `disco volume rm`.",
+        parse: |w| Ok(Command::Volume(VolumeCommand::Rename { name: w.required(0), to: w.required(1), yes: w.switch("yes") })),
+    },
+    Spec {
+        words: &["volume", "forget"],
+        operands: &[needs("NAME")],
+        flags: &[YES],
+        summary: "delete old copies of a volume before their time",
+        about: "Of a removed volume, all copies are deleted. Any other keeps the repository with its newest sound copy.",
+        parse: |w| Ok(Command::Volume(VolumeCommand::Forget { name: w.required(0), yes: w.switch("yes") })),
     },
     Spec {
         words: &["volume", "copies"],
@@ -152,10 +186,19 @@ A volume with `disk` is not copied: its disk is attached to the new node, which 
     Spec {
         words: &["volume", "backup"],
         operands: &[needs("NAME")],
-        flags: &[valued("to", "NODE", "the node that gets the copy (default: the cluster chooses)")],
+        flags: &[
+            valued("to", "NODE", "the node that gets the copy (default: the cluster chooses)"),
+            switch("accept", "the volume has lost its data on purpose: let the older copies expire"),
+        ],
         summary: "copy a volume now, to another node or to the bucket in cluster.js",
-        about: "The services that use the volume are paused for a moment, so that the copied files are consistent.\nLater copies only transfer what has changed. The volumes of linked services are copied too.\nWithout this command, each volume is copied every night.",
-        parse: |w| Ok(Command::Volume(VolumeCommand::Backup { name: w.required(0), to: w.value("to").map(str::to_owned) })),
+        about: "The services that use the volume are paused for a moment, so that the copied files are consistent.\nLater copies only transfer what has changed. The volumes of linked services are copied too.\nWithout this command, each volume is copied every night. NAME may be a folder of a node, like /mnt/photos.",
+        parse: |w| {
+            Ok(Command::Volume(VolumeCommand::Backup {
+                name: w.required(0),
+                to: w.value("to").map(str::to_owned),
+                accept: w.switch("accept"),
+            }))
+        },
     },
 ];
 
@@ -175,7 +218,14 @@ mod tests {
             ),
             (
                 "volume restore data.3",
-                Command::Volume(VolumeCommand::Restore { name: "data.3".into(), to: None, new_name: None, at: None, yes: false }),
+                Command::Volume(VolumeCommand::Restore {
+                    name: "data.3".into(),
+                    to: None,
+                    new_name: None,
+                    at: None,
+                    snapshot: None,
+                    yes: false,
+                }),
             ),
             (
                 "volume restore data --to n3 --as old --at 2s --yes",
@@ -184,6 +234,7 @@ mod tests {
                     to: Some("n3".into()),
                     new_name: Some("old".into()),
                     at: Some(Since::Ago(2_000)),
+                    snapshot: None,
                     yes: true,
                 }),
             ),
@@ -194,7 +245,9 @@ mod tests {
             ),
             ("volume copies data", Command::Volume(VolumeCommand::Copies { name: "data".into() })),
             ("volume password data", Command::Volume(VolumeCommand::Password { name: "data".into() })),
-            ("volume backup data", Command::Volume(VolumeCommand::Backup { name: "data".into(), to: None })),
+            ("volume backup data", Command::Volume(VolumeCommand::Backup { name: "data".into(), to: None, accept: false })),
+            ("volume rename data rows", Command::Volume(VolumeCommand::Rename { name: "data".into(), to: "rows".into(), yes: false })),
+            ("volume forget data", Command::Volume(VolumeCommand::Forget { name: "data".into(), yes: false })),
             ("volume rm data --yes", Command::Volume(VolumeCommand::Rm { name: "data".into(), yes: true })),
         ]);
     }

@@ -36,11 +36,14 @@ fn a_volume_comes_back_from_its_bucket_with_disco_and_with_restic() {
     }
     assert!(fs::read(target.path().join("data/photo")).is_ok_and(|restored| restored == photo));
 
-    // Deleting the data of a volume also deletes its copies. The copies of other volumes stay.
+    // The copies outlive the data of their volume, until a person deletes them. The copies of other volumes stay.
     project.ok(&["volume", "backup", "old"]);
+    project.ok(&["service", "scale", "db", "0"]);
     let numbered = format!("data.{}", volumes(&project)[0]["number"]);
     project.ok(&["volume", "rm", "data", "--yes"]);
     project.ok(&["volume", "rm", &numbered, "--yes"]);
+    assert_eq!(project.ok(&["volume", "password", "data"]), shown);
+    project.ok(&["volume", "forget", "data", "--yes"]);
     let list = || text(&storage.get("").expect("moto answers"));
     let folder = format!("/{}/", repository.rsplit('/').next().expect("it has a folder"));
     wait_until(SOON, "the copies to be deleted", || !list().contains(&folder), || project.tell());

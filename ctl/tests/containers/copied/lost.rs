@@ -22,6 +22,10 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     wait_until(SOON, "the service to start again with a lease", has_lease, || project.tell());
     assert!(project.ok(&["status"]).contains("`on_loss` could not restore volume data now: data has no copy"), "{}", project.tell());
     project.ok(&["volume", "backup", "data"]);
+    wait_until(SOON, "the standby to have the copy", || volumes(&project)[0]["standby"]["ready"] == true, || project.tell());
+    fs::write(folder_of(&project, "data").join("later"), "caught up").expect("the disk works");
+    project.ok(&["volume", "backup", "data"]);
+    let standby = volumes(&project)[0]["standby"]["node"].clone();
     let (old, task, number) = (folder_of(&project, "data"), project.tasks("db").remove(0), volumes(&project)[0]["number"].clone());
 
     // Rename the node's `discod` executable, so that the provider cannot restart the hanging daemon.
@@ -38,6 +42,7 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     wait_until(SOON, "the copy to take the place of the volume", is_replaced, || project.tell());
     println!("the copy has taken over after {:?}", began.elapsed());
     let (new, left) = (folder_of(&project, "data"), fs::read(old.join("a")).expect("the old volume has the file"));
+    assert!(volumes(&project)[0]["node"] == standby && new.join("later").exists());
     let length = || fs::metadata(new.join("a")).expect("the copy has the file").len();
     let copied = length();
     wait_until(SOON, "the service to continue from the copy", || length() > copied, || project.tell());

@@ -7,8 +7,10 @@ mod killed;
 mod lost;
 mod options;
 mod postgres;
+mod property;
 mod restored;
 mod sizes;
+mod stranded;
 
 use serde_json::Value;
 use std::{fs, path::PathBuf, time::Duration};

@@ -92,7 +92,10 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
     }
     let named: BTreeSet<&String> = before.volumes.keys().chain(after.volumes.keys()).collect();
     for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {
-        changes.push(PlannedChange::VolumeCopiesChanged { volume: short(name), options: after.of(name).to_string() });
+        changes.push(PlannedChange::VolumeCopiesChanged {
+            volume: project.short_volume_name(name).into_owned(),
+            options: after.of(name).to_string(),
+        });
     }
     let sized: BTreeSet<&String> = before.sizes.keys().chain(after.sizes.keys()).collect();
     for name in sized.into_iter().filter(|name| before.sizes.get(*name) != after.sizes.get(*name)) {
@@ -125,7 +128,11 @@ fn empty_volumes(state: &State, project: &Project, service: &str, spec: &Service
     let new = spec.data().filter(|name| !name.starts_with('/') && state.volume(name).is_none() && !filled.contains(name));
     let list = |names: Vec<&str>| names.into_iter().map(|name| format!("`{}`", project.short_name(name))).collect::<Vec<_>>().join(", ");
     let new: Vec<&str> = new.collect();
-    if let Some(name) = new.iter().find(|name| state.given_up_volumes().any(|old| old.name == **name && !old.is_over)) {
+    if let Some((name, to)) = new.iter().find_map(|name| Some((project.short_name(name), project.short_name(state.renamed_to(name)?)))) {
+        return Some(format!("it waits, because the volume `{name}` was renamed to `{to}`"));
+    }
+    let has_copies = |name: &str| state.left_repositories().any(|(_, copies)| copies.volume_name() == name);
+    if let Some(name) = new.iter().find(|name| has_copies(name) || state.given_up_volumes().any(|old| old.name == **name && !old.is_over)) {
         let name = project.short_name(name);
         return Some(format!("new, empty volume `{name}`; its earlier data was removed, and `disco volume restore {name}` brings it back"));
     }

@@ -2,8 +2,7 @@
 //!
 //! A node does one such job at a time, because reading a volume slows down the services of its node.
 
-use super::{Call, Decision, PlanInput, moves, observed::CallKey};
-use crate::logic::state::State;
+use super::{Call, Decision, PlanInput, moves, observed::CallKey, standbys};
 use disco_model::ids::NodeId;
 use std::collections::BTreeSet;
 
@@ -13,19 +12,25 @@ struct Work {
     repository: u64,
     volume: u64,
     nodes: [NodeId; 2],
-    /// Set only if the job makes a copy. It determines the order in which the volumes of linked services are copied, see
-    /// `Repository::turn`.
+    /// Set only if the job makes a copy or serves a standby. It determines the order in which the volumes of linked services are
+    /// copied, see `Repository::turn`.
     turn: Option<(u64, u32)>,
 }
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let now = input.now.mono;
     let is_going = |volume: u64| input.observed.is_under_way(CallKey::CopyVolume(volume));
-    let mut all = all(input.state, input.me);
+    let mut all = all(input);
     let mut busy: BTreeSet<NodeId> = all.iter().filter(|work| is_going(work.volume)).flat_map(|work| work.nodes).collect();
     // A restore does not wait for copy jobs, because those can take hours, and the service is down until the restore ends.
     let mut urgent: BTreeSet<NodeId> =
         all.iter().filter(|work| work.turn.is_none() && is_going(work.volume)).flat_map(|work| work.nodes).collect();
+    // Nor does an update wait for the copies of other services.
+    let awaited: Vec<u64> = input.state.awaited_volumes().into_iter().filter_map(|name| Some(input.state.volume(name)?.number)).collect();
+    let awaited: Vec<(u64, u32)> = all.iter().filter(|work| awaited.contains(&work.volume)).filter_map(|work| work.turn).collect();
+    let is_awaited = |turn: Option<(u64, u32)>| turn.is_some_and(|turn| awaited.iter().any(|last| last.0 == turn.0 && last.1 >= turn.1));
+    let mut of_updates: BTreeSet<NodeId> =
+        all.iter().filter(|work| is_awaited(work.turn) && is_going(work.volume)).flat_map(|work| work.nodes).collect();
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
     // While a volume moves to another node, do not start a copy on either of the two nodes. A copy would delay the next step of the move,
     // and the services might be down until the move ends.
@@ -36,11 +41,19 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
             is_later || reserved.iter().flatten().any(|node| nodes.contains(node))
         });
         let is_restore = turn.is_none() && input.state.moving().is_none_or(|moving| moving.parts.iter().all(|part| part.new != volume));
-        let taken = if is_restore { &urgent } else { &busy };
+        let taken = if is_restore {
+            &urgent
+        } else if is_awaited(turn) {
+            &of_updates
+        } else {
+            &busy
+        };
         if !waits && input.observed.may_call(CallKey::CopyVolume(volume), now) && !nodes.iter().any(|node| taken.contains(node)) {
             busy.extend(nodes);
             if turn.is_none() {
                 urgent.extend(nodes);
+            } else if is_awaited(turn) {
+                of_updates.extend(nodes);
             }
             decisions.push(Decision::Call(Call::CopyVolume { repository, volume }));
         }
@@ -58,7 +71,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 }
 
 /// Returns all jobs that are due. Moves and restores come before copies, because users are waiting for them.
-fn all(state: &State, leader: NodeId) -> Vec<Work> {
+fn all(input: &PlanInput) -> Vec<Work> {
+    let (state, leader) = (input.state, input.me);
     let moved = state.moving().filter(|moving| moves::is_ready(state, moving)).and_then(|moving| {
         let part = moving.next_part()?;
         Some(Work { repository: part.repository, volume: part.new, nodes: moves::nodes(moving), turn: None })
@@ -68,11 +82,20 @@ fn all(state: &State, leader: NodeId) -> Vec<Work> {
         let nodes = [volume.record.node, state.repository(repository)?.node().unwrap_or(leader)];
         Some(Work { repository, volume: volume.record.number, nodes, turn: None })
     });
-    let copied = state.repositories().filter(|(_, repository)| repository.is_due && !repository.is_over);
-    let copied = copied.filter_map(|(number, repository)| {
+    let unpacked = state.standbys().filter_map(|(_, standby)| {
+        let repository = standbys::due_from(input, standby)?;
+        let nodes = [standby.node, state.repository(repository)?.node().unwrap_or(leader)];
+        Some(Work { repository, volume: standby.number, nodes, turn: Some((standby.number, 0)) })
+    });
+    let mut copied: Vec<_> = state.repositories().filter(|(_, repository)| repository.is_due && !repository.is_over).collect();
+    // The data that had the name before may still be on its way into the repository, which takes one writer.
+    copied.retain(|(_, repository)| !repository.former.is_some_and(|former| input.observed.is_under_way(CallKey::CopyVolume(former))));
+    // Otherwise a volume with frequent copies could keep the others waiting for ever.
+    copied.sort_by_key(|(_, repository)| repository.changed_ms);
+    let copied = copied.into_iter().filter_map(|(number, repository)| {
         let (_, volume) = state.volume_by_number(repository.volume)?;
         let nodes = [volume.node, repository.node().unwrap_or(leader)];
         Some(Work { repository: number, volume: volume.number, nodes, turn: Some(repository.turn) })
     });
-    moved.into_iter().chain(filled).chain(copied).filter(|work| state.is_usable(work.volume)).collect()
+    moved.into_iter().chain(filled).chain(unpacked).chain(copied).filter(|work| state.is_usable(work.volume)).collect()
 }

@@ -1,13 +1,18 @@
-//! What `disco plan` says about the data that a service has without a declared volume: where it is kept, and what is lost.
+//! What `disco plan` says about a service's data: where it is kept without a declared volume, what is lost, and what is copied first.
 
-use crate::logic::{kinds, state::State};
+use crate::logic::{
+    kinds,
+    state::{Prospect, State},
+};
 use disco_model::{
     container::{ContainerSpec, Filling, Mount, MountSource, contains},
     ids::NodeId,
     image_volumes,
+    limits::COPY_UNASKED_BYTES_MAX,
     local_volumes::Merge,
     project::Project,
     script::Declaration,
+    units::{duration, size},
 };
 use std::collections::BTreeMap;
 
@@ -65,7 +70,28 @@ impl<'a> KeptData<'a> {
             let (path, writer) = (folder.path, self.project.short_name(folder.writer));
             notes.push(format!("it does not see what {writer} writes to {path}, because their data is on different nodes"));
         }
+        let prospects = self.state.prospects(name, spec, self.declaration.backups.as_deref());
+        notes.extend(prospects.into_iter().map(|(volume, prospect)| self.copy_first(volume, prospect)));
         notes
+    }
+
+    /// Says whether the volume is copied before the new image starts on it.
+    fn copy_first(&self, volume: &str, prospect: Prospect) -> String {
+        let last = self.state.volume(volume).and_then(|volume| self.state.current_copy(volume.number)?.1.facts);
+        let pause = last.map(|last| format!(" (the last pause was {})", duration(last.paused_ms))).unwrap_or_default();
+        let (volume, large) = (self.project.short_volume_name(volume), size(COPY_UNASKED_BYTES_MAX));
+        let why_not = match prospect {
+            Prospect::Promised => return format!("volume `{volume}` is copied first{pause}"),
+            Prospect::Tried => return format!("volume `{volume}` is copied first{pause}, but the update goes on if that fails"),
+            Prospect::First => {
+                return format!("volume `{volume}` is copied first, but the update goes on if that first copy fails or is above {large}");
+            }
+            Prospect::Off => "its `backup` is off",
+            Prospect::NoPlace => "there is no other node or bucket for a copy",
+            Prospect::NodeAway => "its node or disk is away",
+            Prospect::Large => "a large first copy would take too long",
+        };
+        format!("volume `{volume}` is not copied first: {why_not}")
     }
 
     /// The folders whose files are lost with a removed service, for people.

@@ -2,7 +2,7 @@
 //! and on which node. See `state/losses.rs`.
 
 use super::{Decision, PlanInput, placement::FreeCapacity};
-use crate::logic::state::rough;
+use crate::logic::state::{Loss, rough};
 use disco_model::{
     command::Command,
     ids::NodeId,
@@ -24,9 +24,24 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     let note = |(name, volume): (&str, &VolumeRecord)| match input.state.is_lost(volume.node) {
         true => restore(input, name, volume.node).err().map(|why| format!("volume {name} is not restored yet: {why}")),
-        false => input.state.loss(name).err().map(|why| format!("`on_loss` could not restore volume {name} now: {why}")),
+        false => {
+            let why = input.state.loss(name).and_then(|loss| successors(input, &loss, volume.node)).err()?;
+            Some(format!("`on_loss` could not restore volume {name} now: {why}"))
+        }
     };
-    declared(input).filter_map(note).take(NOTES_MAX)
+    let present = declared(input).filter(|(_, volume)| input.has_alive(volume.node));
+    declared(input).filter_map(note).chain(present.filter_map(|(name, volume)| lacks_majority(input, name, volume.node))).take(NOTES_MAX)
+}
+
+/// A note if the loss of one manager leaves no leader. Without a leader nothing is restored, and the tasks lose their leases.
+fn lacks_majority(input: &PlanInput, name: &str, holder: NodeId) -> Option<String> {
+    let voters = &input.membership.voters;
+    let alive: Vec<_> =
+        voters.iter().filter_map(|member| input.state.node_of_member(*member)).filter(|node| input.is_alive(node)).collect();
+    let needed = alive.iter().find(|node| node.id == holder).or(alive.first()).filter(|_| alive.len() - 1 <= voters.len() / 2)?;
+    let harm = if needed.id == holder { "could not restore" } else { "would stop the services of" };
+    let why = "no majority of the managers would be left; it needs three that are ready";
+    Some(format!("`on_loss` {harm} volume {name} if {} were lost: {why}", needed.name))
 }
 
 /// A volume of this lost node that can be restored from a copy, and the age of that copy in milliseconds.
@@ -39,7 +54,7 @@ pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<(String, u64)> 
     })
 }
 
-fn declared<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a VolumeRecord)> {
+pub(super) fn declared<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a VolumeRecord)> {
     input.state.volumes().filter(|(name, _)| input.state.backup_of(name).restore_after_ms.is_some())
 }
 
@@ -67,9 +82,23 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
     if let Some(failed) = failed.filter(|failed| input.waited_ms(failed.changed_ms) < loss.after_ms) {
         return Err(format!("the last attempt has failed: {}", failed.problem));
     }
+    let nodes = successors(input, &loss, from)?;
+    // An attempt may have failed because the disk of the chosen node is full. So the next attempt picks an arbitrary node, using the time
+    // of the failure as a random number.
+    let turn = failed.map_or(0, |failed| failed.changed_ms % nodes.len() as u64);
+    Ok(VolumeChange::Lost { name: name.to_owned(), node: nodes[turn as usize], silent_ms })
+}
+
+/// The nodes that could take over from the node `from`, the best first.
+///
+/// # Errors
+/// Why there is none.
+pub(super) fn successors(input: &PlanInput, loss: &Loss, from: NodeId) -> Result<Vec<NodeId>, String> {
+    let state = input.state;
     let (room, mut why) = (FreeCapacity::new(state).after_ends(), "no other node is ready".to_owned());
     let users = || state.services.values().filter(|service| service.spec().data().any(|used| loss.parts.iter().any(|part| part.0 == used)));
-    let mut nodes: Vec<&NodeRecord> = state.nodes.values().filter(|node| state.takes_tasks(node) && input.can_take_part(node)).collect();
+    let mut nodes: Vec<&NodeRecord> =
+        state.nodes.values().filter(|node| node.id != from && state.takes_tasks(node) && input.can_take_part(node)).collect();
     nodes.retain(|node| {
         let mut room = room.clone();
         users().all(|service| {
@@ -77,11 +106,12 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
             reserved.map_err(|lack| why = format!("service {} cannot run on {}: {lack}", service.name, node.name)).is_ok()
         })
     });
-    // Prefer a node that does not hold the copy, so that the data is on two nodes as soon as it is restored.
-    nodes.sort_by_key(|node| (repositories().any(|copies| copies.node() == Some(node.id)), state.volumes_on(node.id).count()));
-    // An attempt may have failed because the disk of the chosen node is full. So the next attempt picks an arbitrary node, using the time
-    // of the failure as a random number.
-    let turn = failed.map_or(0, |failed| failed.changed_ms % nodes.len().max(1) as u64);
-    let node = nodes.get(turn as usize).ok_or(why)?.id;
-    Ok(VolumeChange::Lost { name: name.to_owned(), node, silent_ms })
+    // After the standby, prefer a node that does not hold the copy, so that the data is on two nodes as soon as it is restored.
+    nodes.sort_by_cached_key(|node| {
+        let standbys = || state.standbys().map(|(_, standby)| standby).filter(|standby| standby.node == node.id);
+        let stands_by = standbys().any(|standby| loss.parts.iter().any(|(name, _)| *name == standby.name));
+        let has_copy = loss.parts.iter().filter_map(|(_, number)| state.repository(*number)).any(|copies| copies.node() == Some(node.id));
+        (!stands_by, has_copy, state.volumes_on(node.id).count() + standbys().count())
+    });
+    if nodes.is_empty() { Err(why) } else { Ok(nodes.iter().map(|node| node.id).collect()) }
 }

@@ -162,7 +162,10 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     // Prefer to end machines without disks, because a service is down while its disk moves.
     let has_disk = |i: &InstanceRecord| input.state.disk_volumes().any(|one| one.disk.step.is_held() && Some(one.volume.node) == i.node);
     let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
-    victims.sort_by_key(|i| (is_present(i), has_given_up(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal));
+    // The copies on a machine are lost with it.
+    let keepers = || input.state.repositories().filter(|(_, copies)| !copies.is_over).filter_map(|(_, copies)| copies.node());
+    let has_copies = |i: &InstanceRecord| keepers().any(|node| Some(node) == i.node);
+    victims.sort_by_key(|i| (is_present(i), has_given_up(i), has_copies(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal));
     let mut ending = Vec::new();
     for victim in victims {
         if ending.len() < too_many && !disks::is_last_in_zone(input.state, victim, &ending) {

@@ -36,14 +36,15 @@ pub mod score;
 mod service_problems;
 mod services;
 mod single;
+mod standbys;
 mod standing;
 mod tries;
+mod uncopied;
 mod upgrade;
 mod users;
 mod volumes;
 
 pub(crate) use address::provider_view;
-pub use backups::notes as copies_notes;
 pub(crate) use backups::period_begin;
 pub(crate) use borders::{dead_links, not_restored};
 pub(crate) use certificates::order_failed;
@@ -56,6 +57,7 @@ pub use pace::Pace;
 pub use reach::unreachable;
 pub use reached::{Attempt, Reach};
 pub use services::{Unplaced, unplaced};
+pub use uncopied::notes as copies_notes;
 pub(crate) use upgrade::note as upgrade_note;
 pub use upgrade::{kinds_known, kinds_to_allow};
 pub use users::{note as users_note, user_changes};
@@ -221,6 +223,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     volumes::decide(input, &mut decisions);
     backups::decide(input, &mut decisions);
     losses::decide(input, &mut decisions);
+    standbys::decide(input, &mut decisions);
     moves::decide(input, &mut decisions);
     copies::decide(input, &mut decisions);
     certificates::decide(input, &mut decisions);
@@ -249,7 +252,7 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
     }
     service_problems::problems(input, unplaced, &mut problems);
     disks::problems(input, &mut problems);
-    backups::problems(input, &mut problems);
+    uncopied::problems(input, &mut problems);
     certificates::problems(input, &mut problems);
     dns::problems(input, &mut problems);
     for project in input.state.projects() {

@@ -445,6 +445,7 @@ impl Observed {
                 let is_it = |volume: u64| volume == *number;
                 state.given_up_volumes().any(|volume| is_it(volume.record.number))
                     || state.repositories().any(|(repository, copies)| is_it(repository) || is_it(copies.volume))
+                    || state.standby_by_number(*number).is_some()
             }
             CallKey::Launch(operation) | CallKey::Start(operation) | CallKey::Stop(operation) | CallKey::Terminate(operation) => {
                 state.instances.contains_key(operation) || strays.iter().any(|(stray, _)| stray == operation)
@@ -490,6 +491,7 @@ impl Observed {
         self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
         // The search for the members of a quorum takes a look at all services.
         let is_any_out = state.services.values().any(|service| service.roll == Rollout::InProgress && state.is_out(service));
+        let is_any_copied = !state.awaited_volumes().is_empty();
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
                 let rolling = self.rolling.entry(name.clone()).or_insert(Rolling { version, since: now, fetched: 0 });
@@ -501,8 +503,10 @@ impl Observed {
                         (rolling.since, rolling.fetched) = (now, rolling.fetched.max(percent));
                     }
                 }
-                // Nor does it include the updates of the other members of a quorum.
-                if is_any_out && state.awaits_its_turn(&state.services[name]) {
+                // Nor does it include the updates of the other members of a quorum, or the copies before its own update and before
+                // those that it waits for.
+                let service = &state.services[name];
+                if (is_any_out && state.awaits_its_turn(service)) || (is_any_copied && state.is_held_back(service)) {
                     rolling.since = now;
                 }
             }

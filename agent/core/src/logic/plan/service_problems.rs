@@ -31,7 +31,7 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
         if up < desired as usize {
             let failing = || wanted().filter(|t| !t.is_up()).find_map(trouble);
             let why = unplaced.get(name).and_then(|whys| whys.first()).map(String::as_str).or_else(failing);
-            let why = why.map(str::to_owned);
+            let why = service.copies().awaited().or(why.map(str::to_owned));
             let is_final = wanted().any(|task| task.seen.state == TaskState::Failed && is_over(input.state, task));
             problems.push(Problem::TasksMissing { service: name.clone(), up, desired, why, is_final });
         } else if let Some(why) = input.state.waits_for_others(service) {

@@ -79,13 +79,12 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
         if !look.leaves.is_empty() {
             look.member_out = member_out(input.state, service, &taken_out);
         }
-        let waits = input.state.waits_for_others(service);
-        look.unplaced.extend(waits.clone());
+        look.unplaced.extend(input.state.waits_for_others(service));
         match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
             // New tasks would be unable to start, so keep the running ones.
             (Some(why), _) => look.unplaced.push(why),
             // The update waits, and there is no older version that could run meanwhile.
-            (None, _) if waits.is_some() && look.target == service.version => {}
+            (None, _) if input.state.is_held_back(service) && look.target == service.version => {}
             (None, Replicas::Count(_)) => look.plan_count(&mut room),
             (None, Replicas::EveryNode) => look.plan_every_node(&mut room),
         }
@@ -103,6 +102,12 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
 fn member_out(state: &State, service: &ServiceRecord, taken_out: &BTreeSet<&str>) -> Option<String> {
     let members =
         Some(service).filter(|service| service.roll == Rollout::InProgress).into_iter().flat_map(|service| state.members(service));
+    // A member that takes over a volume of this service cannot come back before the old task has stopped.
+    let given_up = || {
+        let old = state.tasks_of(&service.name).filter_map(|task| state.spec_of(task)).flat_map(ServiceSpec::data);
+        old.filter(|volume| !service.spec().data().any(|kept| kept == *volume))
+    };
+    let members = members.filter(|member| !given_up().any(|volume| member.spec().data().any(|wanted| wanted == volume)));
     let mut out = members.filter(|member| state.is_out(member) || taken_out.contains(member.name.as_str()));
     let last = out.nth(service.spec().update.parallel.max(1) as usize - 1)?;
     Some(format!("it waits for the update of {}, which has the same image and may be in a quorum with it", last.name))
@@ -158,7 +163,7 @@ impl<'a> ServicePlan<'a> {
         let state = input.state;
         // An update that waits for another service is treated like a stopped update: the copies of the old version keep running, and lost
         // copies are replaced with copies of the old version.
-        let stopped = matches!(service.roll, Rollout::Stopped(_)) || state.waits_for_others(service).is_some();
+        let stopped = matches!(service.roll, Rollout::Stopped(_)) || state.is_held_back(service);
         let tasks: Vec<&TaskRecord> = state.tasks_of(&service.name).filter(|t| t.wanted).collect();
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
         let target = if stopped { older.or(service.last_completed).filter(|v| service.specs.contains_key(v)) } else { None };
@@ -424,7 +429,7 @@ impl<'a> ServicePlan<'a> {
             Rollout::InProgress | Rollout::Stopped(_) if done => self.end_rollout(Rollout::Done),
             Rollout::Stopped(_) => {}
             Rollout::InProgress => {
-                if let Some(why) = self.failure() {
+                if let Some(why) = service.copies().broken_promise().or_else(|| self.failure()) {
                     // Start no more tasks for an update that failed.
                     self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. }));
                     self.end_rollout(Rollout::Stopped(why));

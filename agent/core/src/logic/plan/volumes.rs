@@ -1,9 +1,15 @@
 //! Deletes the data of given-up volumes. A given-up volume was removed or replaced, and its data is kept until a retention time has passed.
+//! So are the copies that a removed volume has left.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
 use disco_model::{command::Command, ids::NodeId, volume::VolumeChange};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    for (number, copies) in input.state.left_repositories() {
+        if input.waited_ms(copies.changed_ms) >= input.state.kept_ms(&copies.name) && !input.state.is_read(number) {
+            decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
+        }
+    }
     for volume in input.state.given_up_volumes() {
         let (node, number) = (volume.record.node, volume.record.number);
         if !volume.is_over {

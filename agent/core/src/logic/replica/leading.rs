@@ -7,6 +7,7 @@ use super::{
     Config, Replica,
     backup::Uploads,
     config::authority,
+    copies::Ordered,
     description::{own_description, own_update},
     launch::launch_request,
     old_data::OldData,
@@ -67,6 +68,8 @@ pub(super) struct Leading {
     queued: Vec<Command>,
     pub(super) notices: Notices,
     pub(super) uploads: Uploads,
+    /// By the number in their `CallKey::CopyVolume`.
+    pub(super) copy_orders: BTreeMap<u64, Ordered>,
 }
 
 impl Leading {
@@ -81,6 +84,7 @@ impl Leading {
             verdicts: Verdicts::default(),
             observed,
             uploads: Uploads::default(),
+            copy_orders: BTreeMap::new(),
             begins_at: None,
             proposed_to: 0,
             plan_soon: true,

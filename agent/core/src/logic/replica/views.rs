@@ -2,7 +2,7 @@
 
 use super::{Replica, applied::Applied, backup::backup_note, certificates::certificates_view, own_seat::OwnSeat, stranded::stranded_notes};
 use crate::logic::{
-    plan,
+    kinds, plan,
     plan::Unplaced,
     state::{SecretRecord, State},
 };
@@ -14,7 +14,7 @@ use disco_model::{
     project::Project,
     query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View},
     service::ServiceRecord,
-    volume::{VolumeRecord, VolumeView},
+    volume::{LeftCopies, VolumeRecord, VolumeView},
 };
 
 /// Number of events in a status, and maximum number of entries in a page.
@@ -122,6 +122,7 @@ impl Replica {
             wrong_clocks: self.time.wrong_clocks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now),
             volumes: volumes(&self.state),
             given_up_volumes: self.state.given_up_volumes().cloned().collect(),
+            left_copies: left_copies(&self.state),
             volume_sizes: self.state.volume_sizes(),
             disks: self.state.volumes.as_ref().map(|volumes| volumes.disks.clone()).unwrap_or_default(),
             task_users: self.with_plan_input(|input| input.observed.task_users().clone()).unwrap_or_default(),
@@ -142,6 +143,7 @@ impl Replica {
         status.services.retain(|service| project.owns(&service.record.name));
         status.volumes.retain(|volume| project.owns(&volume.name));
         status.given_up_volumes.retain(|volume| project.owns(&volume.name));
+        status.left_copies.retain(|left| project.owns(&left.name));
         status.events.retain(|event| event.project().is_none_or(|of| of == *project));
         // Keep a blank entry for the first project, so that the client can see that other projects may exist.
         status.projects.retain(|known| known.project == *project || known.project.is_first());
@@ -236,8 +238,22 @@ fn volumes(state: &State) -> Vec<VolumeView> {
         used_by: state.users_of_volume(name).map(str::to_owned).collect(),
         copies: state.repositories_of(record.number).map(|(number, copies)| (number, copies.clone())).collect(),
         moves: state.moving().filter(|moving| moving.has(name)).map(|moving| (moving.to, moving.step)),
+        is_left_out: state.backup_of(name).every_ms.is_none(),
+        kept_ms: if state.allows(kinds::HISTORY) { state.kept_ms(name) } else { 0 },
+        standby: state.standby_of(record.number).map(|one| (one.node, one.snapshot.is_some() && state.standby_lacks(one).is_none())),
     };
     state.volumes().map(view).collect()
+}
+
+fn left_copies(state: &State) -> Vec<LeftCopies> {
+    let mut all = std::collections::BTreeMap::new();
+    for (number, copies) in state.left_repositories() {
+        let name = copies.volume_name();
+        let left = all.entry(name).or_insert_with(|| LeftCopies { name: name.to_owned(), copies: Vec::new(), deleted_ms: 0 });
+        left.deleted_ms = left.deleted_ms.max(copies.changed_ms.saturating_add(state.kept_ms(&copies.name)));
+        left.copies.push((number, copies.clone()));
+    }
+    all.into_values().collect()
 }
 
 fn pushed_images(state: &State) -> Vec<ImageView> {

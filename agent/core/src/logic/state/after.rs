@@ -10,7 +10,13 @@ use disco_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// Why no task of the service's newest version may start yet. Once all copies of this version have been up, the service never waits
+    /// Whether no task of the service's newest version may start yet: it waits for another service, or for a copy of its data.
+    pub(crate) fn is_held_back(&self, service: &ServiceRecord) -> bool {
+        let lacks_copy = || service.copies().awaited().or_else(|| service.copies().broken_promise()).is_some();
+        (service.roll != Rollout::Done && lacks_copy()) || self.waits_for_others(service).is_some()
+    }
+
+    /// For which service the newest version of this one waits. Once all copies of this version have been up, the service never waits
     /// again for this version. From then on, tasks that are restarted, or that move to another node, start at once.
     pub(crate) fn waits_for_others(&self, service: &ServiceRecord) -> Option<String> {
         if service.roll == Rollout::Done {

@@ -189,6 +189,7 @@ impl State {
             if is_new {
                 self.limit_labels();
             }
+            self.begin_history();
             self.keep_only_keys_of_tokens();
             self.event("cluster.upgraded", "", "programs of before the upgrade can no longer be used");
             self.list_admins();
@@ -343,6 +344,7 @@ impl State {
             (_, NodeState::Joining) => {}
         }
         self.check_losses();
+        self.check_update_copies();
         self.count_awaited_nodes(u32::MAX);
         self.update_service_health();
         Outcome::Done

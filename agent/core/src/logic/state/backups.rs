@@ -6,7 +6,7 @@
 
 use super::{State, apply::Outcome};
 use disco_model::{
-    backup::{Backup, Backups, NIGHTLY},
+    backup::{Backup, Backups},
     command::Command,
     ids::NodeId,
     limits::ZONE_BYTES_MAX,
@@ -24,18 +24,23 @@ const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariad
 impl State {
     /// The backup options of the volume's project.
     pub(crate) fn backups_of(&self, volume: &str) -> Option<&Backups> {
-        self.script_of(&Project::of(volume))?.backups.as_deref()
+        self.script_of(&self.project_of_volume(volume))?.backups.as_deref()
+    }
+
+    /// A folder of a node belongs to the project of its service. Another project must not say where its files go.
+    pub(super) fn project_of_volume(&self, volume: &str) -> Project {
+        Project::of(volume.starts_with('/').then(|| self.users_of_volume(volume).next()).flatten().unwrap_or(volume))
     }
 
     pub fn backup_of(&self, volume: &str) -> &Backup {
-        self.backups_of(volume).map_or(&NIGHTLY, |backups| backups.of(volume))
+        self.backups_of(volume).map_or(Backup::usual(volume), |backups| backups.of(volume))
     }
 
     /// This volume and the volumes that are copied together with it, in the order of copying. These are the project's volumes whose
     /// services are connected to this volume's services by links, in either direction. Volumes that are copied less often than this volume
     /// are left out.
     pub(super) fn copied_with(&self, name: &str) -> Vec<(String, VolumeRecord)> {
-        let project = Project::of(name);
+        let project = self.project_of_volume(name);
         let own = || self.services.values().filter(|service| project.owns(&service.name));
         let links: Vec<(&str, &str)> = own().flat_map(|service| linked(service.spec()).map(|to| (service.name.as_str(), to))).collect();
         let services = reachable(self.users_of_volume(name), |one| {
@@ -47,7 +52,7 @@ impl State {
         let is_as_often = |other: &str| self.backup_of(other).every_ms.is_some_and(|other| Some(other) <= every_ms);
         let mut seen = BTreeSet::new();
         let names = services.iter().flat_map(|service| service.spec().data()).chain([name]);
-        let names = names.filter(|other| !other.starts_with('/') && (*other == name || is_as_often(other)) && seen.insert(*other));
+        let names = names.filter(|other| (*other == name || is_as_often(other)) && seen.insert(*other));
         names.filter_map(|other| Some((other.to_owned(), self.volume(other)?.clone()))).collect()
     }
 

@@ -1,20 +1,18 @@
 //! Copies of volumes: where they are stored, and which copies are due.
 //!
 //! A repository holds the copies of one volume, and refers to that volume by its number. The repository's *keeper*, which stores it, is
-//! another node or a bucket. When a lost volume is restored from a copy, the restored volume takes over the repository. If a user brings
-//! the old volume back, the repository returns to it. A repository is deleted together with the data of its volume.
+//! another node or a bucket. `history.rs` says how long it stays, and `from_copy.rs` how a volume is restored from it.
 
 use super::{State, apply::Outcome, events::bounded};
+use crate::logic::kinds;
 use disco_model::{
     backup::Backups,
-    copies::{CopyRecord, CopySource, EarlierCopy, Keeper, Repository},
+    codec::fingerprint,
+    copies::{CopyRecord, EarlierCopy, Keeper, Repository},
     ids::NodeId,
-    limits::{
-        COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX,
-        REPOSITORIES_PER_VOLUME_MAX, VOLUME_KEPT_MS,
-    },
+    limits::{COPIES_READ_WITHIN_MS, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     refusal::Reason,
-    volume::{GivenUpVolume, VolumeRecord},
+    volume::VolumeRecord,
 };
 
 impl State {
@@ -36,7 +34,17 @@ impl State {
         self.volumes().find(|(_, volume)| volume.number == number)
     }
 
-    fn change_repository(&mut self, number: u64) -> Option<&mut Repository> {
+    /// The newest copy of the data that the volume has now, and the number of its repository.
+    pub(crate) fn current_copy(&self, volume: u64) -> Option<(u64, &CopyRecord)> {
+        self.repositories_of(volume).filter_map(|(number, copies)| Some((number, copies.current()?))).max_by_key(|(_, copy)| copy.at_ms)
+    }
+
+    /// The repositories that are not being deleted.
+    pub(super) fn change_repositories(&mut self) -> impl Iterator<Item = &mut Repository> {
+        self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut()).filter(|copies| !copies.is_over)
+    }
+
+    pub(in crate::logic) fn change_repository(&mut self, number: u64) -> Option<&mut Repository> {
         self.volumes.as_mut()?.repositories.get_mut(&number)
     }
 
@@ -45,7 +53,7 @@ impl State {
     pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> Outcome {
         let repositories_max = self.capacity().repositories;
         let short = bounded(name, NAME_BYTES_MAX);
-        if name.starts_with('/') {
+        if name.starts_with('/') && !self.allows(kinds::HISTORY) {
             return Outcome::refused("invalid", format!("{short} is a folder of a node: the cluster copies only volumes"));
         }
         let Some(volume) = self.volume(name).cloned() else {
@@ -78,14 +86,8 @@ impl State {
         Outcome::Done
     }
 
-    /// How long a repository accepts new copies. After that time a new repository takes over. The old repository is deleted once the
-    /// new one has also accepted copies for this long.
-    fn kept_ms(&self, volume: &str) -> u64 {
-        self.backups_of(volume).map_or(COPIES_KEPT_MS, Backups::kept_ms)
-    }
-
     /// Returns the repository at this keeper that still accepts new copies of the volume.
-    fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
+    pub(super) fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
         let is_young = |copies: &Repository| self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
         let is_open = |copies: &Repository| copies.origin.is_none() && copies.damaged_ms.is_none() && is_young(copies);
         self.repositories_of(volume.number)
@@ -103,6 +105,7 @@ impl State {
     fn make_due(&mut self, name: &str, volume: &VolumeRecord, keeper: Keeper, is_planned: bool, turn: (u64, u32)) {
         let (now, known) = (self.stamp_ms, self.open_repository(volume, &keeper));
         let failures = self.last_tried(volume).map_or(0, |last| last.failures);
+        let new = self.new_repository(name, volume.number, keeper);
         let volumes = self.volumes.get_or_insert_default();
         let number = known.unwrap_or_else(|| {
             volumes.last += 1;
@@ -113,10 +116,20 @@ impl State {
             other.is_due = false;
             other.is_over |= other.newest.is_none();
         }
-        let copies = volumes.repositories.entry(number).or_insert_with(|| Repository::new(volume.number, name, keeper, now));
+        let copies = volumes.repositories.entry(number).or_insert(new);
         (copies.is_due, copies.changed_ms, copies.is_planned) = (true, now, is_planned);
         (copies.failures, copies.is_full, copies.turn) = (failures, false, turn);
         copies.problem.clear();
+    }
+
+    fn new_repository(&self, name: &str, volume: u64, keeper: Keeper) -> Repository {
+        let first_name = match self.current_copy(volume).and_then(|(number, _)| self.repository(number)) {
+            // A path names no project, and has characters that do not fit into the name of an object.
+            _ if name.starts_with('/') => self.project_of_volume(name).full_name(&format!("folder.{:x}", fingerprint(name.as_bytes()))),
+            Some(known) if known.owner.is_some() => known.name.clone(),
+            _ => name.to_owned(),
+        };
+        Repository { owner: (first_name != name).then(|| name.to_owned()), ..Repository::new(volume, &first_name, keeper, self.stamp_ms) }
     }
 
     /// The repositories that would survive the loss of the volume's node.
@@ -133,7 +146,12 @@ impl State {
     /// then only changes are copied. If that node is full, it goes to the next node. The first copy goes to the node with the fewest
     /// repositories.
     pub(crate) fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<Keeper> {
-        if let Some(bucket) = self.backups_of(name).and_then(|backups| backups.bucket.clone()) {
+        self.keeper_with(self.backups_of(name), volume)
+    }
+
+    /// Like `keeper_for`, with these options in force.
+    pub(super) fn keeper_with(&self, options: Option<&Backups>, volume: &VolumeRecord) -> Option<Keeper> {
+        if let Some(bucket) = options.and_then(|backups| backups.bucket.clone()) {
             return Some(Keeper::Bucket(Box::new(bucket)));
         }
         let nodes = || self.nodes.values().filter(|node| node.id != volume.node && self.takes_tasks(node)).map(|node| node.id);
@@ -148,47 +166,31 @@ impl State {
     }
 
     pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> Outcome {
-        let now = self.stamp_ms;
-        let kept_ms = self.repository(number).map_or(0, |copies| self.kept_ms(&copies.name));
-        let listed_max = (EARLIER_COPIES_MAX / self.repositories().count().max(1)).min(EARLIER_COPIES_PER_REPOSITORY_MAX);
+        let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
         // A restore may have found damage while this copy was being made.
-        let sound = self.change_repository(number).filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
-        let Some(repository) = sound else { return Outcome::Done };
+        let sound = self.repository(number).filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
+        let Some(volume) = sound.map(|repository| repository.volume) else { return Outcome::Done };
+        if has_history {
+            self.hold_if_shrunk(volume, &copy);
+        }
+        let Some(repository) = self.change_repository(number) else { return Outcome::Done };
+        if let Some(until_ms) = copy.facts.and_then(|facts| facts.read_until_ms) {
+            repository.read_until_ms = Some(until_ms);
+            repository.proved_ms = repository.proved_ms.map(|proved| proved.max(until_ms.saturating_sub(COPIES_READ_WITHIN_MS)));
+        }
         if copy.is_proved {
             repository.proved_ms = Some(copy.at_ms);
         }
         // A request that arrived while this copy was being made asks for newer data, so in that case another copy is still due.
         repository.is_due &= copy.at_ms < repository.changed_ms;
         repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
-        (repository.changed_ms, repository.newest, repository.failures) = (now, Some(copy), 0);
+        (repository.changed_ms, repository.newest, repository.failures, repository.former) = (now, Some(copy), 0, None);
         repository.problem.clear();
-        let volume = repository.volume;
-        let all = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
-        all.for_each(|copies| thin_out(&mut copies.earlier, listed_max, now));
-        // If the volume now has too many repositories, the least useful one is deleted. Copies on the volume's own node are the least
-        // useful. A restored volume may have such copies.
-        let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
-        // A damaged repository does not push out a sound one, nor the other way round: most of its files are still readable.
-        let filled = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
-        let (damaged, sound): (Vec<_>, Vec<_>) = filled.partition(|(_, copies)| copies.damaged_ms.is_some());
-        // If two repositories both have recent copies, the older repository is kept. Otherwise, changing the keeper twice in a short time
-        // would delete all history.
-        let worth = |(other, copies): &(u64, &Repository)| {
-            // Do not use `changed_ms`, because a restore from an old repository also updates that field.
-            let at_ms = copies.at_ms().unwrap_or_default();
-            let is_recent = now < at_ms.saturating_add(kept_ms.min(VOLUME_KEPT_MS));
-            (Some(&copies.keeper) != own.as_ref(), is_recent, if is_recent { u64::MAX - other } else { at_ms })
-        };
-        let surplus = |all: &[(u64, &Repository)], max: usize| {
-            let oldest = all.iter().copied().filter(|(other, _)| *other != number).min_by_key(worth);
-            oldest.filter(|_| all.len() > max).map(|(oldest, _)| oldest)
-        };
-        let expired = damaged.iter().find(|(_, copies)| now >= copies.at_ms().unwrap_or_default().saturating_add(kept_ms));
-        let over = [surplus(&sound, REPOSITORIES_PER_VOLUME_MAX), expired.map(|(expired, _)| *expired).or(surplus(&damaged, 1))];
-        for over in over.into_iter().flatten() {
-            if let Some(over) = self.change_repository(over) {
-                over.is_over = true;
-            }
+        self.thin_out_lists();
+        if has_history {
+            self.end_old_repositories(volume, number);
+        } else {
+            self.end_third_repository(volume, number);
         }
         Outcome::Done
     }
@@ -202,8 +204,13 @@ impl State {
         if let Some(new) = volume.filter(|_| is_filled) {
             self.volume_filled(new);
         }
-        // If the new volume has got its name, this only records what it lacks.
-        self.volume_copy_failed(number, volume, why, false);
+        if volume.is_some_and(|new| self.standby_by_number(new).is_some() || self.take_another_copy(new)) {
+            let why = format!("a copy is damaged: {why}");
+            self.event("volume.not_restored", before.volume_name(), &bounded(&why, EVENT_TEXT_BYTES_MAX));
+        } else {
+            // If the new volume has got its name, this only records what it lacks.
+            self.volume_copy_failed(number, volume, why, false);
+        }
         // If already the first copy of a repository is damaged, the keeper may be broken. So wait, as after any other failure.
         let of = self.volume_by_number(before.volume).map(|(name, of)| (name.to_owned(), of.clone()));
         if let Some((name, of)) = of.filter(|_| before.is_due && before.newest.is_some() && !before.is_over)
@@ -212,80 +219,6 @@ impl State {
             self.make_due(&name, &of, before.keeper, before.is_planned, before.turn);
         }
         Outcome::Done
-    }
-
-    /// Prepares a new volume that is restored from this repository. The volume is filled from the copy that was made at `at_ms`, or by
-    /// default the newest copy.
-    pub(super) fn volume_from_copy(&mut self, name: String, node: NodeId, repository: u64, import: u64, at_ms: Option<u64>) -> Outcome {
-        let Some(source) = self.repository(repository).filter(|source| !source.is_over) else {
-            return Outcome::refused("not_found", format!("there are no copies with the number {repository}"));
-        };
-        let Some(snapshot) = source.snapshot(at_ms) else {
-            let why =
-                if at_ms.is_some() { "this volume has no copy of that time" } else { "the first copy of this volume is not ready yet" };
-            return Outcome::refused("not_found", why.into());
-        };
-        if let Some(keeper) = source.node().filter(|keeper| !self.is_present(*keeper)) {
-            return Outcome::refused("stale", format!("the copy is on {}", self.why_not_there(keeper)));
-        }
-        let present = self.volume(&name).map_or(0, |volume| volume.number);
-        if present != 0 && present != source.volume {
-            let name = bounded(&name, NAME_BYTES_MAX);
-            return Outcome::refused("taken", format!("there is another volume {name}; `disco volume rm` gives it up"));
-        }
-        let now = self.stamp_ms;
-        if let Some(source) = self.change_repository(repository) {
-            source.problem.clear();
-            source.changed_ms = now;
-        }
-        match self.new_volume(name, node, import) {
-            Ok(new) => {
-                new.copy = Some(CopySource { repository, snapshot, replaces: present, together: Vec::new(), is_filled: false });
-                Outcome::Done
-            }
-            Err(refused) => refused,
-        }
-    }
-
-    /// Called when a restored volume is complete. The new volume gets its name, and the volume that had this name becomes a given-up volume
-    /// (see `given_up.rs`). The old volume's data may be newer than the copy, so that data stays until a user deletes it.
-    pub(super) fn replace_by_copy(&mut self, number: u64) -> Outcome {
-        let given_up = |state: &State| state.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).cloned();
-        let Some(GivenUpVolume { name, import, copy: Some(source), is_over: false, .. }) = given_up(self) else { return Outcome::Done };
-        let present = self.volume(&name).map_or(0, |volume| volume.number);
-        let refused = if present == 0 || present == source.replaces {
-            self.volume_restore(number, true, import)
-        } else {
-            Outcome::refused("taken", format!("there is another volume {} now", bounded(&name, NAME_BYTES_MAX)))
-        };
-        if let Outcome::Refused { why, .. } = refused {
-            return self.volume_copy_failed(source.repository, Some(number), why, false);
-        }
-        if let Some(volumes) = self.volumes.as_mut().filter(|_| present != 0) {
-            volumes.given_up.entry(present).and_modify(|old| old.stays = true);
-            // The new volume takes over the old volume's repositories, so the old copies stay until new copies exist on another node.
-            volumes.repositories.values_mut().filter(|copies| copies.volume == present).for_each(|copies| copies.volume = number);
-        }
-        Outcome::Done
-    }
-
-    /// Called when a given-up volume has got its name back, in place of the volume with the number `replaced`. A restore or a move has
-    /// handed its repositories to a successor, and they must not be deleted with that one. A volume that still has its own copies takes no
-    /// others: it was removed, and its successor has another history.
-    pub(super) fn take_back_copies(&mut self, name: &str, replaced: Option<u64>) {
-        let has_copies = |state: &State, number| state.repositories_of(number).any(|(_, copies)| copies.newest.is_some());
-        let Some(volume) = self.volume(name).filter(|volume| !has_copies(self, volume.number)).cloned() else { return };
-        let others = self.given_up_volumes().filter(|other| other.name == name && other.import.is_none() && !other.is_over);
-        let others: Vec<u64> = others.map(|other| other.record.number).chain(replaced).collect();
-        let all = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
-        for copies in all.filter(|copies| others.contains(&copies.volume)) {
-            copies.volume = volume.number;
-            copies.is_due &= copies.node() != Some(volume.node);
-        }
-        // The newest copy may have the successor's data, which `on_loss` would restore. If no node takes a copy now, the plan asks later.
-        if has_copies(self, volume.number) && self.backup_of(name).every_ms.is_some() {
-            self.volume_copy(name, None, true);
-        }
     }
 
     /// Records that a copy or a restore failed. For a restore, `volume` is the number of the incomplete new volume, whose data is then
@@ -321,22 +254,8 @@ impl State {
         lost.filter(move |(_, volume)| newest(volume.number) == Some(node)).map(|(name, _)| name)
     }
 
-    /// Marks a volume's repositories for deletion, because its copies are deleted together with its data.
+    /// Marks a volume's repositories for deletion.
     pub(super) fn end_copies_of(&mut self, volume: u64) {
-        let repositories = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
-        repositories.filter(|repository| repository.volume == volume).for_each(|repository| repository.is_over = true);
-    }
-}
-
-/// Drops copies from the list until `max` are left. Each round drops the copy whose removal leaves the smallest gap, relative to the age of
-/// that gap. The first and last copies are always kept.
-fn thin_out(copies: &mut Vec<EarlierCopy>, max: usize, now: u64) {
-    while copies.len() > max {
-        let gap = |at: &usize| {
-            let (before, after) = (copies[at - 1].at_ms, copies[at + 1].at_ms);
-            (u128::from(after.saturating_sub(before)) << 20) / u128::from(now.saturating_sub(before).max(1))
-        };
-        let Some(at) = (1..copies.len() - 1).min_by_key(gap) else { return };
-        copies.remove(at);
+        self.change_repositories().filter(|repository| repository.volume == volume).for_each(|repository| repository.is_over = true);
     }
 }

@@ -10,6 +10,10 @@ use disco_model::{
     task::{Exit, TaskNumber, TaskRecord},
     volume::VolumeRecord,
 };
+use std::collections::BTreeMap;
+
+/// Programs delete their pid files and locks when they end, and some volumes have nothing else.
+const CLEARED_BYTES_MAX: u64 = 1024;
 
 impl State {
     /// The numbers of the spec's volumes that have content.
@@ -20,6 +24,17 @@ impl State {
             volume.is_filled.unwrap_or_else(|| !self.allows(kinds::FILLED_VOLUMES) && self.was_used(name, volume))
         };
         volumes.filter(is_filled).map(|(_, volume)| volume.number).collect()
+    }
+
+    /// See `TaskOrder::had_data`. A volume with `backup: false` may be emptied at any time.
+    pub(super) fn volumes_with_data(&self, spec: &ServiceSpec) -> BTreeMap<u64, bool> {
+        let had_data = |name: &str| {
+            let number = self.volume(name).filter(|_| self.backup_of(name).every_ms.is_some())?.number;
+            let newest = self.current_copy(number)?.1;
+            let bytes = self.held_copy(number).unwrap_or(newest).bytes;
+            (bytes > 0).then_some((number, bytes > CLEARED_BYTES_MAX))
+        };
+        spec.data().filter_map(had_data).collect()
     }
 
     /// The value of `is_filled` for a volume that gets its name only after its data has arrived.

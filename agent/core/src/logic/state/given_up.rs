@@ -21,6 +21,9 @@ impl State {
             VolumeChange::Remove { name, used } => self.volume_remove(&name, used),
             VolumeChange::Restore { number, replace, import } => self.volume_restore(number, replace, import),
             VolumeChange::Import { name, node, import, replace } => self.volume_import(name, node, import, replace),
+            VolumeChange::Delete { number, early } if self.allows(kinds::HISTORY) && self.repository(number).is_some() => {
+                self.delete_repository(number, early)
+            }
             VolumeChange::Delete { number, early } => self.volume_delete(number, early),
             VolumeChange::Forget(number) => self.volume_forget(number),
             VolumeChange::Copy { name, node, is_planned } => self.volume_copy(&name, node, is_planned),
@@ -38,9 +41,15 @@ impl State {
             VolumeChange::Lost { name, node, silent_ms } => self.volume_lost(&name, node, silent_ms),
             VolumeChange::Disk { number, turn, change } => self.change_disk(number, turn, change),
             VolumeChange::Located { operation, zone } => self.machine_located(operation, &zone),
+            VolumeChange::Rename { name, to, replace } => self.volume_rename(&name, to, replace),
+            VolumeChange::Accept(name) => self.accept_loss(&name),
+            VolumeChange::Standby { name, node } => self.set_standby(&name, node),
+            VolumeChange::Unpacked { number, snapshot, problem } => self.standby_unpacked(number, snapshot, &problem),
         };
         self.check_losses();
         self.check_move();
+        self.check_standbys();
+        self.check_update_copies();
         self.forget_unused_copies();
         outcome
     }
@@ -93,7 +102,7 @@ impl State {
             Ok(volume) => volume.clone(),
             Err(refused) => return refused,
         };
-        let GivenUpVolume { name, record, .. } = volume;
+        let GivenUpVolume { name, mut record, .. } = volume;
         if volume.import != import || self.moving().is_some_and(|moving| moving.parts.iter().any(|part| part.new == number)) {
             return Outcome::refused("stale", format!("the import of volume {name} has not ended: import it again"));
         }
@@ -109,7 +118,8 @@ impl State {
                 format!("this data of volume {name} is on a node, but the volume now has a `disk`: {remedy}"),
             );
         }
-        let present = self.volume(&name).map(|present| present.number);
+        let (present, restored_ms) = (self.volume(&name).map(|present| present.number), import.and(record.restored_ms));
+        record.former_names = self.volume(&name).and_then(|present| present.former_names.clone()).or(record.former_names);
         if present.is_some() {
             if !replace {
                 return Outcome::refused("taken", format!("there is another volume {name}, which would be given up"));
@@ -125,8 +135,11 @@ impl State {
             }
             volumes.by_name.insert(name.clone(), record);
         }
-        if import.is_none() && self.allows(kinds::COPIES_TAKEN_BACK) {
-            self.take_back_copies(&name, present);
+        self.gather_copies(&name, restored_ms);
+        // The newest copy has the data that was just given up. If no node takes a copy now, the plan asks later.
+        let is_outdated = self.current_copy(number).is_none() && self.repositories_of(number).any(|(_, copies)| copies.former.is_some());
+        if import.is_none() && is_outdated && self.backup_of(&name).every_ms.is_some() {
+            self.volume_copy(&name, None, true);
         }
         self.event(if import.is_some() { "volume.created" } else { "volume.restored" }, &name, "");
         Outcome::Done
@@ -145,7 +158,7 @@ impl State {
     pub(super) fn new_volume(&mut self, name: String, node: NodeId, import: u64) -> Result<&mut GivenUpVolume, Outcome> {
         let volumes_max = self.capacity().volumes;
         let project = Project::of(&name);
-        if !is_name(&project.short_name(&name)) {
+        if !is_name(&project.short_name(&name)) || (name.starts_with('/') && self.allows(kinds::HISTORY)) {
             let name = bounded(&name, NAME_BYTES_MAX);
             let why = format!("a volume's name has 1 to {NAME_BYTES_MAX} letters, digits, - and _, not `{name}`");
             return Err(Outcome::refused("invalid", why));
@@ -165,7 +178,7 @@ impl State {
         volumes.last += 1;
         let number = volumes.last;
         self.add_disk(&name, number, node);
-        let record = VolumeRecord { node, made_ms: since_ms, number, is_filled };
+        let record = VolumeRecord { is_filled, ..VolumeRecord::new(node, since_ms, number) };
         let volume = GivenUpVolume { import: Some(import), ..GivenUpVolume::new(name, record, since_ms) };
         Ok(self.volumes.get_or_insert_default().given_up.entry(number).or_insert(volume))
     }
@@ -194,7 +207,9 @@ impl State {
             && let Some(volume) = volumes.given_up.remove(&number)
         {
             volumes.disks.remove(&number);
-            self.end_copies_of(number);
+            if !self.allows(kinds::HISTORY) {
+                self.end_copies_of(number);
+            }
             if volume.import.is_none() {
                 self.event("volume.deleted", &volume.name, "");
             }
@@ -204,6 +219,7 @@ impl State {
 
     /// Forgets all given-up volumes and copies on a removed node, because their data is lost with the node.
     pub(super) fn forget_given_up_on(&mut self, node: NodeId) {
+        self.end_copies_on(node);
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));
         volumes.zones.remove(&node);
@@ -219,5 +235,7 @@ impl State {
             self.event("volume.deleted", &names, "its node was removed");
         }
         self.check_move();
+        self.check_standbys();
+        self.check_update_copies();
     }
 }

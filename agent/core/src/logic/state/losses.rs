@@ -36,10 +36,9 @@ impl State {
             }
             let after_ms = self.backup_of(name).restore_after_ms;
             loss.after_ms = loss.after_ms.max(after_ms.ok_or_else(|| format!("its services also use {name}, which has no `on_loss`"))?);
-            let elsewhere = self.repositories_of(volume.number).filter(|(_, copies)| copies.node() != Some(from));
-            let newest = elsewhere.filter(|(_, copies)| copies.newest.is_some()).max_by_key(|(_, copies)| copies.at_ms());
-            let (repository, copies) = newest.ok_or_else(|| format!("{name} has no copy; `disco volume backup {name}` makes one"))?;
-            if let Some(keeper) = copies.node().filter(|keeper| !self.is_present(*keeper)) {
+            let lacks_copy = || format!("{name} has no copy; `disco volume backup {name}` makes one");
+            let (repository, _) = self.copy_for_loss(volume).ok_or_else(lacks_copy)?;
+            if let Some(keeper) = self.repository(repository).and_then(|copies| copies.node()).filter(|keeper| !self.is_present(*keeper)) {
                 return Err(format!("the newest copy of {name} is on {}", self.why_not_there(keeper)));
             }
             let is_replaced = self.arriving().any(|(_, source)| source.replaces == volume.number);
@@ -67,7 +66,7 @@ impl State {
     }
 
     /// The new volumes that are being filled from copies.
-    fn arriving(&self) -> impl Iterator<Item = (&GivenUpVolume, &CopySource)> {
+    pub(super) fn arriving(&self) -> impl Iterator<Item = (&GivenUpVolume, &CopySource)> {
         self.given_up_volumes().filter(|new| !new.is_over).filter_map(|new| Some((new, new.copy.as_ref()?)))
     }
 
@@ -92,6 +91,10 @@ impl State {
                 None => return outcome,
             }
         }
+        let together: Vec<u64> = together.into_iter().map(|number| self.use_standby(number).unwrap_or(number)).collect();
+        for number in &together {
+            self.change_source(*number).into_iter().for_each(|source| source.together.clone_from(&together));
+        }
         Outcome::Done
     }
 
@@ -106,7 +109,7 @@ impl State {
         let filled: Vec<(GivenUpVolume, CopySource)> = filled.map(|(new, source)| (new.clone(), source.clone())).collect();
         for (new, source) in filled.iter().filter(|(_, source)| source.together.len() == filled.len()) {
             let from = self.volume(&new.name).map(|old| self.why_not_there(old.node)).unwrap_or_default();
-            let at_ms = self.repository(source.repository).and_then(|copies| copies.at_ms()).unwrap_or(0);
+            let at_ms = new.record.restored_ms.or_else(|| self.repository(source.repository)?.at_ms()).unwrap_or(0);
             self.replace_by_copy(new.record.number);
             let age = rough(self.stamp_ms.saturating_sub(at_ms));
             self.event("volume.restored", &new.name, &format!("from a copy that is {age} old; newer data stays on {from}"));

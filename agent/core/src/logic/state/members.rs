@@ -27,7 +27,7 @@ impl State {
     /// Whether an update has taken this member out, and has not brought it back yet. A new member does not count, and neither does one
     /// that waits for another service: it may need the update of the others.
     pub fn is_out(&self, member: &ServiceRecord) -> bool {
-        let is_updated = member.roll != Rollout::Done && member.version > 1 && self.waits_for_others(member).is_none();
+        let is_updated = member.roll != Rollout::Done && member.version > 1 && !self.is_held_back(member);
         is_updated && self.desired(member) > 0 && !self.tasks_of(&member.name).any(|task| task.wanted && task.is_up())
     }
 

@@ -22,11 +22,12 @@ impl State {
         self.volumes.as_ref()?.moving.as_deref()
     }
 
-    /// If one of the spec's volumes is being moved, returns the reason why its tasks cannot start yet.
+    /// If one of the spec's volumes is being moved or was renamed, returns the reason why its tasks cannot start yet.
     pub(crate) fn waits_for_move(&self, spec: &ServiceSpec) -> Option<String> {
-        let Some(moving) = self.moving().filter(|moving| moving.step != MoveStep::Early) else { return self.waits_for_disk(spec) };
-        let moves = spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"));
-        moves.or_else(|| self.waits_for_disk(spec))
+        let moving = self.moving().filter(|moving| moving.step != MoveStep::Early);
+        let moves = moving.and_then(|moving| spec.data().find(|name| moving.has(name)));
+        let moves = moves.map(|name| format!("its volume {name} is moving to another node"));
+        moves.or_else(|| self.waits_for_disk(spec)).or_else(|| self.waits_for_rename(spec))
     }
 
     /// Returns this volume, and all other volumes on the same node that are tied to it because services use them together. The list is
@@ -72,7 +73,8 @@ impl State {
         for (name, old) in all {
             let (new, repository) = (volumes.last + 1, volumes.last + 2);
             volumes.last = repository;
-            let arriving = GivenUpVolume::new(name.clone(), VolumeRecord { node: to, number: new, is_filled, ..old }, now);
+            let arriving =
+                GivenUpVolume::new(name.clone(), VolumeRecord { node: to, number: new, is_filled, restored_ms: None, ..old }, now);
             volumes.given_up.insert(new, GivenUpVolume { import: Some(new), ..arriving });
             volumes.repositories.insert(repository, Repository::new(new, &name, Keeper::Node(to), now));
             parts.push(MovePart { name, old: old.number, new, repository, snapshot: String::new() });

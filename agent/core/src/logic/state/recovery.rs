@@ -26,6 +26,7 @@ impl State {
             // period of all given-up volumes.
             volumes.given_up.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
             self.recover_move();
+            self.recover_standbys();
             self.recover_disks(NUMBERS_JUMP);
         }
         for node in self.nodes.values_mut() {

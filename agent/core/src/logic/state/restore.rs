@@ -5,7 +5,7 @@
 //! records of volumes.
 
 use super::State;
-use crate::logic::seal::Sealer;
+use crate::logic::{kinds, seal::Sealer};
 use disco_model::{
     codec,
     command::KINDS_KNOWN,
@@ -193,7 +193,7 @@ impl State {
 
     fn restore_services(&mut self) {
         self.services.retain(|name, _| single_of(name).is_none());
-        self.services.values_mut().for_each(|service| service.healthy = false);
+        self.services.values_mut().for_each(|service| (service.healthy, service.update_copies) = (false, None));
         // Finished tasks stay, so that jobs do not run again.
         let unfinished: Vec<_> = self.tasks.values().filter(|task| !task.wanted || !task.seen.state.ended()).cloned().collect();
         unfinished.iter().for_each(|task| self.tasks.remove(task.number));
@@ -207,7 +207,7 @@ impl State {
     fn restore_volumes(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
         // The disks belong to the old cluster, which may still use them.
-        (volumes.given_up, volumes.zones, volumes.moving, volumes.disks) = Default::default();
+        (volumes.given_up, volumes.zones, volumes.moving, volumes.disks, volumes.standbys) = Default::default();
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);
@@ -217,12 +217,15 @@ impl State {
             copies.newest = copies.newest.take().map(|copy| CopyRecord { snapshot: LATEST.into(), ..copy });
             (copies.is_due, copies.failures, copies.problem) = Default::default();
         }
+        self.begin_history();
         self.forget_unused_copies();
     }
 
     /// Forgets each repository that came from an earlier cluster, once its volume is gone. The repository's files stay in the bucket.
+    /// With [`kinds::HISTORY`], it stays with its name like any other.
     pub(super) fn forget_unused_copies(&mut self) {
-        let Some(volumes) = self.volumes.as_mut().filter(|_| self.origin.is_some()) else { return };
+        let forgets = self.origin.is_some() && !self.allows(kinds::HISTORY);
+        let Some(volumes) = self.volumes.as_mut().filter(|_| forgets) else { return };
         volumes.repositories.retain(|number, copies| {
             let is_read = volumes.given_up.values().filter_map(|new| new.copy.as_ref()).any(|source| source.repository == *number);
             let is_present = volumes.by_name.values().any(|volume| volume.number == copies.volume);

@@ -17,6 +17,7 @@ use disco_model::{
     service,
     service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_name, single_of},
     task::{TaskRecord, TaskState},
+    update_copy::UpdateCopyStep,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -91,7 +92,9 @@ impl State {
         match self.services.get(&name) {
             Some(known) if *known.spec() == spec => {}
             Some(_) => {
+                let copies = self.copy_before(&name, &spec);
                 let version = self.add_version(&name, spec, Cause::Change);
+                self.services.entry(name.clone()).and_modify(|service| service.update_copies = copies);
                 if self.tasks_of(&name).all(|task| task.version != version) {
                     self.services.entry(name.clone()).and_modify(|service| service.held_files = None);
                 }
@@ -102,6 +105,7 @@ impl State {
                 // are not mistaken for tasks of the new spec.
                 let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(kinds::VERSION_HISTORY));
                 let version = former.unwrap_or(0) + 1;
+                let update_copies = self.copy_before(&name, &spec);
                 let record = ServiceRecord {
                     name: name.clone(),
                     version,
@@ -115,6 +119,7 @@ impl State {
                     went_back: None,
                     host: None,
                     held_files: None,
+                    update_copies,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
@@ -132,6 +137,9 @@ impl State {
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
             service.last_completed = Some(service.version);
         }
+        // A failed copy stops one attempt. A restart of a version that has worked has nothing to do with the copies before it.
+        service.update_copies.take_if(|_| cause != Cause::Change && service.roll == Rollout::Done);
+        service.update_copies.iter_mut().flatten().for_each(|copy| copy.is_promised &= copy.is_awaited());
         let next = service.version + 1;
         if cause == Cause::Change {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
@@ -263,6 +271,7 @@ impl State {
         let text = self.reworded(format!("version {version}: rolled back to version {target}{because}"), before);
         if let Some(service) = self.services.get_mut(name) {
             service.went_back = why;
+            service.update_copies.iter_mut().flatten().for_each(|copy| copy.step = UpdateCopyStep::Over);
         }
         self.event("service.updated", name, &text);
         Outcome::Done
@@ -327,7 +336,7 @@ impl State {
             return Outcome::refused("stale", format!("service `{name}` is at version {}", service.version));
         }
         let roll = match roll {
-            Rollout::Stopped(why) => Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX)),
+            Rollout::Stopped(why) => Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX) + &service.copies().way_back()),
             other => other,
         };
         if service.roll != roll {

@@ -24,6 +24,8 @@ impl State {
             let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
             let (lingers, follows, host, merges) = (self.lingers(task), self.line_of(task), task.host, self.filled_merges_of(task));
             let filled = self.filled_volumes(&spec);
+            let had_data = self.volumes_with_data(&spec);
+            let has_renamed_volume = spec.data().filter_map(|name| self.volume(name)).any(|volume| volume.former_names.is_some());
             TaskOrder {
                 number,
                 service,
@@ -42,6 +44,8 @@ impl State {
                 host,
                 merges,
                 filled,
+                had_data,
+                has_renamed_volume,
             }
         };
         // A new task waits for its disks.
@@ -128,7 +132,7 @@ impl State {
             return Outcome::refused("not_found", format!("no service `{name}`"));
         };
         // While an update is stopped or is waiting for another service, missing copies are started with the version from before the update.
-        let rests = matches!(service.roll, Rollout::Stopped(_)) || self.waits_for_others(service).is_some();
+        let rests = matches!(service.roll, Rollout::Stopped(_)) || self.is_held_back(service);
         let kept = rests && service.specs.contains_key(&version);
         if version != service.version && !kept {
             return Outcome::refused("stale", format!("service `{name}` is at version {}", service.version));

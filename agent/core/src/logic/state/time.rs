@@ -1,7 +1,7 @@
 //! Sets the cluster's time back when most voters' clocks agree on an earlier time.
 
 use super::{State, apply::Outcome};
-use disco_model::{admin::Admins, token::TokenRecord, units::rough, volume::GivenUpVolume};
+use disco_model::{admin::Admins, token::TokenRecord, units::rough, update_copy::UpdateCopyStep, volume::GivenUpVolume};
 
 /// The cluster's time goes back from `from` to `to`.
 #[derive(Clone, Copy, Debug)]
@@ -70,18 +70,27 @@ impl State {
         tasks.values_mut().for_each(|task| by.correct(&mut task.placed_ms));
         admins.iter_mut().for_each(|admins| by.correct_admins(admins));
         services.values_mut().filter_map(|service| service.runs.as_mut()).for_each(|runs| by.correct_runs(runs));
+        for update in services.values_mut().flat_map(|service| service.update_copies.iter_mut().flatten()) {
+            update.copy.iter_mut().for_each(|copy| by.correct(&mut copy.at_ms));
+            if let UpdateCopyStep::Asked(at) = &mut update.step {
+                by.correct(at);
+            }
+        }
         for volumes in volumes.iter_mut() {
+            volumes.standbys.iter_mut().flatten().for_each(|(_, standby)| by.correct(&mut standby.changed_ms));
             volumes.by_name.values_mut().for_each(|volume| by.correct(&mut volume.made_ms));
             volumes.disks.values_mut().for_each(|disk| by.correct(&mut disk.since_ms));
             for GivenUpVolume { record, since_ms, .. } in volumes.given_up.values_mut() {
                 by.correct(&mut record.made_ms);
+                record.restored_ms.iter_mut().for_each(|at| by.correct(at));
                 by.correct(since_ms);
             }
             for repository in volumes.repositories.values_mut() {
                 by.correct(&mut repository.changed_ms);
                 by.correct(&mut repository.made_ms);
                 repository.proved_ms.iter_mut().for_each(|at| by.correct(at));
-                repository.newest.iter_mut().for_each(|copy| by.correct(&mut copy.at_ms));
+                [&mut repository.damaged_ms, &mut repository.read_until_ms].into_iter().flatten().for_each(|at| by.correct(at));
+                repository.newest.iter_mut().chain(&mut repository.held).for_each(|copy| by.correct(&mut copy.at_ms));
                 repository.earlier.iter_mut().for_each(|copy| by.correct(&mut copy.at_ms));
             }
         }

@@ -7,7 +7,7 @@
 
 use super::{State, apply::Outcome, events::bounded};
 use disco_model::{
-    copies::{Move, Repository},
+    copies::{Move, Repository, Standby},
     disk::DiskRecord,
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
@@ -52,6 +52,9 @@ pub struct Volumes {
     /// The volumes whose files have yet to be copied into another volume.
     #[n(20)]
     pub merges: Option<Vec<Merge>>,
+    /// By the numbers of the volumes for which they stand by (kind 8).
+    #[n(21)]
+    pub standbys: Option<BTreeMap<u64, Standby>>,
 }
 
 impl State {
@@ -89,9 +92,10 @@ impl State {
     }
 
     /// Whether this node and its machine must not be removed, because they hold needed data. Needed data is a volume, an old volume that
-    /// was replaced by a restored copy, or the newest copy of a volume that is on a lost node.
+    /// was replaced by a restored copy, or the last copy of data that is on a lost node or has vanished.
     pub(crate) fn holds_data(&self, node: NodeId) -> bool {
-        self.volumes_on(node).next().is_some() || self.kept_aside_on(node).next().is_some() || self.last_copies_on(node).next().is_some()
+        let mut names = self.volumes_on(node).chain(self.last_copies_on(node)).chain(self.held_copies_on(node));
+        names.next().is_some() || self.kept_aside_on(node).next().is_some()
     }
 
     /// Names the data of a node for which `holds_data` is true.
@@ -110,6 +114,9 @@ impl State {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let are = if volumes.len() == 1 { "the volume" } else { "the volumes" };
         if volumes.is_empty() {
+            if let Some(shrunk) = self.held_copies_on(node).next() {
+                return Some(format!("{name} has the last copy of the data that the volume {shrunk} has lost"));
+            }
             let copied = self.last_copies_on(node).next()?;
             return Some(format!("{name} has the newest copy of the volume {copied}, whose node is lost"));
         }
@@ -172,7 +179,8 @@ impl State {
         let volumes = self.volumes.get_or_insert_default();
         volumes.last += 1;
         let number = volumes.last;
-        volumes.by_name.insert(name.to_owned(), VolumeRecord { node, made_ms: self.stamp_ms, number, is_filled: None });
+        volumes.by_name.insert(name.to_owned(), VolumeRecord::new(node, self.stamp_ms, number));
+        self.gather_copies(name, None);
         self.add_disk(name, number, node);
         let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
         self.event("volume.created", name, &format!("on {on}"));
@@ -181,9 +189,13 @@ impl State {
     /// Gives up a volume at a user's request. If `used` is set, does so even if services use the volume. These services then restart with
     /// an empty volume. See `given_up` for what happens to the data.
     pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> Outcome {
-        if self.volume(name).is_none() {
-            return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+        if self.renamed_to(name).is_some() {
+            self.free_name(name);
+            return Outcome::Done;
         }
+        let Some(number) = self.volume(name).map(|volume| volume.number) else {
+            return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) });
+        };
         let users: Vec<&str> = self.users_of_volume(name).collect();
         if !users.is_empty() && !used {
             let text = bounded(&users.join(", "), EVENT_TEXT_BYTES_MAX);
@@ -192,6 +204,8 @@ impl State {
         if let Err(refused) = self.give_up_volume(name) {
             return refused;
         }
+        self.free_name(name);
+        self.leave_copies(number);
         self.event("volume.removed", name, "");
         Outcome::Done
     }

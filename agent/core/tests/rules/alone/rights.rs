@@ -43,6 +43,8 @@ const ADMINS_MAY: &[&str] = &[
     "Volume Copy",
     "Volume FromCopy",
     "Volume Move",
+    "Volume Rename",
+    "Volume Accept",
     "ImageSet",
     "ImageRemove",
     "AdminIssue",

@@ -11,7 +11,7 @@ use disco_model::{
     certificate::{CertificateAuthority, CertificateChange},
     change::LinkTarget,
     command::{Command, Joiner, ProjectChange, Proposal},
-    copies::{CopyRecord, MoveStep},
+    copies::{CopyFacts, CopyRecord, MoveStep},
     digest::Digest,
     disk::DiskChange,
     dns::DnsProvider,
@@ -232,8 +232,9 @@ fn project_changes() -> [(&'static str, ProjectChange); 15] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 18] {
+fn volume_changes() -> [(&'static str, VolumeChange); 23] {
     use VolumeChange::*;
+    let facts = CopyFacts { files: 3, paused_ms: 4, is_cloned: true, is_share_read: true, read_until_ms: Some(6) };
     let changes = [
         Remove { name: "data".into(), used: true },
         Restore { number: 1, replace: true, import: Some(7) },
@@ -253,6 +254,11 @@ fn volume_changes() -> [(&'static str, VolumeChange); 18] {
         Disk { number: 1, turn: 1, change: DiskChange::Created("vol-1".into()) },
         Located { operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 0 }, zone: "a".into() },
         Damaged { repository: 2, volume: Some(1), why: "a pack is missing".into(), is_filled: true },
+        Copied { repository: 2, copy: CopyRecord { snapshot: "ab".into(), at_ms: 7, bytes: 9, is_proved: true, facts: Some(facts) } },
+        Rename { name: "data".into(), to: "rows".into(), replace: true },
+        Accept("data".into()),
+        Standby { name: "data".into(), node: Some(NodeId(1)) },
+        Unpacked { number: 3, snapshot: "ab".into(), problem: "the disk is full".into() },
     ];
     changes.map(|change| {
         let name = match change {
@@ -274,6 +280,10 @@ fn volume_changes() -> [(&'static str, VolumeChange); 18] {
             Disk { .. } => "VolumeChange::Disk",
             Located { .. } => "VolumeChange::Located",
             Damaged { .. } => "VolumeChange::Damaged",
+            Rename { .. } => "VolumeChange::Rename",
+            Accept(_) => "VolumeChange::Accept",
+            Standby { .. } => "VolumeChange::Standby",
+            Unpacked { .. } => "VolumeChange::Unpacked",
         };
         (name, change)
     })

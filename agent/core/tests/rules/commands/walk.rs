@@ -329,7 +329,13 @@ impl Walker {
                     VolumeChange::Import { name, .. } => *name = format!("new{}", number % 5),
                     VolumeChange::Delete { number, .. } => *number = self.pick(kept, 99),
                     VolumeChange::Forget(number) => *number = self.pick(over, 99),
-                    VolumeChange::Remove { name, .. } => *name = self.pick(names, "none".into()),
+                    VolumeChange::Remove { name, .. } | VolumeChange::Rename { name, .. } | VolumeChange::Accept(name) => {
+                        *name = self.pick(names, "none".into())
+                    }
+                    VolumeChange::Standby { name, node } => (*name, *node) = (self.pick(names, "none".into()), Some(self.node())),
+                    VolumeChange::Unpacked { number, .. } => {
+                        *number = self.pick(self.state.standbys().map(|(_, one)| one.number).collect(), 99)
+                    }
                 }
             }
             Command::RolloutEnded { service, version, .. } => {

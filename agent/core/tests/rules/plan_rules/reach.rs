@@ -96,6 +96,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         went_back: None,
         host: None,
         held_files: None,
+        update_copies: None,
     };
     play.state.services.insert("web".into(), service);
     (play.state.settings.dns, play.state.dns_names) = (Some(DnsProvider::Script), Some(["a.org".to_owned()].into()));

@@ -10,7 +10,7 @@ fn machines(states: &[NodeState], data: &[u64], desired: u32) -> Play {
     let nodes: Vec<_> = (1..).zip(states).map(|(id, state)| (id, *state, Some(id))).collect();
     let voters: Vec<u64> = nodes.iter().map(|(id, ..)| *id).collect();
     let mut play = play(&nodes, &voters, &[]);
-    let volume = |id: &u64| (format!("v{id}"), VolumeRecord { node: NodeId(*id), made_ms: 0, number: *id, is_filled: None });
+    let volume = |id: &u64| (format!("v{id}"), VolumeRecord::new(NodeId(*id), 0, *id));
     play.state.volumes = Some(Volumes { by_name: data.iter().map(volume).collect(), last: 9, ..Volumes::default() });
     play.state.desired_nodes = desired;
     play

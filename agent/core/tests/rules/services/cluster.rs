@@ -9,11 +9,13 @@ use disco_core::logic::{
 };
 use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN, Proposal},
+    copies::CopyRecord,
     ids::{ClusterId, MemberId, NodeId, Now},
     limits::ORDER_WAITS_MS,
     node::NodeState,
     service::{Replicas, ServiceRecord, ServiceSpec},
     task::{Exit, TaskNumber, TaskRecord, TaskSeen, TaskState},
+    volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 
@@ -42,6 +44,10 @@ fn joiner(id: u64, memory: u64) -> Joiner {
 
 pub fn spec(program: &str, copies: u32) -> ServiceSpec {
     ServiceSpec { command: vec![program.into()], replicas: Replicas::Count(copies), ..ServiceSpec::default() }
+}
+
+pub fn copy(at_ms: u64) -> CopyRecord {
+    CopyRecord { snapshot: format!("{at_ms:016x}{:048}", 0), at_ms, bytes: 5, is_proved: true, facts: None }
 }
 
 impl Cluster {
@@ -77,9 +83,14 @@ impl Cluster {
         outcome
     }
 
+    /// Declares a service, and makes the copies for which it would wait.
     pub fn set(&mut self, name: &str, spec: ServiceSpec) {
         let outcome = self.apply(Command::ServiceSet { name: name.into(), spec: Box::new(spec) });
         assert_eq!(outcome, Outcome::Done);
+        while !self.state.awaited_volumes().is_empty() {
+            let (repository, _) = self.state.repositories().find(|(_, copies)| copies.is_due).expect("an awaited copy is due");
+            self.apply(Command::Volume(VolumeChange::Copied { repository, copy: copy(self.state.stamp_ms) }));
+        }
     }
 
     fn with_plan_input<T>(&self, f: impl Fn(&PlanInput) -> T) -> T {

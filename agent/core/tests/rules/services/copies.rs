@@ -1,7 +1,7 @@
 //! Tests backup copies of volumes: when they are made, where they are stored, and how a lost volume is restored from a copy.
 
 use crate::services::{
-    cluster::Cluster,
+    cluster::{Cluster, copy},
     volumes::{bring_back, with, with_db},
 };
 use disco_core::logic::{
@@ -12,7 +12,6 @@ use disco_core::logic::{
 use disco_model::{
     backup::{Backup, Backups, Bucket, NIGHTLY},
     command::Command,
-    copies::CopyRecord,
     ids::NodeId,
     io::Obstacle,
     project::Project,
@@ -22,17 +21,13 @@ use disco_model::{
 };
 
 const HOUR_MS: u64 = 3_600_000;
-const DAY_MS: u64 = 24 * HOUR_MS;
-
-fn copy(at_ms: u64) -> CopyRecord {
-    CopyRecord { snapshot: format!("{at_ms:016x}{:048}", 0), at_ms, bytes: 5, is_proved: true, facts: None }
-}
+pub const DAY_MS: u64 = 24 * HOUR_MS;
 
 fn copied() -> Vec<Command> {
     vec![Command::Volume(Copy { name: "data".into(), node: None, is_planned: true })]
 }
 
-fn fail(cluster: &mut Cluster, repository: u64, is_full: bool) {
+pub fn fail(cluster: &mut Cluster, repository: u64, is_full: bool) {
     cluster.apply(Command::Volume(CopyFailed { repository, volume: None, why: "no luck".into(), is_full }));
 }
 
@@ -41,6 +36,10 @@ pub fn complete(cluster: &mut Cluster) -> Vec<String> {
     let mut names = Vec::new();
     for call in cluster.calls() {
         let Call::CopyVolume { repository, volume } = call else { continue };
+        if let Some((_, lacking)) = cluster.state.standby_by_number(volume).and_then(|(_, standby)| cluster.state.standby_lacks(standby)) {
+            cluster.apply(Command::Volume(Unpacked { number: volume, snapshot: lacking.snapshot.clone(), problem: String::new() }));
+            continue;
+        }
         names.extend(cluster.state.volume_by_number(volume).map(|(name, _)| name.to_owned()));
         cluster.apply(Command::Volume(Copied { repository, copy: copy(cluster.state.stamp_ms) }));
     }
@@ -48,7 +47,7 @@ pub fn complete(cluster: &mut Cluster) -> Vec<String> {
 }
 
 /// Lets `days` pass. Returns the hour of the day (UTC) of each copy that was made in that time.
-fn hours_of_copies(cluster: &mut Cluster, days: u64) -> Vec<u64> {
+pub fn hours_of_copies(cluster: &mut Cluster, days: u64) -> Vec<u64> {
     let mut hours = Vec::new();
     for _ in 0..days * 24 * 60 {
         cluster.advance(60_000);
@@ -59,7 +58,7 @@ fn hours_of_copies(cluster: &mut Cluster, days: u64) -> Vec<u64> {
     hours
 }
 
-fn every(every_ms: Option<u64>) -> Cluster {
+pub fn every(every_ms: Option<u64>) -> Cluster {
     declared(Backups { volumes: [("data".into(), Backup { every_ms, ..NIGHTLY.clone() })].into(), ..Backups::default() }, "volume data")
 }
 
@@ -133,7 +132,8 @@ fn a_volume_without_backup_or_without_a_second_disk_is_no_problem() {
     alone.forget_clock();
     assert_eq!(alone.problems(), ["volume data has no copy"], "even a new leader must report this");
     complete(&mut alone);
-    assert_eq!((alone.problems(), alone.notes()), (vec![], vec![]));
+    assert!(alone.problems().is_empty());
+    assert!(matches!(&alone.notes()[..], [note] if note.starts_with("folders of nodes are not copied (/mnt)")), "{:?}", alone.notes());
 }
 
 #[test]
@@ -325,6 +325,7 @@ fn the_copies_follow_the_name_when_a_restore_is_undone() {
             change(&mut cluster, Remove { name: "data".into(), used: true });
         }
         for number in [1, 3, 1] {
+            complete(&mut cluster);
             change(&mut cluster, Restore { number, replace: true, import: None });
             assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 2, volume: number }], "this data must become the newest copy");
         }
@@ -335,7 +336,7 @@ fn the_copies_follow_the_name_when_a_restore_is_undone() {
 }
 
 #[test]
-fn a_removed_volume_comes_back_with_its_own_copies_only() {
+fn a_removed_volume_comes_back_with_all_copies_of_its_name() {
     let mut cluster = with_db();
     for _ in 0..2 {
         cluster.settle();
@@ -344,10 +345,10 @@ fn a_removed_volume_comes_back_with_its_own_copies_only() {
         cluster.apply(Command::Volume(Remove { name: "data".into(), used: true }));
     }
     cluster.apply(Command::Volume(Restore { number: 1, replace: true, import: None }));
-    assert_eq!(cluster.state.repositories().map(|(number, copies)| (number, copies.volume)).collect::<Vec<_>>(), [(2, 1), (4, 3)]);
+    assert_eq!(cluster.state.repositories_of(1).flat_map(|(_, copies)| copies.listed()).count(), 2);
 }
 
-fn damage(cluster: &mut Cluster, repository: u64, volume: Option<u64>, is_filled: bool) {
+pub fn damage(cluster: &mut Cluster, repository: u64, volume: Option<u64>, is_filled: bool) {
     cluster.apply(Command::Volume(Damaged { repository, volume, why: "a pack is missing".into(), is_filled }));
 }
 
@@ -382,7 +383,8 @@ fn a_restore_that_finds_damage_causes_a_new_copy_and_costs_no_history() {
             cluster.state.repositories_of(1).map(|(number, _)| number).collect::<Vec<_>>()
         };
         assert_eq!(kept_after(&mut cluster, 12), [2, 3]);
-        cluster.apply(Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 3, import: 7, at_ms: None }));
+        let at_ms = cluster.state.repository(3).and_then(|copies| copies.at_ms());
+        cluster.apply(Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 3, import: 7, at_ms }));
         damage(&mut cluster, 3, Some(4), is_filled);
         assert_eq!(cluster.state.volume("old").is_some(), is_filled);
         assert_eq!((cluster.plan(), complete(&mut cluster)), (copied(), vec!["data".to_owned()]));

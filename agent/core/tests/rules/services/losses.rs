@@ -5,7 +5,7 @@ use crate::services::{
     copies::complete,
     volumes::{bring_back, with},
 };
-use disco_core::logic::state::Outcome;
+use disco_core::logic::{plan::Call, state::Outcome};
 use disco_model::{
     backup::{Backup, Backups, NIGHTLY},
     command::Command,
@@ -32,6 +32,12 @@ fn declare(cluster: &mut Cluster, times: [Option<u64>; 2]) {
 
 /// A cluster in which `db` ran on n1, and n1 is now lost. n2 has the copies of both volumes.
 fn lost(times: [Option<u64>; 2]) -> Cluster {
+    let mut cluster = copied(times);
+    cluster.mark_lost(1);
+    cluster
+}
+
+fn copied(times: [Option<u64>; 2]) -> Cluster {
     let mut cluster = Cluster::new(3);
     declare(&mut cluster, times);
     for name in ["more", "data"] {
@@ -39,7 +45,6 @@ fn lost(times: [Option<u64>; 2]) -> Cluster {
         while !complete(&mut cluster).is_empty() {}
     }
     cluster.advance(0);
-    cluster.mark_lost(1);
     cluster
 }
 
@@ -120,10 +125,62 @@ fn the_status_says_why_a_volume_would_not_be_restored() {
     let way_out = "node n1 is lost: silent; the newest copy of volume data is 1 h old, and `disco volume restore data` restores it";
     assert_eq!(cluster.problems()[0], way_out);
     bring_back(&mut cluster, 1);
-    assert_eq!(cluster.notes(), ["`on_loss` could not restore volume data now: its services also use more, which has no `on_loss`"]);
+    assert_eq!(
+        cluster.notes(),
+        [
+            "`on_loss` could not restore volume data now: its services also use more, which has no `on_loss`",
+            "`on_loss` could not restore volume data if n1 were lost: no majority of the managers would be left; it needs three that are ready"
+        ]
+    );
 
     let mut cluster = lost([Some(AFTER_MS); 2]);
     cluster.mark_lost(2);
     assert_eq!(arriving_after(&mut cluster, AFTER_MS), []);
     assert_eq!(cluster.notes()[0], "volume data is not restored yet: the newest copy of data is on n2, which is lost");
+}
+
+fn standbys(cluster: &Cluster) -> Vec<(u64, bool)> {
+    cluster.state.standbys().map(|(_, standby)| (standby.node.0, cluster.state.standby_lacks(standby).is_none())).collect()
+}
+
+fn work(cluster: &mut Cluster) {
+    cluster.settle();
+    while cluster.calls().iter().any(|call| matches!(call, Call::CopyVolume { .. })) {
+        complete(cluster);
+    }
+}
+
+#[test]
+fn a_standby_follows_each_copy_and_becomes_the_volume() {
+    let mut cluster = copied([Some(AFTER_MS); 2]);
+    work(&mut cluster);
+    assert_eq!(standbys(&cluster), [(3, true); 2]);
+    cluster.advance(1_000);
+    cluster.apply(Command::Volume(Copy { name: "data".into(), node: None, is_planned: false }));
+    complete(&mut cluster);
+    assert_eq!(standbys(&cluster), [(3, false), (3, true)]);
+    work(&mut cluster);
+    let numbers: Vec<u64> = cluster.state.standbys().map(|(_, standby)| standby.number).collect();
+    cluster.mark_lost(1);
+    assert_eq!(arriving_after(&mut cluster, AFTER_MS), numbers);
+    numbers.into_iter().for_each(|number| drop(cluster.apply(Command::Volume(Filled(number)))));
+    work(&mut cluster);
+    assert_eq!((cluster.tasks("db"), standbys(&cluster)), (vec!["3:a".into()], vec![(2, true); 2]));
+}
+
+#[test]
+fn a_standby_that_fails_is_named_and_moves_and_a_needless_one_is_deleted() {
+    let mut cluster = copied([Some(AFTER_MS); 2]);
+    cluster.settle();
+    let number = cluster.state.standby_of(1).expect("the plan has chosen one").number;
+    for _ in 0..4 {
+        cluster.settle();
+        cluster.apply(Command::Volume(Unpacked { number, snapshot: String::new(), problem: "no room".into() }));
+        assert!(cluster.notes().iter().any(|note| note.ends_with("its standby n3 is not ready: no room")), "{:?}", cluster.notes());
+    }
+    work(&mut cluster);
+    assert_eq!(standbys(&cluster), [(2, true); 2]);
+    declare(&mut cluster, [None; 2]);
+    let deleted = cluster.calls().into_iter().filter(|call| matches!(call, Call::DeleteVolume { name: Some(_), .. })).count();
+    assert_eq!((standbys(&cluster), deleted), (vec![], 4));
 }

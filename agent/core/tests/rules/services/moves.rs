@@ -61,7 +61,8 @@ fn the_volumes_of_a_service_move_together_and_the_last_copy_waits_for_its_end() 
     cluster.settle();
     assert_eq!((nodes(&cluster), cluster.tasks("db"), cluster.tasks("app")), (vec![2, 2], vec!["2:a".into()], vec!["2:b".into()]));
     assert_eq!(cluster.state.given_up_volumes().filter(|old| old.is_replaced && !old.is_over).count(), 2);
-    assert!(cluster.state.repositories().all(|(_, copies)| copies.is_over));
+    let of_move = cluster.state.repositories().filter(|(_, copies)| copies.newest.is_none() && !copies.is_due);
+    assert_eq!(of_move.map(|(_, copies)| copies.is_over).collect::<Vec<_>>(), [true; 2]);
 }
 
 #[test]

@@ -71,9 +71,8 @@ fn the_copies_of_the_old_cluster_are_only_read() {
     cluster.apply(Command::Volume(Copy { name: "data".into(), node: None, is_planned: false }));
     assert_eq!(folders(&cluster), ["b/0000000000000001/data.2", "b/0000000000000002/data.4"]);
 
-    // Removing the volume must also remove the records of its data and its copies. The data and the copies belong to the old cluster, so
-    // the new cluster could never delete them.
+    // A removed volume has no data here to keep. Its copies stay with its name.
     let mut cluster = restored();
     cluster.apply(Command::Volume(Remove { name: "data".into(), used: true }));
-    assert_eq!((folders(&cluster).len(), cluster.state.given_up_volumes().count()), (0, 0));
+    assert_eq!((folders(&cluster).len(), cluster.state.given_up_volumes().count()), (1, 0));
 }

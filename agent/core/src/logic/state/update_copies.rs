@@ -1,0 +1,137 @@
+//! Copies a volume before a new image starts on it. The old version runs on meanwhile.
+//!
+//! `disco plan` says what will happen, and the update keeps its word: if a copy was promised and fails, the update stops. Where no copy is
+//! possible or likely, the plan says so and the update goes on, because it may be the repair that the service needs.
+
+use super::State;
+use crate::logic::kinds;
+use disco_model::{
+    backup::{Backup, Backups},
+    container::Image,
+    copies::{EarlierCopy, Repository},
+    limits::COPY_UNASKED_BYTES_MAX,
+    service::{Rollout, ServiceRecord, ServiceSpec, single_of},
+    update_copy::{UpdateCopy, UpdateCopyStep},
+};
+use std::collections::BTreeSet;
+
+/// What happens to a volume before an update.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Prospect {
+    /// It is copied, or the update stops.
+    Promised,
+    /// Its first copy is tried. Only its node knows whether that is large.
+    First,
+    /// A copy is tried, but the update does not depend on it: the last one has failed, or no older version could run instead.
+    Tried,
+    Off,
+    NoPlace,
+    NodeAway,
+    /// All of its data would have to be transferred, and that is much.
+    Large,
+}
+
+impl State {
+    /// The volumes with data that the service would write with another image than before. `options` are those that will be in force.
+    pub(crate) fn prospects<'a>(&self, name: &str, spec: &'a ServiceSpec, options: Option<&Backups>) -> Vec<(&'a str, Prospect)> {
+        let Some(container) = spec.container.as_ref().filter(|_| self.allows(kinds::UPDATE_COPIES) && single_of(name).is_none()) else {
+            return Vec::new();
+        };
+        let service = self.services.get(name);
+        let is_known = |volume| service.is_some_and(|old| has_image(old.spec(), &container.image) && written(old.spec()).contains(volume));
+        let may_stop = service.is_some_and(|old| old.roll == Rollout::Done || old.last_completed.is_some()) && spec.schedule.is_none();
+        let prospect = |volume: &'a str| match self.prospect(volume, options)? {
+            Prospect::Promised if !may_stop => Some((volume, Prospect::Tried)),
+            prospect => Some((volume, prospect)),
+        };
+        written(spec).into_iter().filter(|volume| !is_known(*volume)).filter_map(prospect).collect()
+    }
+
+    fn prospect(&self, name: &str, options: Option<&Backups>) -> Option<Prospect> {
+        let volume = self.volume(name).filter(|volume| volume.is_filled == Some(true))?;
+        if options.map_or(Backup::usual(name), |options| options.of(name)).every_ms.is_none() {
+            return Some(Prospect::Off);
+        }
+        if !self.is_present(volume.node) || !self.is_usable(volume.number) {
+            return Some(Prospect::NodeAway);
+        }
+        let keeper = self.keeper_with(options, volume).filter(|keeper| self.has_repository_for(volume, keeper));
+        let Some(keeper) = keeper else { return Some(Prospect::NoPlace) };
+        let open = self.open_repository(volume, &keeper).and_then(|number| self.repository(number));
+        let is_whole = open.is_none_or(|copies| copies.newest.is_none());
+        let copies = self.repositories_of(volume.number).filter_map(|(_, copies)| copies.newest.as_ref());
+        Some(match copies.max_by_key(|copy| copy.at_ms) {
+            // A person has begun this first copy, so it has no limit.
+            None if open.is_some_and(|copies| copies.is_due && !copies.is_planned) => Prospect::Large,
+            None => Prospect::First,
+            Some(copy) if is_whole && copy.bytes > COPY_UNASKED_BYTES_MAX => Prospect::Large,
+            Some(_) if self.last_tried(volume).is_some_and(|last| last.failures > 0) => Prospect::Tried,
+            Some(_) => Prospect::Promised,
+        })
+    }
+
+    /// Called before the service gets this spec. Asks for the copies, and returns the next value of `ServiceRecord::update_copies`.
+    pub(super) fn copy_before(&mut self, name: &str, spec: &ServiceSpec) -> Option<Vec<UpdateCopy>> {
+        // Earlier copies still matter if their update has not succeeded, or if this one takes it back.
+        let goes_on = |old: &&ServiceRecord| {
+            let before = old.rollback_target().and_then(|version| old.specs[&version].container.as_ref());
+            old.roll != Rollout::Done || before.is_some_and(|before| has_image(spec, &before.image))
+        };
+        let mut copies = self.services.get(name).filter(goes_on).map(|old| old.copies().0.to_vec()).unwrap_or_default();
+        copies.retain(|copy| spec.data().any(|volume| volume == copy.volume));
+        copies.iter_mut().for_each(|copy| copy.is_promised &= copy.is_awaited());
+        for (volume, prospect) in self.prospects(name, spec, self.backups_of(name)) {
+            if matches!(prospect, Prospect::Promised | Prospect::First | Prospect::Tried) {
+                self.volume_copy(volume, None, true);
+                let copy = copies.extract_if(.., |copy| copy.volume == volume).last().and_then(|earlier| earlier.copy);
+                let (step, is_promised) = (UpdateCopyStep::Asked(self.stamp_ms), prospect == Prospect::Promised);
+                copies.push(UpdateCopy { volume: volume.to_owned(), step, is_promised, copy });
+            }
+        }
+        // This is the way out for a person who will not wait.
+        copies.retain(|copy| !copy.is_awaited() || self.backup_of(&copy.volume).every_ms.is_some());
+        (!copies.is_empty()).then_some(copies)
+    }
+
+    /// The volumes for whose copies an update waits.
+    pub fn awaited_volumes(&self) -> BTreeSet<&str> {
+        let copies = self.services.values().flat_map(|service| service.copies().0);
+        copies.filter(|copy| copy.is_awaited()).map(|copy| copy.volume.as_str()).collect()
+    }
+
+    /// Ends the waits for copies that were made or will not come.
+    pub(super) fn check_update_copies(&mut self) {
+        let waiting = self.services.values().filter(|service| service.copies().0.iter().any(UpdateCopy::is_awaited));
+        let news = waiting.map(|service| (service.name.clone(), service.copies().0.iter().map(|copy| self.advanced(copy)).collect()));
+        for (name, copies) in news.collect::<Vec<_>>() {
+            self.services.entry(name).and_modify(|service| service.update_copies = Some(copies));
+        }
+    }
+
+    fn advanced(&self, update: &UpdateCopy) -> UpdateCopy {
+        let at = |step| UpdateCopy { step, ..update.clone() };
+        let UpdateCopyStep::Asked(asked_ms) = update.step else { return update.clone() };
+        let Some(volume) = self.volume(&update.volume) else { return at(UpdateCopyStep::Over) };
+        if let Some((_, copy)) = self.current_copy(volume.number).filter(|(_, copy)| copy.at_ms >= asked_ms) {
+            return UpdateCopy { copy: update.copy.or(EarlierCopy::of(copy)), ..at(UpdateCopyStep::Over) };
+        }
+        let last = self.last_tried(volume);
+        let away = [Some(volume.node), last.and_then(Repository::node)].into_iter().flatten().find(|node| !self.is_present(*node));
+        at(UpdateCopyStep::Failed(match (away, last) {
+            (Some(node), _) => format!("the copy needs {}", self.why_not_there(node)),
+            (_, Some(last)) if last.is_due => return update.clone(),
+            (_, Some(last)) if !last.problem.is_empty() => last.problem.clone(),
+            _ => "the volume or the place of its copies has changed meanwhile".into(),
+        }))
+    }
+}
+
+fn has_image(spec: &ServiceSpec, image: &Image) -> bool {
+    spec.container.as_ref().is_some_and(|own| own.image.digest == image.digest && (image.digest.is_some() || own.image.name == image.name))
+}
+
+/// The volumes and folders of the node that a task may change.
+fn written(spec: &ServiceSpec) -> BTreeSet<&str> {
+    let mounts = spec.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
+    mounts.filter_map(|mount| mount.source.volume()).chain(spec.data().filter(|name| name.starts_with('/'))).collect()
+}

@@ -1,0 +1,81 @@
+//! What the state knows about one copy of a volume. `copies.rs` has the repositories.
+
+use alloc::{format, string::String};
+use minicbor::{Decode, Encode};
+
+/// One copy of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CopyRecord {
+    /// The id of the snapshot, as `restic` shows it.
+    #[n(0)]
+    pub snapshot: String,
+    /// The point in time that the copy captures, in milliseconds since 1970.
+    #[n(1)]
+    pub at_ms: u64,
+    /// The size of all files.
+    #[n(2)]
+    pub bytes: u64,
+    /// True if the whole copy was read back from the other node, and the data matched its digests.
+    #[n(3)]
+    pub is_proved: bool,
+    /// `None`: a node or a leader of an earlier release has made the copy (kind 8).
+    #[n(4)]
+    pub facts: Option<CopyFacts>,
+}
+
+impl CopyRecord {
+    /// Whether this copy lacks most of what `earlier` had. Small volumes vary too much, so they count only when they become empty.
+    pub fn has_lost_most_of(&self, earlier: &CopyRecord) -> bool {
+        let lacks_bytes = if earlier.bytes >= 64 << 10 { self.bytes < earlier.bytes / 2 } else { self.bytes == 0 && earlier.bytes > 0 };
+        lacks_bytes || self.facts.zip(earlier.facts).is_some_and(|(now, earlier)| earlier.files >= 100 && now.files < earlier.files / 10)
+    }
+}
+
+/// What a node has noticed while it made a copy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct CopyFacts {
+    /// The number of files, not counting folders.
+    #[n(0)]
+    pub files: u64,
+    /// How long the services were paused.
+    #[n(1)]
+    pub paused_ms: u64,
+    /// The volume's file system can clone files, so the pause does not grow with their size.
+    #[n(2)]
+    pub is_cloned: bool,
+    /// The node has read back `CopyOrder::share`, and all that this copy has stored.
+    #[n(3)]
+    pub is_share_read: bool,
+    /// The leader sets this: the time for which it had ordered that share. See `Repository::read_until_ms`.
+    #[n(4)]
+    pub read_until_ms: Option<u64>,
+}
+
+/// A compact record of a copy. It must be small, because the state lists many copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct EarlierCopy {
+    /// See [`CopyRecord::at_ms`].
+    #[n(0)]
+    pub at_ms: u64,
+    /// The first 16 hexadecimal digits of the snapshot's id.
+    #[n(1)]
+    id: u64,
+}
+
+impl EarlierCopy {
+    /// `None`: the id of its snapshot is not hexadecimal.
+    pub fn of(copy: &CopyRecord) -> Option<EarlierCopy> {
+        Some(EarlierCopy { at_ms: copy.at_ms, id: u64::from_str_radix(copy.snapshot.get(..16)?, 16).ok()? })
+    }
+
+    /// The beginning of the snapshot's id.
+    pub fn snapshot(&self) -> String {
+        format!("{:016x}", self.id)
+    }
+}
+
+/// The command that restores this copy. A folder of a node comes back as a volume.
+pub fn restore_command(volume: &str, snapshot: &str) -> String {
+    let other = if volume.starts_with('/') { " --as NAME" } else { "" };
+    format!("`disco volume restore {volume} --snapshot {snapshot:.8}{other}`")
+}
