@@ -14,6 +14,7 @@ use crate::{
     walk::{Top, Walk},
 };
 use rustix::{
+    fd::AsFd,
     fs::{Mode, OFlags, open, syncfs},
     time::{ClockId, clock_gettime},
 };
@@ -66,7 +67,8 @@ pub fn copy(
         }
     }
     let (packs, chunker) = (Packs::new(spool, secret.key())?, Chunker::new(secret.chunk_seed()));
-    let mut copy = Copy { repository, packs, chunker, held: Held::new(spool, &tops)?, options, tops, draft: draft.finish()?, since };
+    let held = Held::new(spool, tops.iter().map(|top| top.folder.as_fd()))?;
+    let mut copy = Copy { repository, packs, chunker, held, options, tops, draft: draft.finish()?, since };
     copy.read_running()?;
     let paused = if options.pause_max.is_zero() { Duration::ZERO } else { copy.read_paused(pause)? };
 

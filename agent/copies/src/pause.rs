@@ -2,10 +2,13 @@
 //!
 //! Where the file system can, a changed file is cloned (ioctl_ficlone(2)), which reads none of its data. Elsewhere the file is compared
 //! with its earlier chunks, and the parts that differ are set aside in the spool.
+//!
+//! A clone takes time for each extent of the file, and what the services overwrite while a clone exists becomes new extents. So each clone
+//! is closed as soon as it is read.
 
-use crate::{Error, pieces::Piece, spool::Spool, walk::Top};
+use crate::{Error, pieces::Piece, spool::Spool};
 use rustix::{
-    fd::{AsFd, BorrowedFd},
+    fd::BorrowedFd,
     fs::{Mode, OFlags, fstatvfs, ioctl_ficlone, openat},
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
@@ -80,9 +83,8 @@ pub(crate) struct Held<'a> {
 }
 
 impl<'a> Held<'a> {
-    pub(crate) fn new(spool: Spool<'a>, tops: &[Top<'_>]) -> Result<Held<'a>, Error> {
-        let can_clone = |folder| nameless(folder).and_then(|empty| clone(folder, &empty)).is_ok();
-        let is_cloned = tops.iter().all(|top| can_clone(top.folder.as_fd()));
+    pub(crate) fn new<'f>(spool: Spool<'a>, mut folders: impl Iterator<Item = BorrowedFd<'f>>) -> Result<Held<'a>, Error> {
+        let is_cloned = folders.all(|folder| nameless(folder).and_then(|empty| clone(folder, &empty)).is_ok());
         let clones_max = if is_cloned { raise_descriptors().saturating_sub(OTHER_DESCRIPTORS) } else { 0 };
         Ok(Held { spool, aside: spool.file()?, aside_bytes: 0, clones: VecDeque::new(), clones_max, cloned_bytes: 0, is_cloned })
     }

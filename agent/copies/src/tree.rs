@@ -6,7 +6,6 @@
 use crate::{
     Error,
     format::{Id, Node},
-    repository::damaged,
 };
 use ring::digest;
 use std::io::{self, BufWriter, ErrorKind, Read, Write};
@@ -34,7 +33,7 @@ impl Nodes {
     pub(crate) fn new(id: Id, mut json: Box<dyn Read>) -> Result<Nodes, Error> {
         let mut start = [0; START.len()];
         if json.read_exact(&mut start).is_err() || start != START {
-            return Err(damaged(&format!("tree {id}"), "it is not a list of files"));
+            return Err(invalid(id, "it is not a list of files"));
         }
         Ok(Nodes { id, json, buffer: Vec::new(), parsed: 0, is_over: false })
     }
@@ -72,7 +71,7 @@ impl Iterator for Nodes {
         if self.is_over {
             return None;
         }
-        let node = self.parse().map_err(|error| damaged(&format!("tree {}", self.id), &error.to_string())).transpose();
+        let node = self.parse().map_err(|error| invalid(self.id, &error.to_string())).transpose();
         self.is_over = !matches!(node, Some(Ok(_)));
         node
     }
@@ -136,6 +135,10 @@ impl Write for Json {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+fn invalid(tree: Id, why: &str) -> Error {
+    Error::Damaged { name: format!("tree {tree}"), why: why.to_owned() }
 }
 
 pub(crate) fn too_long() -> io::Error {

@@ -1,7 +1,7 @@
 //! Tests large folders, large files and long histories.
 
 use crate::{SECRET, copy_now, folder, options, prepared, restic};
-use disco_copies::{Folder, Options, Place, copy, create, restore};
+use disco_copies::{Folder, Options, Place, check, copy, create, restore};
 use std::{
     fs::{self, File},
     io::{self, Read},
@@ -69,5 +69,6 @@ fn a_file_list_may_be_longer_than_any_buffer() {
     assert!(copy_now(&mut place, &data, around.path()).new_bytes > 4 << 20);
     let again = copy_now(&mut place, &data, around.path());
     assert!(again.new_bytes < 5000 && again.bytes == (1 << 40) + 3, "{again:?}");
+    assert_eq!(check(&mut place, &SECRET, &again.snapshot).expect("the copy is sound").files, 9001);
     restic(&place.0, &["check", "--read-data"]);
 }
