@@ -124,6 +124,7 @@ def main():
             front = proxy.Proxy(address, admin, known, issue)
             for user, document in ((admin, allow("*")), (disco, policy()), (passer, policy(names_role=True))):
                 front.account.actions[user.access_key] = {action for each in json.loads(document)["Statement"] for action in each["Action"]}
+            front.user_policies = {user.access_key: json.loads((HERE / "policy.json").read_text()) for user in (disco, passer)}
             if given.machines:
                 import machines as hook
 

@@ -13,6 +13,7 @@ It forwards most requests unchanged, so that moto can check their signatures. It
   - Error codes and fingerprints are converted to EC2's format where moto's differs.
   - A role can launch, tag and give an address to only what its policies allow (policies.py).
   - EBS volumes have client tokens, zones and slow attachments (disks.py).
+  - S3 checks headers, digests and the resources of policies (buckets.py). A new bucket is unknown to the first request that changes it.
   - On demand: throttling, server errors, lost requests and lost answers.
 
 Tests control the proxy at a second address, with JSON:
@@ -29,11 +30,11 @@ import xml.etree.ElementTree as ET
 from datetime import datetime, timezone
 from email.utils import formatdate
 
-from botocore.auth import SigV4Auth
+from botocore.auth import S3SigV4Auth, SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-import account, disks, policies, young
+import account, buckets, disks, policies, young
 from faults import Faults
 
 NAMESPACE = "http://ec2.amazonaws.com/doc/2016-11-15/"
@@ -91,23 +92,26 @@ class Lost(Exception):
 
 
 class Request:
-    """A signed request with a form as its body."""
+    """A signed request with a form as its body, or one for S3."""
 
     def __init__(self, method, path, headers, body):
         self.method, self.path, self.headers, self.body = method, path, headers, body
-        self.form = dict(urllib.parse.parse_qsl(body.decode(), keep_blank_values=True))
-        self.action = self.form.get("Action") or headers.get("X-Amz-Target", "").rpartition(".")[2]
         authorization = headers.get("Authorization", "")
         part = lambda name: authorization.partition(name + "=")[2].partition(",")[0]
         self.scope = (part("Credential").split("/") + [""] * 5)[:5]
         self.key, self.region, self.service = self.scope[0], self.scope[2], self.scope[3]
         self.signed, self.signature = part("SignedHeaders").split(";"), part("Signature")
+        self.text = "" if self.service == "s3" else body.decode()
+        self.form = dict(urllib.parse.parse_qsl(self.text, keep_blank_values=True))
+        self.action = self.form.get("Action") or headers.get("X-Amz-Target", "").rpartition(".")[2]
+        if self.service == "s3":
+            self.action, self.arn = buckets.permission(method, path)
 
     def has_signature_of(self, credentials):
         headers = {name: value for name, value in self.headers.items() if name.lower() in self.signed}
         request = AWSRequest(method=self.method, url=f"http://{self.headers['Host']}{self.path}", data=self.body, headers=headers)
         request.context["timestamp"] = self.headers.get("X-Amz-Date", "")
-        auth = SigV4Auth(credentials, self.service, self.region)
+        auth = (S3SigV4Auth if self.service == "s3" else SigV4Auth)(credentials, self.service, self.region)
         return auth.signature(auth.string_to_sign(request, auth.canonical_request(request)), request) == self.signature
 
 
@@ -119,6 +123,7 @@ class Proxy:
         self.issue, self.roles, self.policies = issue, {}, {}  # access key -> role, role -> {policy's name: document}
         self.settings = SETTINGS | json.loads(os.environ.get("CLOUD_SETTINGS") or "{}")
         self.disks, self.young, self.account = disks.Disks(self), young.Young(self.settings), account.Account(self)
+        self.user_policies, self.new_buckets = {}, set()  # access key -> document, with its resources
         self.interface_tags = {}  # instance -> the tags of its network interface
         self.faults, self.lock = Faults(), threading.Lock()
         self.log = collections.deque(maxlen=LOG_MAX)
@@ -133,7 +138,7 @@ class Proxy:
     # --- one request -------------------------------------------------------------------------------------------------
 
     def answer(self, request):
-        entry = {"action": request.action, "key": request.key, "form": request.body.decode(), "path": request.path,
+        entry = {"action": request.action, "key": request.key, "form": request.text, "path": request.path,
                  "headers": {name.lower(): value for name, value in request.headers.items()}, "status": None, "fault": None}
         with self.lock:
             self.log.append(entry)
@@ -175,6 +180,10 @@ class Proxy:
             if reply.status == 200 and self.machines:
                 self.machines.key_sent(json.loads(request.body))
             return reply
+        if request.service == "s3":
+            if refused := self.refused_by_s3(request):
+                return Reply(refused[0], {"Content-Type": "application/xml"}, buckets.document(refused))
+            return self.forward(self.as_admin_of_s3(request))
         if request.service == "servicequotas":
             status, said = self.account.quota(request)
             return Reply(status, {"Content-Type": "application/x-amz-json-1.1"}, json.dumps(said).encode())
@@ -313,6 +322,32 @@ class Proxy:
         if not credentials or not request.has_signature_of(credentials):
             return request
         return self.signed(credentials, request.region, {key: value for key, value in request.form.items() if key != "NextToken"})
+
+    # --- buckets -----------------------------------------------------------------------------------------------------
+
+    def refused_by_s3(self, request):
+        credentials = self.known.get(request.key)
+        if not credentials or not request.has_signature_of(credentials) or credentials.token != request.headers.get("X-Amz-Security-Token"):
+            return 403, "SignatureDoesNotMatch", "The signature is wrong."
+        if (refused := buckets.malformed(request.method, request.headers, request.body)) or request.key == self.admin.access_key:
+            return refused
+        documents = [*self.policies.get(self.roles.get(request.key), {}).values(), self.user_policies.get(request.key, {"Statement": []})]
+        if not any(policies.allows(each, request.action, request.arn, {}) for document in documents for each in document["Statement"]):
+            return 403, "AccessDenied", f"No policy allows {request.action} on {request.arn}"
+        if request.action == "s3:CreateBucket":
+            self.new_buckets.add(request.arn)
+        elif request.method == "PUT" and request.arn in self.new_buckets:
+            self.new_buckets.discard(request.arn)
+            return 404, "NoSuchBucket", "The specified bucket does not exist"
+        return None
+
+    def as_admin_of_s3(self, request):
+        """moto has other names for some actions, and computes a wrong signature for a query with an encoded slash."""
+        host, path = "%s:%d" % self.moto, request.path.replace("%2F", "/")
+        headers = {name: value for name, value in request.headers.items() if name.lower() in ("content-type", "content-md5", "range")}
+        signed = AWSRequest(method=request.method, url=f"http://{host}{path}", data=request.body, headers=headers | {"Host": host})
+        S3SigV4Auth(self.admin, "s3", request.region).add_auth(signed)
+        return Request(request.method, path, dict(signed.headers.items()), request.body)
 
     # --- client tokens -----------------------------------------------------------------------------------------------
 

@@ -4,7 +4,7 @@
 //! connection. Clones share this data.
 
 use crate::{
-    Chain, Clock, Credentials, CredentialsError, Environment, Error, ErrorCode, Source, SystemClock,
+    Chain, Clock, Credentials, CredentialsError, Environment, Error, ErrorCode, S3, Source, SystemClock,
     endpoint::{self, Endpoint},
     error,
     form::Form,
@@ -238,6 +238,22 @@ impl Client {
         endpoint::regional(service, &self.shared.region, self.shared.is_custom.then_some(&self.shared.ec2.url))
     }
 
+    /// A client for the objects of a bucket in any region, with the credentials of this client.
+    ///
+    /// # Errors
+    /// [`Error::Setting`] for a malformed region.
+    pub fn objects(&self, region: &str, bucket: &str) -> Result<S3, Error> {
+        if !endpoint::is_region(region) {
+            return Err(setting(format!("region `{region}`"), "a region looks like `eu-central-1`"));
+        }
+        let url = endpoint::regional("s3", region, self.shared.is_custom.then_some(&self.shared.ec2.url)).url;
+        Ok(S3::new(url.trim_end_matches('/'), region, bucket, self.clone()))
+    }
+
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.dry_run
+    }
+
     pub(crate) fn form(&self, action: &'static str) -> Form {
         let mut form = Form::new(action, EC2_VERSION);
         if self.dry_run {
@@ -407,7 +423,7 @@ impl Client {
     fn attempt(&self, endpoint: &Endpoint, message: &Message<'_>) -> Result<String, Failed> {
         let Message { action, method, url, headers, body } = *message;
         let at = self.now();
-        let credentials = self.credentials(at).map_err(|source| Error::Credentials { action, source })?;
+        let credentials = self.credentials_at(at).map_err(|source| Error::Credentials { action, source })?;
         let request = Request { method, url, headers, body };
         let scope = Scope { region: &endpoint.region, service: endpoint.service, at };
         let signed = sign(&request, &credentials, &scope, Style::default()).map_err(|source| Error::Sign { action, source })?;
@@ -441,7 +457,7 @@ impl Client {
         true
     }
 
-    fn credentials(&self, now: SystemTime) -> Result<Credentials, CredentialsError> {
+    fn credentials_at(&self, now: SystemTime) -> Result<Credentials, CredentialsError> {
         // Hold the lock while the source provides credentials, so that other calls wait for the result instead of asking the source too.
         let mut cached = self.shared.cached.lock().unwrap_or_else(PoisonError::into_inner);
         let is_valid_at = |known: &Credentials, at: SystemTime| known.expires.is_none_or(|expires| expires > at);
@@ -457,18 +473,24 @@ impl Client {
     }
 }
 
+impl Source for Client {
+    fn credentials(&self) -> Result<Credentials, CredentialsError> {
+        self.credentials_at(self.now())
+    }
+}
+
 fn secs_between(from: SystemTime, to: SystemTime) -> i64 {
     let secs = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
     to.duration_since(from).map_or_else(|error| -secs(error.duration()), secs)
 }
 
-/// Builds the error for a refused request. Reads the code from `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM). For any other
-/// answer, the error contains the HTTP status. Route 53 puts its reasons for refusing a change into `<Messages>`. EC2 Instance Connect
+/// Builds the error for a refused request. Reads the code from `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM, S3). For any
+/// other answer, the error contains the HTTP status. Route 53 puts its reasons for refusing a change into `<Messages>`. EC2 Instance Connect
 /// answers in JSON, with the code in `__type`.
 fn refusal(action: &'static str, answer: &Answer, credentials: &Credentials) -> Error {
     let document = reply::parse(action, &answer.text).ok();
     let root = document.as_ref().map(|document| Element::root(action, document));
-    let error = root.and_then(|root| root.at(&["Errors", "Error"]).or_else(|| root.child("Error")));
+    let error = root.map(|root| root.at(&["Errors", "Error"]).or_else(|| root.child("Error")).unwrap_or(root));
     let text = |name| error.and_then(|error| error.text(name));
     let json: serde_json::Value = serde_json::from_str(&answer.text).unwrap_or_default();
     let code = text("Code").or_else(|| json["__type"].as_str()?.rsplit('#').next());

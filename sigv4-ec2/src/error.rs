@@ -295,6 +295,12 @@ codes! {
     NoDefaultVpc = "VPCIdNotSpecified",
     /// There is no such type.
     InstanceTypeInvalid = "InvalidInstanceType",
+    /// S3: there is no such bucket.
+    NoSuchBucket = "NoSuchBucket",
+    /// S3: the account has this bucket already.
+    BucketAlreadyOwnedByYou = "BucketAlreadyOwnedByYou",
+    /// S3: another change of the bucket is still under way.
+    OperationAborted = "OperationAborted",
     /// IAM: there is no such role, profile or policy.
     NoSuchEntity = "NoSuchEntity",
     /// IAM: this name exists already.
@@ -320,12 +326,12 @@ impl ErrorCode {
 
     /// The requested resource does not exist, or is not yet visible everywhere in AWS.
     pub fn is_not_found(&self) -> bool {
-        self.as_str().ends_with(".NotFound") || *self == ErrorCode::NoSuchEntity
+        self.as_str().ends_with(".NotFound") || matches!(self, ErrorCode::NoSuchEntity | ErrorCode::NoSuchBucket)
     }
 
     /// The resource to be created exists already.
     pub fn is_duplicate(&self) -> bool {
-        self.as_str().ends_with(".Duplicate") || *self == ErrorCode::EntityAlreadyExists
+        self.as_str().ends_with(".Duplicate") || matches!(self, ErrorCode::EntityAlreadyExists | ErrorCode::BucketAlreadyOwnedByYou)
     }
 
     /// No machine is available, the spot price is too high, or the account has reached a limit. Another type, zone or market may work.

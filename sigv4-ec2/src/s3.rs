@@ -4,11 +4,12 @@
 //! repeated without harm.
 
 use crate::{
-    Credentials, Request, Scope, Style, http,
+    Request, Scope, Source, Style, http,
     reply::{self, Element},
     sign::sign_body,
 };
 use aws_sigv4::http_request::SignableBody;
+use base64::{Engine, prelude::BASE64_STANDARD};
 use std::{
     fs::File,
     io::{self, ErrorKind, Read, Seek},
@@ -31,7 +32,7 @@ pub struct S3 {
     agent: Agent,
     url: String,
     region: String,
-    credentials: Credentials,
+    credentials: Box<dyn Source>,
 }
 
 /// One page of a list.
@@ -48,23 +49,34 @@ struct Call<'a> {
     url: String,
     /// The offset and the length of the byte range to read.
     range: Option<(u64, u64)>,
-    /// The file to send, and its SHA-256.
-    body: Option<(&'a File, &'a str)>,
+    body: Option<Body<'a>>,
+}
+
+#[derive(Clone, Copy)]
+struct Body<'a> {
+    file: &'a File,
+    sha256: &'a str,
+    /// In base64. A bucket with Object Lock refuses an upload without it (Amazon S3 API Reference, PutObject).
+    md5: &'a str,
 }
 
 impl S3 {
-    /// `endpoint`: like `https://s3.eu-central-1.amazonaws.com`.
-    pub fn new(endpoint: &str, region: &str, bucket: &str, credentials: Credentials) -> S3 {
+    /// `endpoint`: like `https://s3.eu-central-1.amazonaws.com`. Each request asks `credentials`; a [`crate::Client`] renews them in time.
+    pub fn new(endpoint: &str, region: &str, bucket: &str, credentials: impl Source + 'static) -> S3 {
         let agent = http::agent_with(TlsConfig::default(), ATTEMPT_MAX);
-        S3 { agent, url: format!("{endpoint}/{}", encoded(bucket, b"")), region: region.to_owned(), credentials }
+        S3 { agent, url: format!("{endpoint}/{}", encoded(bucket, b"")), region: region.to_owned(), credentials: Box::new(credentials) }
     }
 
     /// Stores the whole file. `sha256`: its digest in hexadecimal digits.
     ///
     /// # Errors
     /// The service refuses the request, or cannot be reached.
-    pub fn put(&self, key: &str, file: &File, sha256: &str) -> io::Result<()> {
-        self.call(&Call { body: Some((file, sha256)), ..self.about("PUT", key) }).map(drop)
+    pub fn put(&self, key: &str, mut file: &File, sha256: &str) -> io::Result<()> {
+        let mut md5 = md5::Context::new();
+        file.rewind()?;
+        io::copy(&mut file, &mut md5)?;
+        let md5 = &BASE64_STANDARD.encode(md5.finalize().0);
+        self.call(&Call { body: Some(Body { file, sha256, md5 }), ..self.about("PUT", key) }).map(drop)
     }
 
     /// Reads `length` bytes at offset `from`, or fewer if the object ends earlier. `length` must not be 0.
@@ -119,6 +131,8 @@ impl S3 {
                 Ok((200..300, bytes)) => return Ok(bytes),
                 Ok((416, _)) if call.range.is_some() => return Ok(Vec::new()),
                 Ok((status @ (408 | 429 | 500..), text)) => self.refusal(status, &text),
+                // A role gets a new permission only after some seconds.
+                Ok((403, text)) if self.credentials.credentials().is_ok_and(|given| given.expires.is_some()) => self.refusal(403, &text),
                 Ok((status, text)) => return Err(self.refusal(status, &text)),
                 Err(error) => io::Error::other(format!("cannot reach {}: {error}", self.url)),
             };
@@ -128,11 +142,16 @@ impl S3 {
 
     /// Returns the status and the body of the answer.
     fn attempt(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Box<dyn std::error::Error>> {
-        let body = call.body.map_or(SignableBody::Bytes(&[]), |(_, digest)| SignableBody::Precomputed(digest.to_owned()));
+        let body = call.body.map_or(SignableBody::Bytes(&[]), |body| SignableBody::Precomputed(body.sha256.to_owned()));
+        // Ceph refuses a Content-Type that the signature does not cover.
+        let headers = call.body.map(|body| [("content-md5", body.md5), ("content-type", "application/octet-stream")]);
+        let (headers, credentials) = (headers.as_slice().as_flattened(), self.credentials.credentials()?);
         let scope = Scope { region: &self.region, service: "s3", at: SystemTime::now() };
-        let signed =
-            sign_body(&Request { method: call.method, url: &call.url, headers: &[], body: &[] }, body, &self.credentials, &scope, STYLE)?;
+        let signed = sign_body(&Request { method: call.method, url: &call.url, headers, body: &[] }, body, &credentials, &scope, STYLE)?;
         let mut request = ureq::http::Request::builder().method(call.method).uri(&call.url);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
         for (name, value) in &signed.headers {
             request = request.header(name, value);
         }
@@ -140,9 +159,9 @@ impl S3 {
             request = request.header("range", format!("bytes={from}-{}", from.saturating_add(length).saturating_sub(1)));
         }
         let mut response = match call.body {
-            Some((mut file, _)) => {
+            Some(Body { mut file, .. }) => {
                 file.rewind()?;
-                self.agent.run(request.header("content-type", "application/octet-stream").body(file)?)?
+                self.agent.run(request.body(file)?)?
             }
             None => self.agent.run(request.body(())?)?,
         };
@@ -151,6 +170,9 @@ impl S3 {
         // Try to read one extra byte, so that the reader sees the end of the answer. Only then can the connection be reused.
         response.body_mut().as_reader().take(max.saturating_add(1)).read_to_end(&mut bytes)?;
         bytes.truncate(max as usize);
+        if !response.status().is_success() && credentials.token.is_some() {
+            bytes = credentials.hide_in(&String::from_utf8_lossy(&bytes)).into_bytes();
+        }
         Ok((response.status().as_u16(), bytes))
     }
 

@@ -1,4 +1,5 @@
-//! An S3 server for tests, simulated by the Python library moto. The server accepts any access key.
+//! An S3 server for tests, simulated by the Python library moto. The server accepts any access key, but has the rules of Ceph and of Object
+//! Lock for headers (`scripts/cloud/buckets.py`).
 
 use std::{
     io::{BufRead, BufReader},
@@ -8,12 +9,14 @@ use std::{
 const LIBRARY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/lib.sh");
 /// A Python program that starts moto and prints moto's port. The program ends when its standard input is closed.
 const MOTO: &str = "
-import logging, sys
-from moto.server import ThreadedMotoServer
+import logging, sys, threading
+from moto.server import DomainDispatcherApplication, create_backend_app
+from werkzeug.serving import make_server
+from buckets import strict
 logging.getLogger('werkzeug').setLevel(logging.ERROR)
-server = ThreadedMotoServer('127.0.0.1', 0, verbose=False)
-server.start()
-print(server.get_host_and_port()[1], flush=True)
+server = make_server('127.0.0.1', 0, strict(DomainDispatcherApplication(create_backend_app)), threaded=True)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+print(server.port, flush=True)
 sys.stdin.read()
 ";
 
@@ -24,7 +27,7 @@ pub struct Storage {
 
 impl Storage {
     pub fn start() -> Storage {
-        let start = ["-c", r#". "$0"; exec "$(cloud_python)" -c "$1""#, LIBRARY, MOTO];
+        let start = ["-c", r#". "$0"; python=$(cloud_python); cd "$root/scripts/cloud"; exec "$python" -c "$1""#, LIBRARY, MOTO];
         let mut moto = Command::new("bash").args(start).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("bash starts");
         let port = BufReader::new(moto.stdout.take().expect("it is piped")).lines().map_while(Result::ok).next().expect("moto starts");
         Storage { moto, endpoint: format!("http://127.0.0.1:{port}") }
@@ -44,6 +47,10 @@ impl Storage {
     pub fn get(&self, key: &str) -> Option<Vec<u8>> {
         let url = format!("{}/copies/{key}", self.endpoint);
         ureq::get(url.trim_end_matches('/')).call().and_then(|mut answer| answer.body_mut().read_to_vec()).ok()
+    }
+
+    pub fn put(&self, key: &str, content: &[u8]) {
+        ureq::put(format!("{}/copies/{key}", self.endpoint)).send(content).expect("moto stores the object");
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod account;
 pub(crate) mod addresses;
+mod buckets;
 pub(crate) mod connect;
 pub(crate) mod dns;
 pub(crate) mod groups;

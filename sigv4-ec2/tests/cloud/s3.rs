@@ -1,4 +1,4 @@
-//! Tests the S3 calls against moto, an AWS simulator that checks request signatures.
+//! Tests the S3 calls against the test cloud, which checks signatures as Ceph does and uploads as a bucket with Object Lock does.
 
 use crate::setup::Cloud;
 use sigv4_ec2::{Credentials, S3};
@@ -10,7 +10,7 @@ const OF_ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f2
 #[test]
 fn objects_are_stored_read_in_parts_listed_in_pages_and_deleted() {
     let cloud = Cloud::take();
-    let client = |credentials| S3::new(cloud.variable("CLOUD_MOTO"), "us-east-1", "objects", credentials);
+    let client = |credentials: Credentials| S3::new(cloud.variable("AWS_ENDPOINT_URL_EC2"), "us-east-1", "objects", credentials);
     let admin = cloud.running.credentials("ADMIN");
     let (wrong, s3) = (client(Credentials::new(admin.key(), "wrong", None)), client(admin));
     let mut file = tempfile::tempfile().expect("a temporary file");
@@ -25,9 +25,8 @@ fn objects_are_stored_read_in_parts_listed_in_pages_and_deleted() {
     s3.delete("a/b").and_then(|()| s3.delete("a/b")).expect("an object can be deleted twice");
     assert_eq!(s3.get("a/b", 0, 1).map_err(|error| error.kind()), Err(ErrorKind::NotFound));
 
-    // moto computes a wrong signature for a query with an encoded slash, so these keys contain no slash.
-    (0..=200).try_for_each(|number| s3.put(&format!("n{number:03}"), &file, OF_ABC)).expect("the bucket exists");
-    let first = s3.list("n", None).expect("the bucket exists");
-    let second = s3.list("n", first.next.as_deref()).expect("the token is valid");
-    assert_eq!((first.objects.len(), second.objects, second.next), (200, vec![("n200".into(), 3)], None));
+    (0..=200).try_for_each(|number| s3.put(&format!("n/{number:03}"), &file, OF_ABC)).expect("the bucket exists");
+    let first = s3.list("n/", None).expect("the bucket exists");
+    let second = s3.list("n/", first.next.as_deref()).expect("the token is valid");
+    assert_eq!((first.objects.len(), second.objects, second.next), (200, vec![("n/200".into(), 3)], None));
 }
