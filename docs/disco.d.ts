@@ -90,7 +90,17 @@ declare class AwsProvider {
   static init(options: AwsOptions): Promise<AwsProvider>;
   readonly name: string;
   readonly kind: "aws";
+  /** Stands for the nodes' role, which the cluster has without this call too. `name` is only a label: IAM has the role as disco-CLUSTER-ID. */
+  role(options?: { name?: string }): Promise<AwsRole>;
+  /** The same as `new FileStorage.S3({ …, provider: this })`. */
+  storage(options?: { bucket?: string; role?: AwsRole }): Promise<S3Storage>;
 }
+interface AwsRole { readonly name: string }
+interface S3Storage { readonly bucket?: string }
+declare const FileStorage: {
+  /** A bucket for the option `storage`, in the cluster's region. `bucket`: its name; default: disco-CLUSTER-ID. */
+  readonly S3: new (options: { provider: AwsProvider; bucket?: string; role?: AwsRole }) => S3Storage;
+};
 interface AwsOptions {
   name: string;
   /** default: the region of this folder's cluster; for a new cluster that of the `aws` command, or else "eu-central-1" */
@@ -175,6 +185,10 @@ declare class Cluster {
      * webhook, for example. `null` turns the notices off.
      */
     notify?: string | null;
+    /** On AWS: the bucket of `cluster.backups({ to: "s3" })`, which becomes the default for this project (docs/aws.md). (cluster.js) */
+    storage?: S3Storage;
+    /** On AWS: the nodes' role. It is the same without this option. */
+    role?: AwsRole;
   });
   readonly name: string;
   /** the name */
@@ -248,13 +262,13 @@ declare class Cluster {
   volume(name: string, options: { size?: Size; disk?: Size; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /**
    * In configure(): sets where the copies (backups) of this project's volumes are stored.
-   * `to`: "node" (default) for another node, or an S3 bucket.
+   * `to`: "node" (default) for another node, "s3" for a bucket that `disco` makes on AWS and that needs no key, or a bucket of yours.
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
    * `key`: a secret that contains ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3").
    * `rate`: the speed limit of each copy, in bytes/s; default "20MiB".
    * `keep`: copies are kept at least this long, and up to twice as long; default "60d", from "1d" to "366d".
    */
-  backups(options: { to?: "node" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
+  backups(options: { to?: "node" | "s3" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
   /** Calls `body` for each such event while this node leads. Call on() while cluster.js loads, in init() or in configure(). */
   on(event: EventName, body: (event: ClusterEvent) => unknown | Promise<unknown>): void;
 }

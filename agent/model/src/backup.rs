@@ -1,6 +1,7 @@
 //! The options in cluster.js for a project's volumes and their copies. By default, each volume is copied to another node every night.
 
 use super::{
+    container::Image,
     disk::DISK_GIB_MAX,
     ids::ClusterId,
     limits::{
@@ -17,6 +18,8 @@ use minicbor::{Decode, Encode};
 /// The file name of the cluster's own backup, within the cluster's folder in the bucket.
 pub const FILE: &str = "cluster.age";
 pub const DAY_MS: u64 = 24 * 3_600_000;
+/// How long a bucket that `disco` has made keeps what was deleted or replaced.
+pub const OLD_VERSIONS_DAYS: u32 = 30;
 /// The texts in a `Bucket` must be short, because the record of each repository in the bucket repeats them.
 const BUCKET_TEXT_BYTES_MAX: usize = 128;
 
@@ -81,7 +84,7 @@ impl Backup {
 }
 
 /// A folder in S3, or in an S3-compatible store.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Bucket {
     /// `BUCKET` or `BUCKET/FOLDER`.
     #[n(0)]
@@ -91,7 +94,7 @@ pub struct Bucket {
     pub endpoint: String,
     #[n(2)]
     pub region: String,
-    /// The name of the project secret that holds `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+    /// The name of the project secret that holds `ACCESS_KEY_ID:SECRET_ACCESS_KEY`. Empty: see [`Bucket::uses_role`].
     #[n(3)]
     pub key: String,
 }
@@ -103,6 +106,11 @@ pub struct PlainBackup {
     pub key: SecretValue,
     /// An encoded `ClusterBackup`.
     pub content: SecretValue,
+    /// The images that go beside it in a bucket (`stored_images`), their passphrase, and how long those stay that are no longer named here.
+    pub images: Vec<Image>,
+    pub images_passphrase: SecretValue,
+    pub kept_ms: u64,
+    pub at_ms: u64,
 }
 
 impl Backups {
@@ -114,6 +122,11 @@ impl Backups {
     pub(crate) fn has_volumes_of_kind_8(&self) -> bool {
         let is_often = |backup: &Backup| backup.every_ms.is_some_and(|every| every < super::limits::COPY_OFTEN_MS);
         self.volumes.iter().any(|(name, backup)| name.starts_with('/') || is_often(backup))
+    }
+
+    /// The bucket, if it is that of `to: "s3"`.
+    pub fn own_bucket(&self) -> Option<&Bucket> {
+        self.bucket.as_ref().filter(|bucket| bucket.uses_role())
     }
 
     pub fn kept_ms(&self) -> u64 {
@@ -162,6 +175,11 @@ impl Backups {
 }
 
 impl Bucket {
+    /// Whether the nodes use their role at AWS in place of a key. A script cannot choose the endpoint of such a bucket.
+    pub fn uses_role(&self) -> bool {
+        self.key.is_empty()
+    }
+
     /// The folder of one cluster in this bucket. Several clusters may share a bucket.
     pub fn folder_of(&self, cluster: ClusterId) -> Bucket {
         Bucket { path: format!("{}/{cluster}", self.path), ..self.clone() }
@@ -182,7 +200,7 @@ impl Bucket {
         if !host.is_some_and(|host| is_plain(host, "-_.:[]")) {
             return Err(BackupsError::BucketEndpoint);
         }
-        if is_secret_name(&self.key) { Ok(()) } else { Err(BackupsError::BucketKey) }
+        if self.uses_role() || is_secret_name(&self.key) { Ok(()) } else { Err(BackupsError::BucketKey) }
     }
 }
 

@@ -64,6 +64,7 @@ pub mod service;
 mod service_options;
 pub mod settings;
 pub mod spelling;
+pub mod stored_images;
 pub mod surroundings;
 pub mod task;
 pub mod task_note;

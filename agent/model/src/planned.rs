@@ -43,6 +43,8 @@ coded! {
         PortClosed = "port_closed" { port: u16, udp: bool },
         /// The largest disk that the nodes' role at AWS may create; 0: none.
         DiskLimitChanged = "disk_limit_changed" { from_gib: u32, to_gib: u32 },
+        /// The bucket of `to: "s3"`. `disco` makes it before it applies the script.
+        BucketAdded = "bucket_added" { bucket: String },
         /// Something at the provider was changed without the cluster.
         Drift = "drift" { what: String },
     }
@@ -56,6 +58,7 @@ impl PlannedChange {
         match self {
             ServiceRemoved { .. } | PortClosed { .. } | DiskLimitChanged { to_gib: 0, .. } => '-',
             ServiceAdded { .. } | KeyAdded { .. } | PortOpened { .. } | DiskLimitChanged { from_gib: 0, .. } => '+',
+            BucketAdded { .. } => '+',
             SecretsChanged { changed, removed, .. } if changed.is_empty() && removed.is_empty() => '+',
             SecretsChanged { added, changed, .. } if added.is_empty() && changed.is_empty() => '-',
             UserChanges { .. } | Drift { .. } | ShellRead { .. } | FileRead { .. } => '!',
@@ -88,6 +91,7 @@ impl PlannedChange {
             }
             PortOpened { port, udp } | PortClosed { port, udp } => OpenPort { port: *port, udp: *udp }.to_string(),
             DiskLimitChanged { .. } => "nodes' role".into(),
+            BucketAdded { bucket } => format!("bucket {bucket}"),
             Drift { .. } => "drift".into(),
         }
     }
@@ -142,6 +146,7 @@ impl PlannedChange {
             DiskDeclared { gib, .. } => format!("a disk of {gib} GiB, for which AWS charges"),
             PortOpened { .. } => "open to everybody".into(),
             PortClosed { .. } => "no service wants it open".into(),
+            BucketAdded { .. } => "made private and with versions unless it exists; the nodes' role may use it; AWS charges for it".into(),
             DiskLimitChanged { to_gib: 0, .. } => "may not create or move disks".into(),
             DiskLimitChanged { from_gib: 0, to_gib } => format!("may create and move disks of up to {to_gib} GiB"),
             DiskLimitChanged { from_gib, to_gib } => format!("may create and move disks of up to {to_gib} GiB, instead of {from_gib} GiB"),

@@ -1,8 +1,14 @@
 //! What the cluster stores about a script: its modules, what it declared and what it registered.
 
 use super::{
-    backup::Backups, digest::Digest, local_volumes::LocalVolumes, project::Project, rights::Rights, service::ServiceSpec,
-    settings::SettingsChange, version::SealedSecrets,
+    backup::{Backups, Bucket},
+    digest::Digest,
+    local_volumes::LocalVolumes,
+    project::Project,
+    rights::Rights,
+    service::ServiceSpec,
+    settings::SettingsChange,
+    version::SealedSecrets,
 };
 use alloc::{
     boxed::Box,
@@ -149,8 +155,13 @@ impl Declaration {
         let SettingsChange { notify, certificates, dns, .. } = &self.settings;
         let is_new = self.backups.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
         let of_settings = if is_new { self.settings.kind().max(7) } else { 2 };
-        let of_volumes = self.backups.iter().filter(|backups| backups.has_volumes_of_kind_8()).map(|_| 8);
+        let of_volumes = self.backups.iter().filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some()).map(|_| 8);
         self.services.values().map(ServiceSpec::kind).chain(of_volumes).fold(of_settings, u32::max)
+    }
+
+    /// See [`Backups::own_bucket`].
+    pub fn own_bucket(&self) -> Option<&Bucket> {
+        self.backups.as_ref()?.own_bucket()
     }
 
     /// The images of the services, by their names.

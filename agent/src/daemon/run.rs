@@ -55,6 +55,7 @@ use disco_net::{ingress::Ingress, links, links::Links};
 use disco_os::{helpers, machine, room, syscall, syscall::Resource};
 use disco_pki::{CallerVerifier, FilesError, JoinToken, KeyFiles, PkiError, Trust};
 use disco_provider::ProviderError;
+use disco_provider::aws::AwsConfig;
 use futures_lite::{
     FutureExt,
     future::{BoxedLocal, block_on, or},
@@ -354,7 +355,12 @@ fn begin(
         cluster: identity.cluster_name.clone(),
         commands_max: config.external_commands_max as usize,
         has_provider: config.provider.is_some(),
-        has_disks: matches!(config.provider, Some(ProviderConfig::Aws { .. })),
+        aws: match config.provider.clone() {
+            Some(ProviderConfig::Aws { region, endpoint }) => {
+                Some((AwsConfig { region, endpoint, credentials_profile: None }, identity.cluster))
+            }
+            _ => None,
+        },
         images: images.clone(),
         tasks_of_all: match (&config.provider, &config.runner) {
             (Some(ProviderConfig::Local { .. }), None) => Some(data_dir.file("tasks")),

@@ -72,6 +72,32 @@ impl Archive {
         Ok(OwnedFd::from(from).into())
     }
 
+    /// Sends an archive while `write` makes it.
+    ///
+    /// # Errors
+    /// `what`, if `write` fails; or the cluster refuses the archive.
+    pub async fn send_written(
+        client: &mut Client,
+        out: Out,
+        name: &str,
+        what: &str,
+        write: impl FnOnce(io::PipeWriter) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), Failure> {
+        let cannot = |error: &io::Error| Failure::negative(what).caused_by(error);
+        let (reader, writer) = io::pipe().map_err(|error| cannot(&error))?;
+        let writing = smol::unblock(move || write(writer));
+        let archive = Archive::of(File::from(OwnedFd::from(reader))).await.map_err(|error| cannot(&error))?;
+        let sent = match archive {
+            Some(archive) => archive.send(client, out, name).await.map(drop),
+            None => Ok(()),
+        };
+        match (writing.await, sent) {
+            // The cluster has refused the archive, and said why.
+            (Err(error), Err(failure)) if error.kind() == io::ErrorKind::BrokenPipe => Err(failure),
+            (written, sent) => written.map_err(|error| cannot(&error)).and(sent),
+        }
+    }
+
     /// Waits for the first bytes of the archive, because `docker save` may be slow to start. Returns `None` if the archive is empty.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ use disco_model::{
     project::Project,
 };
 use proto::v1;
-use std::{fs::File, io, os::fd::OwnedFd, path::Path, sync::Arc};
+use std::{path::Path, sync::Arc};
 
 /// The packed files and folders, each with its path in cluster.js.
 pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);
@@ -104,19 +104,7 @@ impl LocalFiles {
             if there.iter().any(|image| image.name == name && image.digest == digest) {
                 continue;
             }
-            let cannot = |error: &io::Error| Failure::negative(format!("cannot send {path}")).caused_by(error);
-            let (reader, writer) = io::pipe().map_err(|error| cannot(&error))?;
-            let writing = smol::unblock(move || packed.write(writer));
-            let archive = Archive::of(File::from(OwnedFd::from(reader))).await.map_err(|error| cannot(&error))?;
-            let sent = match archive {
-                Some(archive) => archive.send(client, out, &name).await.map(drop),
-                None => Ok(()),
-            };
-            match (writing.await, sent) {
-                // The cluster has refused the archive, and said why.
-                (Err(error), Err(failure)) if error.kind() == io::ErrorKind::BrokenPipe => return Err(failure),
-                (written, sent) => written.map_err(|error| cannot(&error)).and(sent)?,
-            }
+            Archive::send_written(client, out, &name, &format!("cannot send {path}"), move |to| packed.write(to)).await?;
             out.say(format!("sent {path}"));
         }
         Ok(())

@@ -11,5 +11,6 @@ pub mod local_images;
 pub mod ready;
 pub mod rollout;
 pub mod status_watch;
+pub mod stored_images;
 pub mod version;
 pub mod watcher;

@@ -54,6 +54,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
         }
     }
     // Give only the permissions that the user has seen. Give them first, because IAM needs some seconds to spread them.
+    provider::make_bucket(&session.context, session.out, &changes)?;
     if let Some(disks) = role.and(planned.disks) {
         provider::permit_disks(&session.context, session.out, disks);
     }
@@ -160,6 +161,12 @@ pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: boo
     let words = number.map_or("the previous modules are in force again".to_owned(), |number| format!("version {number} is in force again"));
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
+    }
+    // The bucket of an earlier version usually exists, and the role keeps its permission.
+    if reply.error.is_empty()
+        && let Err(failure) = provider::make_bucket(&session.context, session.out, &reply.changes)
+    {
+        session.out.say(format!("warning: {}", failure.in_one_line()));
     }
     if let Some(disks) = role.and(reply.disks) {
         provider::permit_disks(&session.context, session.out, disks);

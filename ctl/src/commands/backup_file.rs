@@ -60,17 +60,20 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     let backup = ClusterBackup::read(&content).map_err(|why| failed(&why))?;
     replace_file(&path, &bytes, 0o600).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
 
-    let state = &backup.state;
-    let nightly = state.script.backups.as_ref().and_then(|backups| backups.bucket.as_ref());
-    let nightly = nightly.map(|bucket| format!("s3://{}/{}", bucket.folder_of(state.cluster).path, disco_model::backup::FILE));
+    let nightly = backup.folder().map(|folder| format!("s3://{}/{}", folder.path, disco_model::backup::FILE));
     warn(session.out, &backup);
     if session.out.json {
         let missing: Vec<&str> = backup.volumes_without_copy().collect();
-        session.out.document(&serde_json::json!({ "index": backup.index, "nightly": nightly, "volumes_without_copy": missing }))?;
+        session.out.document(&serde_json::json!({
+            "index": backup.index, "nightly": nightly, "volumes_without_copy": missing, "images_without_copy": images_without_copy(&backup),
+        }))?;
         return Ok(Exit::Done);
     }
     session.out.say(format!("{file} ({}) has {}", size(bytes.len() as u64), summary(&backup)));
     nightly.iter().for_each(|place| session.out.say(format!("every night, a backup with this passphrase goes to {}", plain(place))));
+    if nightly.is_some() && backup.state.pushed_images().next().is_some() {
+        session.out.say("pushed images and files go only to that bucket; `disco status` has a note until all are there");
+    }
     Ok(Exit::Done)
 }
 
@@ -127,8 +130,19 @@ pub(super) fn summary(ClusterBackup { state, .. }: &ClusterBackup) -> String {
     format!("cluster `{}` with {services}, {secrets} and {volumes}", plain(&state.name))
 }
 
-/// Warns about volumes whose data cannot be restored.
+fn images_without_copy(backup: &ClusterBackup) -> Vec<&str> {
+    if backup.folder().is_some() { Vec::new() } else { backup.state.pushed_images().map(|(name, _)| name).collect() }
+}
+
+/// Warns about images and volumes that cannot be restored.
 pub(super) fn warn(out: Out, backup: &ClusterBackup) {
+    let images = images_without_copy(backup).join(", ");
+    if !images.is_empty() {
+        out.say(format!(
+            "warning: without a bucket, these pushed images and files are not copied, so a restore needs their sources: {}",
+            plain(&images)
+        ));
+    }
     let names = backup.volumes_without_copy().collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
         out.say(format!("warning: these volumes have no copy in a bucket, so their data cannot be restored: {}", plain(&names)));

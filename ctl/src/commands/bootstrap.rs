@@ -65,7 +65,7 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
     let options = script.init(ops).await?;
     {
         let mut project = ops.project().await;
-        project.check_restored_name(&options.name)?;
+        project.check_restored_options(&options)?;
         site_of(&options.provider)?.pick_up(&mut project, &options).await?;
         if project.skips_steps {
             return Ok(());

@@ -13,9 +13,8 @@ use crate::{
     folder::{
         context::Context,
         modules::{self, Modules},
-        packed::PackedFiles,
     },
-    project::{Project, disks, load, ports, restore::Backup, take_over::Consent},
+    project::{Project, disks, load, ports, restore::Restored, take_over::Consent},
     provider::site_of,
     render::volumes::{copies, disk_problem, newest, numbered},
     script::hooks::Script,
@@ -28,7 +27,7 @@ use crate::{
     },
 };
 use disco_core::logic::state::{ClusterBackup, State};
-use disco_model::{codec, ids::NodeId};
+use disco_model::{digest::Digest, ids::NodeId};
 use proto::{
     Spawner,
     v1::{self, write_request::Op},
@@ -40,27 +39,18 @@ const CANNOT: &str = "cannot finish the restore; `disco restore FILE` continues 
 pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     Script::must_be_there(&context)?;
-    let mut backup = backup_file::read(out, file).await?;
-    let own = modules::project(&context).ok();
-    backup.adopt_files(|service, mount| {
-        // `send_images` reports files that cannot be packed.
-        let here = own.as_ref()?.owns(service).then(|| PackedFiles::of(&context.folder, mount.written_path()))?.ok()??;
-        Some(here.digests).filter(|_| here.matches(mount))
-    });
-    let content = codec::encode(&backup);
+    let backup = backup_file::read(out, file).await?;
     let mut project = Project::open(context, out, spawner, site_of)?;
     if let Err(failure) = confirm(&project, &backup, yes).await {
         project.leave_no_trace();
         return Err(failure);
     }
-    (project.consent, project.backup) =
-        (Consent { yes, take_over: None }, Some(Backup { id: backup.state.cluster, name: backup.state.name.clone(), content }));
+    (project.consent, project.backup) = (Consent { yes, take_over: None }, Some(backup));
     let mut project = bootstrap::run_scripts(project, false).await?;
     // Make sure that the backup is sent: `scale()` sends it, but client.js may not have called `scale()`.
     project.send_backup(1).await?;
-    if let Err(failure) = send_images(&mut project).await {
-        out.say(format!("warning: {}", failure.in_one_line()));
-    }
+    let backup = project.restored.take().expect("`send_backup` has succeeded");
+    send_images(&mut project, &backup).await?;
     let progress = project.progress;
     // Skip this once the cluster has a disk: an apply may have raised the limit since an earlier run of this command.
     let status = project.cluster_client()?.status(false).await.map_err(|e| e.failure(CANNOT))?;
@@ -97,9 +87,44 @@ async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result
     if ask(project.out, yes, question).await? { Ok(()) } else { Err(Failure::negative("nothing was changed")) }
 }
 
-/// Sends the images and files that cluster.js takes from this folder, because the backup does not contain them. Does not send cluster.js
-/// itself: the cluster keeps the script from the backup.
-async fn send_images(project: &mut Project) -> Result<(), Failure> {
+/// Sends the images and files from the bucket, and what it lacks from this folder. `lacks` names the rest.
+async fn send_images(project: &mut Project, backup: &Restored) -> Result<(), Failure> {
+    let images = backup.state.images_to_back_up();
+    let mut wanted: Vec<_> = images.iter().filter_map(|image| Some((image.name.as_str(), image.digest?))).collect();
+    send_stored(project, backup, &mut wanted).await?;
+    if backup.images.is_none() || wanted.len() < images.len() {
+        if let Err(failure) = send_local(project).await {
+            project.out.say(format!("warning: {}", failure.in_one_line()));
+        }
+        // The folder may have other images under the same names.
+        send_stored(project, backup, &mut wanted).await?;
+    }
+    Ok(())
+}
+
+/// Removes from `wanted` what the bucket cannot give.
+async fn send_stored(project: &mut Project, backup: &Restored, wanted: &mut Vec<(&str, Digest)>) -> Result<(), Failure> {
+    let Some(stored) = &backup.images else { return Ok(()) };
+    let (out, client) = (project.out, project.cluster_client()?);
+    let there = client.status(false).await.map_err(|e| e.failure(CANNOT))?.images;
+    let mut there: BTreeMap<String, String> = there.into_iter().map(|image| (image.name, image.digest)).collect();
+    for (name, digest) in std::mem::take(wanted) {
+        if there.get(name) != Some(&digest.to_string()) {
+            if let Err(failure) = stored.clone().push(client, out, name, digest).await {
+                out.say(format!("warning: {}", failure.in_one_line()));
+                continue;
+            }
+            out.say(format!("sent {} from the bucket", plain(name)));
+            there.insert(name.into(), digest.to_string());
+        }
+        wanted.push((name, digest));
+    }
+    Ok(())
+}
+
+/// Sends the images and files that cluster.js takes from this folder. Does not send cluster.js itself: the cluster keeps the script from
+/// the backup.
+async fn send_local(project: &mut Project) -> Result<(), Failure> {
     if !Modules::are_there(&project.context) {
         return Ok(());
     }

@@ -7,7 +7,7 @@
 use crate::{
     cluster::{client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, version},
     folder::{modules, modules::Modules},
-    project::{Project as Folder, disks, ports},
+    project::{Project as Folder, bucket, disks, ports},
     terminal::{message::Failure, text::plain},
 };
 use disco_model::project::Project;
@@ -81,6 +81,13 @@ async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_firs
         // modules: until then, the leader has run only the scripts of this folder.
         let permit_or_check = if is_first { disks::permit } else { disks::check };
         permit_or_check(folder.kind(), &folder.context, wanted, |line| folder.progress.line(line));
+    }
+    if let Some(name) = bucket::added(&planned.changes).filter(|_| planned.error.is_empty()) {
+        // The leader names the bucket, too.
+        if !is_first {
+            return Err(Failure::negative(format!("cluster.js adds bucket {}", plain(&name))).hint("`disco apply` shows and makes it"));
+        }
+        bucket::make(folder.kind()?, &folder.context, &name, |line| folder.progress.line(line))?;
     }
     let sent = version::send(folder.cluster_client()?, project, &modules, &planned).await;
     let index = sent.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;

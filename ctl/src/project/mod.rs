@@ -3,6 +3,7 @@
 //! `disco` may be killed at any moment. So each step is recorded in the journal before the step begins, and is safe to repeat.
 
 pub mod admission;
+pub mod bucket;
 pub mod disks;
 pub mod fitness;
 pub mod intent;
@@ -32,6 +33,7 @@ use crate::{
         progress::Progress,
     },
 };
+use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     ids::ClusterId,
     instance::{InstanceSeen, InstanceState},
@@ -62,7 +64,9 @@ pub struct Project {
     /// then skips all steps of client.js, because a newly written client.js may ask for fewer machines than the cluster has.
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
-    pub backup: Option<restore::Backup>,
+    pub backup: Option<ClusterBackup>,
+    /// What takes the place of `backup` once the cluster has it.
+    pub restored: Option<restore::Restored>,
     /// What client.js is going to ask for, as far as a rehearsal has shown it. Only set if [`Site::checks_intent`].
     pub intent: Intent,
     sites: Sites,
@@ -185,6 +189,16 @@ pub trait Site: Sync {
         Ok(None)
     }
 
+    /// Makes the bucket of `to: "s3"`, and lets the nodes use it. Returns lines for the user; `None`: this folder cannot do that.
+    fn make_bucket(&self, _: &Context, _name: &str) -> Result<Option<Vec<String>>, Failure> {
+        Ok(None)
+    }
+
+    /// Prepares the buckets of `to: "s3"` for a restore. Returns the user's credentials for the old ones.
+    fn adopt_buckets(&self, _: &mut Project, _: &mut ClusterBackup) -> Result<Option<sigv4_ec2::Client>, Failure> {
+        Ok(None)
+    }
+
     /// The price of `nodes` machines, as text for the user. `wish`: the arguments of `start_instance`. Returns `None` if the machines
     /// cost nothing.
     fn bill(&self, _wish: &Value, _nodes: u32) -> Option<String> {
@@ -251,6 +265,7 @@ impl Project {
             consent: Consent::default(),
             skips_steps: false,
             backup: None,
+            restored: None,
             intent: Intent::default(),
             sites,
             client: None,

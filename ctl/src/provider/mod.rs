@@ -10,7 +10,7 @@ mod script;
 
 use crate::{
     folder::context::{ClusterFile, Context},
-    project::{Site, disks, ports},
+    project::{Site, bucket, disks, ports},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::ids::ClusterId;
@@ -82,6 +82,14 @@ pub fn disk_change_or_warning(context: &Context, out: Out, wanted: Option<v1::Wa
 /// Lets the nodes create and move the wanted disks, and no larger ones. Prints the change.
 pub fn permit_disks(context: &Context, out: Out, wanted: v1::WantedDisks) {
     disks::permit(of_folder(context), context, wanted, |line| out.say(line));
+}
+
+/// Makes the bucket that these lines of a plan add, if any.
+///
+/// # Errors
+/// See [`bucket::make`].
+pub fn make_bucket(context: &Context, out: Out, changes: &[v1::PlannedChange]) -> Result<(), Failure> {
+    bucket::added(changes).map_or(Ok(()), |name| bucket::make(of_folder(context)?, context, &name, |line| out.say(line)))
 }
 
 /// The provider of the cluster that was created from this folder. If there is no such cluster, returns `local`, which has nothing to

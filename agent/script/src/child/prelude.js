@@ -222,6 +222,22 @@
     get kind() {
       return "aws";
     }
+    async role(options = {}) {
+      const { name = "nodes" } = known("role()", options, ["name"]);
+      return Object.freeze(Object.assign(new Role(), { name: text("the role's `name`", name) }));
+    }
+    async storage(options = {}) {
+      return new FileStorage.S3({ ...known("storage()", options, ["bucket", "role"]), provider: this });
+    }
+  }
+
+  /** Stands for the one role that the nodes of a cluster on AWS have. */
+  class Role {}
+
+  /** Checks the options `provider` and `role` of something that exists only on AWS. */
+  function on_aws(what, { provider, role }) {
+    if (!(provider instanceof AwsProvider)) throw new TypeError(`${what} needs an AwsProvider as \`provider\``);
+    if (role !== undefined && !(role instanceof Role)) throw new TypeError("`role` must be `await aws.role()`; a role of your own is an option of AwsProvider.init()");
   }
 
   const awsFields = ["name", "region", "profile", "endpoint", "role", "vpc", "subnet", "allow"];
@@ -339,8 +355,11 @@
 
   const FileStorage = Object.freeze({
     S3: class S3 {
-      constructor() {
-        throw new Error("S3 storage is not available yet in this version");
+      constructor(options) {
+        const { bucket } = known("FileStorage.S3", options, ["bucket", "provider", "role"]);
+        on_aws("FileStorage.S3", options);
+        if (bucket !== undefined && !/^[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]$/.test(text("`bucket`", bucket))) throw new TypeError(`\`bucket\` must have 3 to 63 small letters, digits, dots and dashes, not ${show(bucket)}`);
+        Object.defineProperty(this, "bucket", { value: bucket, enumerable: true });
       }
     },
   });
@@ -348,7 +367,7 @@
   // ---- cluster
 
   const events = native.events.split(" ");
-  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns"];
+  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage"];
   const named = (object) => Object.defineProperty(object, "toString", { value: () => object.name ?? object.id, configurable: true });
   let optionsOf;
   /** The functions of the option `dns`. */
@@ -368,6 +387,12 @@
     if (o.provider instanceof AwsProvider) options.provider = { kind: "aws", ...awsOf(o.provider) };
     if (o.provider instanceof ScriptProvider) options.provider = { kind: "script", ...scriptOf(o.provider) };
     if (o.provider instanceof HostsProvider) options.provider.hosts = hostsOf(o.provider);
+    if (has("role") || has("storage")) on_aws("a cluster with `role` or `storage`", o);
+    if (has("storage")) {
+      if (!(o.storage instanceof FileStorage.S3)) throw new TypeError(`\`storage\` must be \`await aws.storage()\` or a FileStorage.S3, not ${show(o.storage)}`);
+      if (native.mode() === "client") console.warn("`storage` takes effect only where cluster.js has it");
+      options.storage = { bucket: o.storage.bucket };
+    }
     if (has("managers")) options.managers = oneOf("`managers`", o.managers, [1, 3, 5, 7]);
     if (has("min_nodes")) options.min_nodes = integer("`min_nodes`", o.min_nodes, 1, native.nodes_max);
     if (has("below_min")) options.below_min = oneOf("`below_min`", o.below_min, ["stop", "pause", "keep"]);

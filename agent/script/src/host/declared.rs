@@ -43,7 +43,7 @@ impl Declared {
             let value = value.as_str().ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
             declaration.keys.insert(key.clone(), value.to_owned());
         }
-        declaration.backups = spec::backups::read(value)?;
+        declaration.backups = spec::backups::with_storage(value, &options["storage"])?;
         let registrations = value["registrations"].as_array().map_or(&[][..], Vec::as_slice);
         if registrations.len() > REGISTRATIONS_MAX {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));

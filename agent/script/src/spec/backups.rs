@@ -7,16 +7,18 @@ use super::{
     resources::size,
 };
 use disco_model::{
-    backup::{Backup, Backups, Bucket, NIGHTLY},
+    backup::{Backup, Backups, BackupsError, Bucket, NIGHTLY},
     service::is_name,
 };
 
 /// The defaults of `region` and `key`.
 const REGION: &str = "us-east-1";
 const KEY: &str = "s3";
+/// The value of `to` for the cluster's own bucket at AWS.
+const OWN: &str = "s3";
 
 /// `declared` may have two fields: `backups`, and `volumes`, which maps each volume's name to its options. Returns `None` if all options
-/// have their default values.
+/// have their default values. For `to: "s3"`, the bucket is empty: the daemon completes it.
 ///
 /// # Errors
 /// A sentence that names the option and its allowed values.
@@ -37,7 +39,20 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
     }
     backups.volumes.retain(|name, backup| name.starts_with('/') || *backup != NIGHTLY);
     backups.check(disco_model::limits::VOLUMES_MAX)?;
+    if declared["backups"]["to"] == OWN {
+        backups.bucket = Some(Bucket::default());
+    }
     Ok((backups != Backups::default()).then(|| Box::new(backups)))
+}
+
+/// Like [`read`], with the option `storage` of the cluster: it names the bucket of `to: "s3"`, and makes that the default.
+pub(crate) fn with_storage(declared: &Value, storage: &Value) -> Result<Option<Box<Backups>>, String> {
+    let (mut backups, to) = (read(declared)?, &declared["backups"]["to"]);
+    if storage.is_object() && (to.is_null() || to == OWN) {
+        let path = storage["bucket"].as_str().unwrap_or_default().into();
+        backups.get_or_insert_default().bucket = Some(Bucket { path, ..Bucket::default() });
+    }
+    Ok(backups)
 }
 
 fn volume(fields: &Fields) -> Result<Backup, String> {
@@ -77,20 +92,23 @@ fn backup(volume: &Fields) -> Result<Backup, String> {
 
 fn target(options: &Value) -> Result<Backups, String> {
     let fields = Fields::of(options, "", &["to", "endpoint", "region", "key", "rate", "keep"], &[])?;
-    let bucket = fields.read("to", text)?.filter(|to| to != "node").map(|to| bucket(&to, &fields)).transpose()?;
+    let bucket = fields.read("to", text)?.filter(|to| to != "node" && to != OWN).map(|to| bucket(&to, &fields)).transpose()?;
     match ["endpoint", "region", "key"].into_iter().find(|field| bucket.is_none() && fields.get(field).is_some()) {
-        Some(field) => Err(format!("`{field}` needs a bucket in `to`")),
+        Some(field) => Err(format!("`{field}` needs a bucket in `to`, like \"s3://bucket\"")),
         None => Ok(Backups { bucket, rate: fields.read("rate", size)?, keep_ms: fields.read("keep", duration)?, ..Backups::default() }),
     }
 }
 
 fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
-    let path = to.strip_prefix("s3://").ok_or("`to` must be \"node\" or like \"s3://bucket/folder\"")?;
+    let path = to.strip_prefix("s3://").ok_or("`to` must be \"node\", \"s3\" or like \"s3://bucket/folder\"")?;
     let region = fields.read("region", text)?.unwrap_or_else(|| REGION.into());
     let endpoint = fields.read("endpoint", text)?.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
     // `key` must have the form `secret("name")`. If the user wrote a plain string instead, that string may be the secret key itself, so no
-    // error message may show it. We replace the string with an empty name, which `Backups::check` refuses.
+    // error message may show it.
     let key = fields.get("key").map_or(KEY, |key| key["secret"].as_str().unwrap_or_default());
+    if key.is_empty() {
+        return Err(BackupsError::BucketKey.into());
+    }
     Ok(Bucket { path: path.trim_end_matches('/').into(), endpoint: endpoint.trim_end_matches('/').into(), region, key: key.into() })
 }
 
@@ -134,6 +152,8 @@ mod tests {
             (backups(json!({ "to": "s3://a/../b" })), "`to` must be"),
             (backups(json!({ "endpoint": "https://s3.example.com" })), "`endpoint` needs a bucket"),
             (backups(json!({ "to": "s3://a", "endpoint": "s3.example.com" })), "`endpoint` must be"),
+            (backups(json!({ "to": "s3", "endpoint": "https://s3.example.com" })), "`endpoint` needs a bucket"),
+            (backups(json!({ "to": "s3://a", "key": { "secret": "" } })), "`key` must be a secret"),
             (backups(json!({ "to": "s3://a", "key": "id:word" })), "`key` must be a secret"),
         ] {
             let error = read(&declared).expect_err(expected);

@@ -15,7 +15,7 @@ mod ops;
 use crate::drivers::{images::Images, inbox::ReplicaHandle};
 use async_channel::{Receiver, Sender};
 use disco_model::{
-    ids::NodeId,
+    ids::{ClusterId, NodeId},
     io::Input,
     local_files::FileList,
     project::Project,
@@ -23,6 +23,7 @@ use disco_model::{
     script::{Declaration, Hook, ScriptCall, ScriptReport},
 };
 use disco_os::helpers;
+use disco_provider::aws::{AwsConfig, AwsProvider};
 use disco_runner::container;
 use disco_script::{Home, Limits, Modules, ScriptError, ScriptHost, ScriptOptions};
 use futures_lite::future::or;
@@ -106,12 +107,25 @@ pub(super) struct NodeFacts {
     pub commands_max: usize,
     /// Whether this node can create and delete machines.
     pub has_provider: bool,
-    /// Whether this node's provider can create disks for volumes.
-    pub has_disks: bool,
+    /// Set if the cluster is on AWS, where it can have disks and a bucket of its own.
+    pub aws: Option<(AwsConfig, ClusterId)>,
     pub images: Arc<Images>,
     /// The folder with this node's tasks. Set only if all nodes are processes of the same user on this machine. In that case, either all
     /// nodes can run containers or none can, so a check on this node is enough.
     pub tasks_of_all: Option<PathBuf>,
+}
+
+impl NodeFacts {
+    /// Gives the bucket of `to: "s3"` its name and its address.
+    fn complete_bucket(&self, declaration: &mut Declaration) -> Result<(), String> {
+        let bucket = declaration.backups.as_mut().and_then(|backups| backups.bucket.as_mut());
+        let Some(bucket) = bucket.filter(|bucket| bucket.uses_role()) else { return Ok(()) };
+        let elsewhere = "cluster.backups(): `to: \"s3\"` needs a cluster on AWS; make a bucket yourself, and write \"s3://BUCKET\"";
+        let (config, id) = self.aws.as_ref().ok_or(elsewhere)?;
+        let aws = AwsProvider::new(config, *id, self.cluster.clone()).map_err(|error| error.to_string())?;
+        *bucket = aws.bucket(Some(bucket.path.as_str()).filter(|name| !name.is_empty()));
+        Ok(())
+    }
 }
 
 /// The receiving end of one lane: it runs the calls.
@@ -287,10 +301,13 @@ impl Runner {
                 report.registrations = declared.to_be_called();
                 report.builds = declared.builds;
                 let mut declaration = declared.declaration;
-                if let Some(name) = declaration.backups.iter().flat_map(|all| all.disks.keys()).find(|_| !self.node_facts.has_disks) {
+                if let Some(name) = declaration.backups.iter().flat_map(|all| all.disks.keys()).find(|_| self.node_facts.aws.is_none()) {
                     return Ok(Err(format!(
                         "volume `{name}`: `disk` needs a cluster on AWS; leave it out, or limit the volume with `size`"
                     )));
+                }
+                if let Err(why) = self.node_facts.complete_bucket(&mut declaration) {
+                    return Ok(Err(why));
                 }
                 let (is_plan, files) = (is_plan(call), FileList::of(&call.modules.files));
                 if (is_plan || !call.images.stay)

@@ -5,7 +5,7 @@ use super::{Api, programs, tasks::logs::Replies};
 use crate::drivers::copies::bucket::BucketFiles;
 use disco_copies::age;
 use disco_model::{
-    backup::PlainBackup,
+    backup::{FILE, PlainBackup},
     copies::BucketAccess,
     io::Input,
     limits::{BACKUP_BYTES_MAX, BACKUP_PIECE_BYTES},
@@ -34,17 +34,24 @@ pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiec
     Ok(Box::pin(stream::iter(starts.map(piece).map(Ok))))
 }
 
-/// Stores the backup in the bucket, and reports the result to the replica as `BackupUploaded`.
+/// Stores the backup and its images in the bucket, and reports the result to the replica as `BackupUploaded`.
 pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBackup)) {
-    let api = api.clone();
-    // The work begins at once on a helper thread, so the returned future can be dropped.
-    drop(helpers::unblock(move || {
-        let stored = sealed(backup).and_then(|file| BucketFiles::new(&access, api.copies.clone())?.put_backup(&file));
-        api.replica.report(Input::BackupUploaded { id, outcome: stored.map_err(|error| error.to_string()) });
-    }));
+    let (spawner, api) = (api.peers.spawner(), api.clone());
+    let upload = async move {
+        let outcome = store(&api, &access, backup).await;
+        api.replica.report(Input::BackupUploaded { id, outcome });
+    };
+    spawner.0.spawn(upload).detach();
 }
 
-fn sealed(PlainBackup { key, content }: PlainBackup) -> io::Result<Vec<u8>> {
+/// The images go first, so that the file in the bucket names none that is still on its way. If one fails, the file is stored without it.
+async fn store(api: &Api, access: &BucketAccess, backup: PlainBackup) -> Result<(), String> {
+    let bucket = Arc::new(BucketFiles::new(access, api.copies.clone()).map_err(|error| error.to_string())?);
+    let images = api.images.back_up(&backup, bucket.clone()).await;
+    helpers::unblock(move || bucket.put_object(FILE, &sealed(backup)?)).await.map_err(|error| error.to_string()).and(images)
+}
+
+fn sealed(PlainBackup { key, content, .. }: PlainBackup) -> io::Result<Vec<u8>> {
     let key = age::Key::from_bytes(key.as_bytes());
     let key = key.ok_or_else(|| io::Error::other(format!("the secret `{BACKUP_KEY}` is not a valid key; `disco backup FILE` sets it")))?;
     Ok(key.seal(content.as_bytes()))

@@ -6,9 +6,9 @@
 
 use super::keeper::Store;
 use disco_copies::{GET_BYTES_MAX, Place, is_name};
-use disco_model::{backup, copies::BucketAccess};
+use disco_model::copies::BucketAccess;
 use ring::digest::{Context, SHA256};
-use sigv4_ec2::{Credentials, S3};
+use sigv4_ec2::{Client, Credentials, S3};
 use std::{
     fs::{DirBuilder, File},
     io::{self, ErrorKind, Read, Write},
@@ -18,7 +18,9 @@ use std::{
 
 /// `PAGES_MAX` limits the number of pages in one S3 listing. `FILES_MAX` limits the number of file names that `list` holds in memory.
 const PAGES_MAX: usize = 10_000;
-const FILES_MAX: usize = 20_000;
+const FILES_MAX: usize = 2_000_000;
+/// An object with a longer name is not ours.
+const NAME_BYTES_MAX: usize = 100;
 
 pub(crate) struct BucketFiles {
     s3: S3,
@@ -33,10 +35,14 @@ impl BucketFiles {
     /// # Errors
     /// The secret does not have the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`, or the path has no folder after the bucket.
     pub(crate) fn new(BucketAccess { folder, key }: &BucketAccess, spool: PathBuf) -> io::Result<BucketFiles> {
-        let wrong = || io::Error::other(format!("the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY", folder.key));
-        let (id, secret) = key.as_login().ok_or_else(wrong)?;
         let (bucket, prefix) = folder.path.split_once('/').ok_or_else(|| io::Error::other("a repository needs a folder of its own"))?;
-        let s3 = S3::new(&folder.endpoint, &folder.region, bucket, Credentials::new(id.trim(), secret.trim(), None));
+        let s3 = if folder.uses_role() {
+            S3::new(&folder.endpoint, &folder.region, bucket, Client::builder(&folder.region).build().map_err(io::Error::other)?)
+        } else {
+            let wrong = || io::Error::other(format!("the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY", folder.key));
+            let (id, secret) = key.as_login().ok_or_else(wrong)?;
+            S3::new(&folder.endpoint, &folder.region, bucket, Credentials::new(id.trim(), secret.trim(), None))
+        };
         Ok(BucketFiles { s3, prefix: format!("{prefix}/"), spool })
     }
 
@@ -45,16 +51,30 @@ impl BucketFiles {
     /// # Errors
     /// The storage refuses, or cannot be reached.
     pub(crate) fn delete_all(&self) -> io::Result<()> {
-        self.each_file("", |name, _| self.s3.delete(&self.key(name)?))
+        self.each_object("", |name, _| if is_name(name) { self.delete_object(name) } else { Ok(()) })
     }
 
-    /// Stores the cluster's own backup in this folder, replacing the previous backup.
+    /// Stores an object that is no file of a repository, like the cluster's own backup.
     ///
     /// # Errors
-    /// The storage refuses, or cannot be reached. The previous backup then stays in place.
-    pub(crate) fn put_backup(&self, mut content: &[u8]) -> io::Result<()> {
+    /// The storage refuses, or cannot be reached. An earlier object of this name then stays in place.
+    pub(crate) fn put_object(&self, name: &str, mut content: &[u8]) -> io::Result<()> {
         let (file, digest) = self.spooled(&mut content)?;
-        self.s3.put(&format!("{}{}", self.prefix, backup::FILE), &file, &digest)
+        self.s3.put(&format!("{}{name}", self.prefix), &file, &digest)
+    }
+
+    pub(crate) fn delete_object(&self, name: &str) -> io::Result<()> {
+        self.s3.delete(&format!("{}{name}", self.prefix))
+    }
+
+    /// The names and lengths of the objects whose names begin with `below`.
+    pub(crate) fn objects(&self, below: &str) -> io::Result<Vec<(String, u64)>> {
+        let mut objects = Vec::new();
+        self.each_object(below, |name, length| {
+            objects.push((name.to_owned(), length));
+            if objects.len() > FILES_MAX { Err(too_many()) } else { Ok(()) }
+        })?;
+        Ok(objects)
     }
 
     /// Writes the content to an unnamed temporary file. Returns the file and its SHA-256.
@@ -73,12 +93,12 @@ impl BucketFiles {
         key.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "no file of a repository has this name"))
     }
 
-    fn each_file(&self, below: &str, mut visit: impl FnMut(&str, u64) -> io::Result<()>) -> io::Result<()> {
+    fn each_object(&self, below: &str, mut visit: impl FnMut(&str, u64) -> io::Result<()>) -> io::Result<()> {
         let mut next = None;
         for _ in 0..PAGES_MAX {
             let page = self.s3.list(&format!("{}{below}", self.prefix), next.as_deref())?;
             let names = page.objects.iter().filter_map(|(key, length)| Some((key.strip_prefix(&self.prefix)?, *length)));
-            names.filter(|(name, _)| is_name(name)).try_for_each(|(name, length)| visit(name, length))?;
+            names.filter(|(name, _)| name.len() <= NAME_BYTES_MAX).try_for_each(|(name, length)| visit(name, length))?;
             next = page.next;
             if next.is_none() {
                 return Ok(());
@@ -123,11 +143,8 @@ impl Place for BucketFiles {
     }
 
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
-        let mut files = Vec::new();
-        self.each_file(&format!("{folder}/"), |name, length| {
-            files.push((name.to_owned(), length));
-            if files.len() > FILES_MAX { Err(too_many()) } else { Ok(()) }
-        })?;
+        let mut files = self.objects(&format!("{folder}/"))?;
+        files.retain(|(name, _)| is_name(name));
         Ok(files)
     }
 

@@ -23,6 +23,7 @@ mod pushed;
 mod record;
 mod registry;
 mod sending;
+mod stored;
 
 pub use manifest::Blob;
 pub use name::ImageName;

@@ -38,7 +38,7 @@ impl Images {
 
     /// Returns all files of an image, or `None` if this node lacks any of them. The documents that describe the image come first, followed
     /// by its layers.
-    async fn files(&self, digest: Digest) -> Option<Vec<Blob>> {
+    pub(super) async fn files(&self, digest: Digest) -> Option<Vec<Blob>> {
         self.complete(digest).await.map(|known| known.documents.into_iter().chain(known.layers).collect())
     }
 

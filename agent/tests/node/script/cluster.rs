@@ -417,3 +417,26 @@ fn a_hook_that_waits_for_ever_is_stopped_and_the_next_one_runs() {
         host.hook("leader", Value::Null, &session).await.expect("the next one runs");
     });
 }
+
+#[test]
+fn the_option_storage_names_the_own_bucket_and_makes_it_the_default() {
+    for (storage, backups, expected) in [
+        ("undefined", "{ to: 's3' }", Some("")),
+        ("await provider.storage({ role })", "{ keep: '9d' }", Some("")),
+        ("await provider.storage({ bucket: 'mine', role })", "{ to: 's3' }", Some("mine")),
+        ("new FileStorage.S3({ bucket: 'mine', provider })", "{}", Some("mine")),
+        ("await provider.storage()", "{ to: 'node' }", None),
+        ("await provider.storage()", "{ to: 's3://other' }", None),
+    ] {
+        let source = format!(
+            "export async function init() {{
+               const provider = new Provider.AWS({{ name: 'a' }}), role = await provider.role({{ name: 'r' }});
+               return new Cluster({{ name: 'c', provider, role, storage: {storage} }});
+             }}
+             export function configure(cluster) {{ cluster.backups({backups}) }}"
+        );
+        let mut host = ScriptHost::for_cluster(options(memory(&[("cluster.js", &source)])));
+        let (_, declared) = smol::block_on(host.configure(&Session::default())).expect(&source);
+        assert_eq!(declared.declaration.own_bucket().map(|bucket| bucket.path.as_str()), expected, "{source}");
+    }
+}

@@ -74,7 +74,7 @@ fn mistakes_are_named_with_file_and_line() {
         ),
         (
             "export function bootstrap() {\n  new FileStorage.S3({ bucket: 'b' });\n}",
-            "Error: S3 storage is not available yet in this version\n    at bootstrap (client.js:2:",
+            "TypeError: FileStorage.S3 needs an AwsProvider as `provider`\n    at bootstrap (client.js:2:",
         ),
         (
             "export function bootstrap() {\n  every('1s', () => {});\n}",

@@ -9,7 +9,7 @@ const TYPES: &str = include_str!("../../../../docs/disco.d.ts");
 
 /// Names that exist only to give a clear error when a script uses them (see cluster.rs and mistakes.rs). `disco.d.ts` does not declare
 /// these names.
-const REFUSED: [&str; 2] = ["Cluster.link", "FileStorage"];
+const REFUSED: [&str; 1] = ["Cluster.link"];
 
 const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }) }); }\n";
 

@@ -5,7 +5,7 @@
 //! `disco` does anything. `disco` ends the machines first and deletes their security group last. Because of this order, the check also
 //! passes after an interrupted `disco destroy`: AWS still shows a machine or the security group.
 
-use super::{Notes, account::ADVICE_MAX, failed, pause, provider};
+use super::{Notes, account::ADVICE_MAX, bucket, failed, pause, provider};
 use crate::{folder::context::Context, project::Project, terminal::message::Failure};
 use disco_provider::{AwsProvider, aws::parameter};
 use std::{
@@ -93,12 +93,14 @@ pub fn billed(project: &mut Project) -> Vec<String> {
 /// # Errors
 /// AWS refuses, or machines do not end within ten minutes.
 pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
+    let kept = bucket::kept(project)?;
     let outcome = delete(project).await;
+    kept.iter().for_each(|line| project.progress.line(line));
     if outcome.is_err() {
         let (billed, is_free) = (billed(project), Notes::read(&project.context)?.ended);
         if !billed.is_empty() {
             project.progress.line(format!("this stays and costs money: {}", billed.join(", ")));
-        } else if is_free {
+        } else if is_free && kept.is_empty() {
             project.progress.line("what is left costs no money");
         }
     }

@@ -11,6 +11,7 @@
 
 mod account;
 mod address;
+mod bucket;
 mod changes;
 mod end;
 mod first;
@@ -44,6 +45,7 @@ use crate::{
     provider::revive::{self, Again},
     terminal::message::Failure,
 };
+use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     ids::ClusterId,
     instance::{InstanceSeen, InstanceState, parameter as shared},
@@ -226,6 +228,15 @@ impl Site for Aws {
 
     fn permit_disks(&self, context: &Context, wanted: v1::WantedDisks, mode: Mode) -> Result<Option<v1::PlannedChange>, Failure> {
         changes::disks(context, wanted, mode)
+    }
+
+    fn make_bucket(&self, context: &Context, name: &str) -> Result<Option<Vec<String>>, Failure> {
+        of_folder(context)?.map(|(aws, _)| bucket::make(context, &aws, name)).transpose()
+    }
+
+    fn adopt_buckets(&self, project: &mut Project, backup: &mut ClusterBackup) -> Result<Option<sigv4_ec2::Client>, Failure> {
+        bucket::adopt(project, backup)?;
+        Ok(Some(provider(project)?.client().clone()))
     }
 
     fn bill(&self, args: &Value, nodes: u32) -> Option<String> {

@@ -98,6 +98,9 @@ pub struct Notes {
     /// The nodes' role was allowed to create disks at some time. `disco destroy` must then be able to list them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub had_disks: bool,
+    /// The buckets that the cluster has used with its role. `true`: this folder has begun to make it, so it may change its settings.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub buckets: BTreeMap<String, bool>,
     /// `disco destroy` has ended every machine and released every address. Any remaining resources are free of charge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ended: bool,

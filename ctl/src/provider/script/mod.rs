@@ -97,7 +97,7 @@ impl Site for Script {
     /// machine's present address in.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         if let Some(backup) = project.backup.as_ref().filter(|_| project.settled.is_none()) {
-            check_has_ended(&Cloud::new(&Notes::default().with(&project.context, options)?, backup.id))?;
+            check_has_ended(&Cloud::new(&Notes::default().with(&project.context, options)?, backup.state.cluster))?;
         }
         project.take_options(options)?;
         if project.client()?.is_none() {

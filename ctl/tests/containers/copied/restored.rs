@@ -19,6 +19,7 @@ export function configure(cluster) {
   const command = ["/busybox", "sleep", "9999"], stop = { signal: "SIGKILL" };
   cluster.service("db", { image: "./app.tar", command, stop, env: { WORD: secret("db") }, volumes: ["data:/data", "./note.txt:/note:ro"] });
   cluster.service("cache", { image: "./app.tar", command, stop, volumes: ["./first:/cache"] });
+  cluster.service("pushed", { image: "tool", command, stop, volumes: ["./lost.txt:/lost:ro"] });
   cluster.service("web", { command: ["sleep", "9999"], replicas: 1 });
 }
 "#;
@@ -64,7 +65,11 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     fs::create_dir(old.path().join("first")).expect("the disk works");
     old.write("first/content", "a volume begins with this");
     old.write("cluster.js", &script);
+    old.write("lost.txt", " lost");
+    let push = |words| old.ok(&["image", "push", "tool", &archive(files.path(), words).display().to_string()]);
+    push("running");
     old.ok(&["apply", "--yes"]);
+    push("newer");
     old.ok(&["service", "scale", "web", "2"]);
     // These large values make the backup file big enough to span several encrypted chunks and several messages.
     let value = hex::encode(noise(30));
@@ -79,7 +84,8 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     let said = typed(&old, &["backup", file], PASSPHRASE);
     assert!(said.contains("cannot be restored: first\n") && !notes().contains("`disco backup FILE`"), "{said}");
     refused(&old, &["backup", file], "another long passphrase", "belongs to a different cluster");
-    let id = opened_by_age(&path).state.cluster;
+    let state = opened_by_age(&path).state;
+    let id = state.cluster;
     assert!(said.contains(&format!("s3://copies/lab/{id}/cluster.age")), "{said}");
     wait_until(SOON, "the backup in the bucket", || storage.get(&format!("lab/{id}/cluster.age")).is_some(), || old.tell());
     // Now that the backup file is written, copy the volume again. The restore must use this newer copy.
@@ -87,7 +93,14 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     old.ok(&["volume", "backup", "data"]);
 
     let (new, restore) = (folder(&image), ["restore", file, "--yes"]);
-    new.write("cluster.js", &script.replace("replicas: 1", "replicas: 5"));
+    // Only the bucket has the image and the file of `pushed`. Its copy of note.txt is damaged, so that file must come from the folder.
+    let without = script.replace("cluster.service(\"pushed", "if (false) cluster.service(\"pushed");
+    new.write("cluster.js", &without.replace("replicas: 1", "replicas: 5"));
+    let (_, note) = state.pushed_images().find(|(name, _)| name.contains("note.txt")).expect("files travel as images");
+    let key = format!("lab/{id}/images/{}.0", note.digest.hex());
+    let mut piece = storage.get(&key).filter(|piece| piece.starts_with(b"age-encryption.org")).expect("it is stored encrypted");
+    *piece.last_mut().expect("it is not empty") ^= 1;
+    storage.put(&key, &piece);
     // As in a new checkout, the file has another time.
     fs::File::open(new.path().join("note.txt")).and_then(|note| note.set_modified(std::time::UNIX_EPOCH)).expect("the disk works");
     let (cut, whole) = (files.path().join("cut.age"), fs::read(&path).expect("the file exists"));
@@ -114,6 +127,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
         new.ok(&["exec", "db", "--", "/busybox", "sh", "-c", "/busybox cat /note /data/photo; echo \" $WORD\""]),
         "note\nlater hunter2\n"
     );
+    assert_eq!(new.ok(&["exec", "pushed", "--", "/busybox", "cat", "/index.html", "/lost"]), "running lost");
     assert_eq!(new.ok(&["kv", "get", "b"]).trim_end(), value);
     let web = new.tasks("web");
     assert!(

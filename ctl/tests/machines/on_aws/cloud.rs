@@ -72,6 +72,22 @@ impl Cloud {
         client.credentials(Credentials::new(part("key"), part("secret"), Some(part("token")))).build().expect("the address is valid")
     }
 
+    /// Evaluates a Python expression, in which `s3` is a client of boto3 with the keys of this role, or else with all rights. Returns
+    /// the value, or the code of the error.
+    pub fn boto(&self, role: Option<&str>, expression: &str) -> String {
+        const PROGRAM: &str = "
+import boto3, botocore, json, sys
+keys = json.loads(sys.argv[2])
+s3 = boto3.Session(keys.get('key'), keys.get('secret'), keys.get('token'), 'eu-central-1').client('s3', endpoint_url=sys.argv[1])
+try: print(eval(sys.argv[3]))
+except botocore.exceptions.ClientError as error: print(error.response['Error']['Code'])
+";
+        let keys = role.map_or("{}".into(), |role| self.order("POST", "/role", &format!(r#"{{"name": "{role}"}}"#)));
+        let mut python = Command::new(self.0.variable("CLOUD_PYTHON"));
+        python.args(["-c", PROGRAM, self.endpoint(), &keys, expression]).env_clear().envs(self.keys_of("ADMIN")).stderr(Stdio::inherit());
+        String::from_utf8_lossy(&python.output().expect("Python starts").stdout).trim().to_owned()
+    }
+
     pub fn order(&self, method: &str, path: &str, body: &str) -> String {
         self.0.order(method, path, body)
     }

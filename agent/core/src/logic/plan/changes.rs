@@ -86,6 +86,9 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
     let usual = Backups::default();
     let before = state.script_of(project).and_then(|script| script.backups.as_deref()).unwrap_or(&usual);
     let after = declaration.backups.as_deref().unwrap_or(&usual);
+    if let Some(bucket) = after.own_bucket().filter(|bucket| project.is_first() && before.own_bucket() != Some(bucket)) {
+        changes.push(PlannedChange::BucketAdded { bucket: bucket.path.clone() });
+    }
     if (&before.bucket, before.rate, before.kept_ms()) != (&after.bucket, after.rate, after.kept_ms()) {
         let (bucket, endpoint) = after.bucket.as_ref().map(|bucket| (bucket.path.clone(), bucket.endpoint.clone())).unzip();
         changes.push(PlannedChange::CopiesChanged { bucket, endpoint, rate: after.rate.unwrap_or(COPY_RATE), kept_ms: after.kept_ms() });

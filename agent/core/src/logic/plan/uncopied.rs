@@ -73,7 +73,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     for project in state.projects() {
         let Some(bucket) = state.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref()) else { continue };
         let key = SecretName::new(project.clone(), &bucket.key);
-        if !state.secrets.as_ref().is_some_and(|secrets| secrets.contains_key(&key)) {
+        if !bucket.uses_role() && !state.secrets.as_ref().is_some_and(|secrets| secrets.contains_key(&key)) {
             problems.push(Problem::BucketKeyMissing { bucket: bucket.path.clone(), why: key.missing() });
         }
     }

@@ -15,7 +15,7 @@ use disco_model::{
     copies::BucketAccess,
     ids::Ticket,
     io::{Effect, Level},
-    limits::EVENT_TEXT_BYTES_MAX,
+    limits::{COPIES_KEPT_MS, EVENT_TEXT_BYTES_MAX},
     problem::Problem,
     project::Project,
     query::{Answer, Written},
@@ -29,10 +29,10 @@ const UPLOAD_AGAIN_MS: u64 = 60_000;
 /// The status of this leader's backup uploads.
 #[derive(Default)]
 pub(super) struct Uploads {
-    /// The `backup_mark` of the file in the bucket.
-    stored: Option<u64>,
-    /// The id and the mark of the upload that is under way.
-    under_way: Option<(u64, u64)>,
+    /// The `backup_mark` and the `images_mark` of what is in the bucket.
+    stored: Option<(u64, u64)>,
+    /// The id and the marks of the upload that is under way.
+    under_way: Option<(u64, (u64, u64))>,
     not_before: u64,
     /// Why the last upload failed.
     failure: Option<String>,
@@ -53,6 +53,12 @@ impl Uploads {
         if let Some(problem) = self.problem(state).filter(|_| is_news) {
             outbox.log(Level::Warn, problem.to_string());
         }
+    }
+
+    pub(super) fn note(&self, state: &State) -> Option<String> {
+        let bucket = backup_bucket(state).filter(|_| has_backup_key(state) && self.failure.is_none())?;
+        let is_behind = state.pushed_images().next().is_some() && self.stored.is_none_or(|(_, images)| images != images_mark(state));
+        is_behind.then(|| format!("s3://{} may not have all pushed images and files yet; the leader is storing them", bucket.path))
     }
 
     pub(super) fn problem(&self, state: &State) -> Option<Problem> {
@@ -79,13 +85,14 @@ impl Replica {
         if !leading.uploads.is_free(self.now.mono) || !has_backup_key(&self.state) {
             return;
         }
-        let mark = backup_mark(&self.state, &self.config, &self.time, self.now.mono);
+        let mark = (backup_mark(&self.state, &self.config, &self.time, self.now.mono), images_mark(&self.state));
         if leading.uploads.stored == Some(mark) {
             return;
         }
         // A missing access key for the bucket is not reported here, because the plan reports it.
         let name = SecretName::new(Project::FIRST, &bucket.key);
-        let Some(key) = open_named(&name, &self.state, &self.config) else {
+        let Some(key) = bucket.uses_role().then(|| SecretValue::new(Vec::new())).or_else(|| open_named(&name, &self.state, &self.config))
+        else {
             return;
         };
         let access = BucketAccess { folder: bucket.folder_of(self.state.cluster), key };
@@ -140,6 +147,11 @@ fn backup_mark(state: &State, config: &Config, time: &Time, now: u64) -> u64 {
     copies.chain(secrets).chain(scripts).fold(night, |mark, part| mark.rotate_left(7) ^ part)
 }
 
+/// A number that changes when an image is pushed or removed.
+fn images_mark(state: &State) -> u64 {
+    state.pushed_images().fold(0, |mark, (_, image)| mark.rotate_left(7) ^ codec::fingerprint(&image.digest.bytes()[..]))
+}
+
 /// The backup contains the secrets of all projects, so it goes only to the bucket of the first project.
 fn backup_bucket(state: &State) -> Option<&Bucket> {
     state.script.backups.as_ref()?.bucket.as_ref().filter(|_| !state.destroying)
@@ -155,5 +167,12 @@ fn plain_backup(state: &State, config: &Config, time: &Time, applied: u64, now: 
     let key = Sealer::new(secrets_key).open(&codec::encode(&name), &state.secrets.as_ref()?.get(&name)?.sealed)?;
     let at_ms = time.reading(now);
     let backup = ClusterBackup::new(state.clone(), applied, at_ms, SecretValue::new(secrets_key.clone()));
-    Some(PlainBackup { key: SecretValue::new(key), content: SecretValue::new(codec::encode(&backup)) })
+    Some(PlainBackup {
+        key: SecretValue::new(key),
+        content: SecretValue::new(codec::encode(&backup)),
+        images: backup.state.images_to_back_up(),
+        images_passphrase: backup.images_passphrase(),
+        kept_ms: state.script.backups.as_ref().map_or(COPIES_KEPT_MS, |backups| backups.kept_ms()),
+        at_ms,
+    })
 }

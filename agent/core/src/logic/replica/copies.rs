@@ -255,7 +255,7 @@ fn bucket_access(number: u64, state: &State, config: &Config) -> Option<Result<B
     let repository = state.repository(number)?;
     let folder = repository.folder(state.cluster, number)?;
     let name = SecretName::new(Project::of(&repository.name), &folder.key);
-    let key = open_named(&name, state, config);
+    let key = if folder.uses_role() { Some(SecretValue::new(Vec::new())) } else { open_named(&name, state, config) };
     Some(key.map(|key| BucketAccess { folder, key }).ok_or_else(|| name.missing()))
 }
 

@@ -63,7 +63,7 @@ impl Replica {
         status.notes.extend(self.state_notes());
         status.notes.extend(stranded_notes(&self.state, &self.config));
         status.notes.extend(self.memory_note());
-        status.notes.extend(backup_note(&self.state));
+        status.notes.extend(backup_note(&self.state).or_else(|| self.leading.as_ref()?.uploads.note(&self.state)));
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         explain(&mut status.services, unplaced);
         status

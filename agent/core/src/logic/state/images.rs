@@ -112,6 +112,17 @@ impl State {
         all.into_values().filter(|image| image.digest.is_some()).collect()
     }
 
+    /// The images that no registry has, by their full names: what services use, and last what each name refers to now.
+    pub fn images_to_back_up(&self) -> Vec<Image> {
+        let pushed: BTreeMap<&str, Digest> = self.pushed_images().map(|(name, image)| (name, image.digest)).collect();
+        let containers = self.specs_in_use().filter_map(|(_, spec)| spec.container.as_ref());
+        let used = containers.flat_map(|container| container.file_images().chain([container.image.clone()]));
+        let used = used.filter_map(|image| Some((full_name(&image.name), image.digest?)));
+        let earlier: BTreeSet<_> = used.filter(|(name, digest)| pushed.get(name.as_str()).is_some_and(|now| now != digest)).collect();
+        let all = earlier.into_iter().chain(pushed.iter().map(|(name, digest)| ((*name).to_owned(), *digest)));
+        all.map(|(name, digest)| Image { name, digest: Some(digest) }).collect()
+    }
+
     /// Returns the images that hold files uploaded with cluster.js, for every stored version of the modules. A rollback to earlier modules
     /// needs these images.
     fn files_of_modules(&self) -> impl Iterator<Item = Image> {

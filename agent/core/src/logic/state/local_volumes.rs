@@ -26,6 +26,7 @@ impl State {
 
     /// Adds what a declaration with full names takes from the state. `is_plan`: its modules are not in the state yet.
     pub fn complete(&self, project: &Project, declaration: &mut Declaration, is_plan: bool) {
+        self.share_own_bucket(project, declaration);
         let is_new = is_plan || self.script_of(project).is_some_and(|script| script.applied != script.version);
         for (name, spec) in &mut declaration.services {
             let known = self.services.get(name).map(|service| service.spec());

@@ -32,6 +32,7 @@ mod local_volumes;
 mod losses;
 mod members;
 mod moves;
+mod own_bucket;
 mod pieces;
 mod projects;
 mod recovery;

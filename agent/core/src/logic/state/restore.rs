@@ -5,17 +5,22 @@
 //! records of volumes.
 
 use super::State;
-use crate::logic::{kinds, seal::Sealer};
+use crate::logic::{
+    kinds,
+    seal::{Sealer, derived_key},
+};
 use disco_model::{
+    backup::Bucket,
     codec,
     command::KINDS_KNOWN,
     container::{LocalFiles, MountSource, Packed, image_name},
-    copies::{CopyRecord, EarlierCopy, LATEST, Repository},
+    copies::{CopyRecord, EarlierCopy, Keeper, LATEST, Repository},
+    digest::Digest,
     ids::{ClusterId, MemberId, NodeId},
     local_files::{FileList, Found},
     node::NodeState,
     project::Project,
-    secret::SecretValue,
+    secret::{SecretName, SecretValue},
     service::ServiceRecord,
     service::single_of,
     units::utc,
@@ -81,6 +86,46 @@ impl ClusterBackup {
             return Err("its parts do not fit together".into());
         }
         Ok(backup)
+    }
+
+    /// The folder with the nightly file and the images.
+    pub fn folder(&self) -> Option<Bucket> {
+        Some(self.state.script.backups.as_ref()?.bucket.as_ref()?.folder_of(self.state.cluster))
+    }
+
+    /// The value of the secret with the key for [`ClusterBackup::folder`].
+    pub fn folder_key(&self) -> Option<SecretValue> {
+        let name = SecretName::new(Project::FIRST, &self.folder()?.key);
+        let sealed = &self.state.secrets.as_ref()?.get(&name)?.sealed;
+        Sealer::new(self.secrets_key.as_bytes()).open(&codec::encode(&name), sealed).map(SecretValue::new)
+    }
+
+    /// It does not depend on the backup's passphrase, so the images need no new upload when that changes.
+    pub fn images_passphrase(&self) -> SecretValue {
+        SecretValue::new(Digest::new(derived_key(self.secrets_key.as_bytes(), "disco images")).hex().into_bytes())
+    }
+
+    /// The buckets of the projects with `to: "s3"`.
+    pub fn own_buckets(&self) -> impl Iterator<Item = &Bucket> {
+        self.state.projects().filter_map(|project| self.state.script_of(project)?.backups.as_ref()?.own_bucket())
+    }
+
+    /// The folders of clusters in which the nodes' role must read copies, as `BUCKET/CLUSTER`.
+    pub fn folders_for_role(&self) -> BTreeSet<String> {
+        let folder = |copies: &Repository| match &copies.keeper {
+            Keeper::Bucket(bucket) if bucket.uses_role() => Some(bucket.folder_of(copies.origin.unwrap_or(self.state.cluster)).path),
+            _ => None,
+        };
+        self.state.repositories().filter_map(|(_, copies)| folder(copies)).collect()
+    }
+
+    /// Sends the later copies of all projects with `to: "s3"` to the new cluster's bucket, which their scripts are going to declare.
+    pub fn adopt_bucket(&mut self, new: &Bucket) {
+        for script in self.state.scripts_mut() {
+            if let Some(backups) = script.backups.as_mut().filter(|backups| backups.own_bucket().is_some()) {
+                (backups.bucket, script.digest) = (Some(new.clone()), UNKNOWN_DIGEST);
+            }
+        }
     }
 
     /// Lets mounts use the files of the restoring folder. Those have other times, and so other digests, than the files that the old cluster
@@ -170,7 +215,7 @@ impl State {
         let State {
             cluster, name, settings, kv, kv_bytes, kinds_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
             certificates, dns_names,
-            // These belong to the old nodes and machines, or to the old CA. Only the old managers had the files of pushed images.
+            // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes the images again.
             ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
             kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _,

@@ -123,6 +123,7 @@ impl State {
         if !project.is_first() && declaration.settings != SettingsChange::default() {
             return Err("options of the cluster belong to its first project".into());
         }
+        self.check_own_bucket(project, declaration)?;
         declaration.backups.iter().try_for_each(|backups| backups.check(self.capacity().volumes))?;
         for (name, spec) in &declaration.services {
             self.check_service(project, name, spec)?;

@@ -149,7 +149,9 @@ impl State {
         }
         let short = |services: BTreeSet<&str>| services.into_iter().map(|name| project.short_name(name).into_owned()).collect();
         let mut users: BTreeMap<&str, Vec<String>> = users.into_iter().map(|(name, services)| (name, short(services))).collect();
-        if let Some(bucket) = self.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref()) {
+        if let Some(bucket) =
+            self.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref().filter(|bucket| !bucket.uses_role()))
+        {
             users.entry(&bucket.key).or_default().push("cluster.backups()".to_owned());
         }
         users

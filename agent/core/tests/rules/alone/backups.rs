@@ -135,6 +135,11 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     assert!(world.status(Query::Status).problem_texts().is_empty());
     set(&mut world, "db");
     assert!(upload(&mut world, 0, Ok(())), "a new secret must not wait for the night");
+
+    let image = Command::ImageSet { name: "app:1".into(), digest: disco_model::digest::Digest::new([1; 32]), bytes: 1 };
+    world.ask(Principal::Admin, Op::Command(image));
+    assert!(world.status(Query::Status).notes[0].contains("may not have all pushed images"));
+    assert!(upload(&mut world, 60_000, Ok(())) && world.status(Query::Status).notes.is_empty());
 }
 
 #[test]

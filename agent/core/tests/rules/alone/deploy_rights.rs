@@ -239,3 +239,18 @@ fn a_service_cannot_be_brought_back_to_rights_that_an_administrator_gave_it() {
     assert_eq!(apply(&mut world, &limited, &project, &idle(ordinary())), "");
     assert!(by_hook(&mut world, &project, back()).contains("no earlier version"));
 }
+
+#[test]
+fn another_project_uses_the_role_of_the_nodes_only_for_the_bucket_of_the_first_one() {
+    let with = |path: &str| {
+        let bucket = Bucket { path: path.into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: String::new() };
+        Declaration { backups: Some(Backups { bucket: Some(bucket), ..Backups::default() }.into()), ..Declaration::default() }
+    };
+    assert_eq!(with("own").kind(), 8, "earlier releases refuse a bucket without a key");
+    let (mut world, plain) = (World::new(), deployer(&blog(), ""));
+    assert!(apply(&mut world, &plain, &blog(), &with("other")).contains("needs the cluster's bucket"));
+    assert_eq!(apply(&mut world, &Principal::Admin, &Project::FIRST, &with("own")), "");
+    assert_eq!(apply(&mut world, &plain, &blog(), &with("other")), "");
+    assert_eq!(world.replica.state().script_of(&blog()).and_then(|script| script.backups.clone()), with("own").backups);
+    assert!(world.status(Query::Status).problem_texts().is_empty(), "no key is missing");
+}

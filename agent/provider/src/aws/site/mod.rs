@@ -1,9 +1,10 @@
-//! What a cluster has in AWS besides its machines: a key pair, a security group, a public address, a role.
+//! What a cluster has in AWS besides its machines: a key pair, a security group, a public address, a role, a bucket.
 //!
 //! `disco` creates these resources. It finds each one again by our tags or by its name, so repeating the creation does not produce a
 //! duplicate. The nodes use them but never change them. Only this module lists and removes them, so nothing that costs money is forgotten.
 
 mod account;
+mod bucket;
 mod delete_all;
 mod disk_policy;
 mod drift;

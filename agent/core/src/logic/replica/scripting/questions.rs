@@ -25,7 +25,7 @@ use disco_model::{
 };
 use std::sync::Arc;
 
-const TOO_EARLY: &str = "Compose files and the newest options of services need a finished upgrade: run `disco upgrade --finish`";
+const TOO_EARLY: &str = "Compose files and the newest options of services and copies need a finished upgrade: run `disco upgrade --finish`";
 
 pub(super) struct Question {
     pub ticket: Ticket,

@@ -1,0 +1,64 @@
+//! Makes the bucket of `cluster.backups({ to: "s3" })`, opens the old one for a restore, and names what `disco destroy` keeps.
+
+use super::{failed, notes::Notes, provider};
+use crate::{
+    folder::context::Context,
+    project::Project,
+    terminal::{message::Failure, text::plain},
+};
+use disco_core::logic::state::ClusterBackup;
+use disco_model::backup::OLD_VERSIONS_DAYS;
+use disco_provider::{AwsProvider, aws::parameter};
+
+/// Makes the bucket unless it exists, and lets the nodes use it. Returns lines for the user.
+pub fn make(context: &Context, aws: &AwsProvider, name: &str) -> Result<Vec<String>, Failure> {
+    let cannot = || failed(format!("cannot set up bucket {}", plain(name)));
+    let keeps_versions = aws.bucket_keeps_versions(name).map_err(cannot())?;
+    let notes = Notes::change(context, |notes| *notes.buckets.entry(name.into()).or_default() |= keeps_versions.is_none())?;
+    // The rules of a bucket that somebody else has made may protect other data.
+    let mut lines = vec![match keeps_versions {
+        Some(true) => format!("bucket {name} exists, and keeps its settings"),
+        _ if notes.buckets[name] => {
+            aws.make_bucket(name).map_err(cannot())?;
+            format!("made the private bucket {name}; it keeps deleted files for {OLD_VERSIONS_DAYS} days")
+        }
+        _ => format!("warning: bucket {name} exists and keeps no versions, so any node can delete the copies for good"),
+    }];
+    if has_own_role(aws, &notes) {
+        aws.permit_bucket(name).map_err(cannot())?;
+    } else {
+        lines.push(format!("warning: the nodes have a role of yours: let it use s3://{name}/{} (docs/aws.md)", aws.cluster()));
+    }
+    Ok(lines)
+}
+
+/// Lets the new cluster read the old copies, and gives it a bucket for new ones.
+pub fn adopt(project: &mut Project, backup: &mut ClusterBackup) -> Result<(), Failure> {
+    let (aws, folders) = (provider(project)?, backup.folders_for_role());
+    if !has_own_role(&aws, &Notes::read(&project.context)?) {
+        for folder in &folders {
+            project.progress.line(format!("warning: the nodes have a role of yours: let it read s3://{} (docs/aws.md)", plain(folder)));
+        }
+    } else if !folders.is_empty() {
+        aws.permit_old_copies(&folders).map_err(failed("cannot let the nodes read the old copies"))?;
+    }
+    let Some(old) = backup.own_buckets().next() else { return Ok(()) };
+    // A name from the option `storage` stays. The default name changes with the cluster's id.
+    let new = aws.bucket(Some(old.path.as_str()).filter(|name| !name.ends_with(&backup.state.cluster.to_string())));
+    make(&project.context, &aws, &new.path)?.into_iter().for_each(|line| project.progress.line(line));
+    backup.adopt_bucket(&new);
+    Ok(())
+}
+
+/// A line for each bucket that outlives the cluster. Call this while the role exists: after a takeover, only its policies name them.
+pub fn kept(project: &mut Project) -> Result<Vec<String>, Failure> {
+    let (aws, notes) = (provider(project)?, Notes::read(&project.context)?);
+    let named = if notes.keeps_role || notes.taking_over { aws.permitted_buckets().unwrap_or_default() } else { Vec::new() };
+    let notes = Notes::change(&project.context, |notes| named.into_iter().for_each(|name| _ = notes.buckets.entry(name).or_default()))?;
+    let line = |name| format!("bucket {name} stays, with the copies in {}/; it costs money until you delete it in S3", aws.cluster());
+    Ok(notes.buckets.keys().map(line).collect())
+}
+
+fn has_own_role(aws: &AwsProvider, notes: &Notes) -> bool {
+    notes.parameters.get(parameter::INSTANCE_PROFILE) == Some(&aws.name())
+}
