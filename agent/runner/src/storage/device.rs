@@ -6,8 +6,8 @@
 //! empty volumes.
 
 use super::{
+    file_system,
     paths::remove,
-    sized::mount_device,
     tool::{self, INPUT},
     xfs,
 };
@@ -99,7 +99,7 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     // The device is not in /etc/fstab, so it was not checked at boot. Check it now, unless it is in use, for example by containers of an
     // earlier runner.
     if open_unused(device).is_ok() {
-        tool::check(&File::open(device)?, "-p")?;
+        file_system::check(&File::open(device)?, "-p")?;
     }
     let (kind, options) = if xfs::superblock(&File::open(device)?)?.is_some() { ("xfs", c"") } else { ("ext4", c"errors=remount-ro") };
     Ok(mount(device, folder, kind, MountFlags::NODEV, options)?)
@@ -153,7 +153,7 @@ fn format(device: &Path) -> io::Result<String> {
     }
     let file = File::open(device)?;
     let bytes = (&file).seek(SeekFrom::End(0))?;
-    if !xfs::try_format(&file, bytes, &format!("-L {XFS_LABEL}"), || mount_device(&file, device).map(drop)) {
+    if !xfs::try_format(&file, bytes, &format!("-L {XFS_LABEL}"), || file_system::mount(&file, device).map(drop)) {
         // Other tasks are waiting, so save time by not discarding blocks, and by not clearing the journal if the device holds only zeros.
         let lazy = u8::from(is_blank(&file)?);
         tool::run(tool::command(&format!("mkfs.ext4 -q -F -m 0 -L {LABEL} -E nodiscard,lazy_journal_init={lazy} {INPUT}")), &file, 0)?;

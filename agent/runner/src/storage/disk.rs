@@ -5,6 +5,7 @@
 
 use super::{
     device::{open_unused, uuid_of},
+    file_system,
     paths::{COPY_LOCK, SIZE_LOCK, SPARE, beside, try_lock},
     tool::{self, INPUT},
 };
@@ -124,7 +125,7 @@ fn prepare(device: &Path, may_format: bool) -> io::Result<()> {
     drop(open_unused(device)?);
     let file = File::open(device)?;
     if uuid_of(&file, LABEL)?.is_some() {
-        return tool::check(&file, "-p");
+        return file_system::check(&file, "-p");
     }
     if !may_format {
         return Err(io::Error::other("its file system is gone, and it is not formatted again: `disco volume restore` restores a copy"));

@@ -7,6 +7,7 @@
 
 pub mod device;
 pub mod disk;
+mod file_system;
 mod look;
 pub mod paths;
 mod resize;

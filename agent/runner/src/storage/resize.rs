@@ -5,6 +5,7 @@
 //! the file system and finishes the job.
 
 use super::{
+    file_system,
     look::count,
     paths::{COPY_LOCK, GROWS, SIZE_LOCK, SPARE, beside, remove, try_lock},
     sized,
@@ -140,7 +141,7 @@ fn attempt(path: &Path, size: Option<u64>, users: Option<(&Path, u64)>) -> io::R
 }
 
 fn check(file: &File, path: &Path, flags: &str) -> io::Result<()> {
-    tool::check(file, flags)
+    file_system::check(file, flags)
         .map_err(|error| io::Error::other(format!("{error}; to repair it, run `flock {0} e2fsck -f {0}` on its node", path.display())))
 }
 

@@ -9,6 +9,7 @@
 
 use super::{
     disk::Note,
+    file_system,
     paths::{GROWS, MOUNT, SPARE, beside, remove},
     tool::{self, INPUT},
     xfs,
@@ -17,10 +18,7 @@ use disco_model::units;
 use disco_os::{process::sync_folder_of, syscall};
 use rustix::{
     fs::{CWD, RenameFlags, renameat_with, syncfs},
-    mount::{
-        FsMountFlags, FsOpenFlags, MountAttrFlags, MountPropagationFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
-        fsconfig_set_string, fsmount, fsopen, mount_change, move_mount,
-    },
+    mount::{MountPropagationFlags, MoveMountFlags, mount_change, move_mount},
 };
 use std::{
     fs::{self, File, TryLockError},
@@ -157,7 +155,7 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
             "its file system is being enlarged: this will finish when its service next starts",
         ));
     }
-    let mounted = mount_device(&device, path)?;
+    let mounted = Mounted(file_system::mount(&device, path)?);
     // The node may have closed the disk since we first read the note, and the provider may then detach it.
     if disk.is_some() && disk != Some(Note::of_open(path)?) {
         return Err(io::Error::other("its disk was closed on this node in the meantime"));
@@ -171,24 +169,6 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     Ok(mounted)
 }
 
-/// `path`: the volume or the device, for the error message.
-pub(super) fn mount_device(device: &File, path: &Path) -> io::Result<Mounted> {
-    let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
-    let is_xfs = xfs::superblock(device)?.is_some();
-    let failed = |error| {
-        let hint = if is_xfs { "; it needs a kernel with XFS, and `xfs_repair` if it is damaged" } else { "" };
-        io::Error::other(format!("cannot mount {}: {error}{hint}", path.display()))
-    };
-    let context = fsopen(if is_xfs { "xfs" } else { "ext4" }, FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
-    fsconfig_set_string(&context, "source", &name)?;
-    // With `discard`, deleting files in the volume frees space on the node's disk.
-    fsconfig_set_flag(&context, "discard")?;
-    // Without `nouuid`, XFS refuses the volume while an administrator has a copy of its file mounted.
-    if is_xfs { fsconfig_set_flag(&context, "nouuid") } else { fsconfig_set_string(&context, "errors", "remount-ro") }?;
-    fsconfig_create(&context).map_err(failed)?;
-    Ok(Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?))
-}
-
 /// Makes the file system fill its file, which the caller has locked and enlarged.
 pub(super) fn fill_file(file: &File, path: &Path) -> io::Result<()> {
     let Some(superblock) = xfs::superblock(file)? else { return tool::run(tool::command(&format!("resize2fs {INPUT}")), file, 0) };
@@ -198,7 +178,7 @@ pub(super) fn fill_file(file: &File, path: &Path) -> io::Result<()> {
         return Ok(());
     }
     // XFS grows only while it is mounted.
-    let mounted = mount_device(&patiently(|| try_bind(file))?, path)?;
+    let mounted = Mounted(file_system::mount(&patiently(|| try_bind(file))?, path)?);
     let root = File::open(mounted.data().with_file_name("."))?;
     syscall::grow_xfs(&root, blocks)?;
     Ok(syncfs(root)?)

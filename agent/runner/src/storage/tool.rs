@@ -1,6 +1,5 @@
 //! Runs the file system tools that are installed on the node: the programs of e2fsprogs, `mkfs.xfs`, `blkid` and `cp`.
 
-use super::xfs;
 use std::{
     fs::File,
     io::{self, ErrorKind, Read},
@@ -53,16 +52,4 @@ pub(super) fn code(mut command: Command, input: &File, fine: i32) -> io::Result<
     }
     let said = String::from_utf8_lossy(&said).split_whitespace().collect::<Vec<_>>().join(" ");
     Err(io::Error::other(format!("`{name}` has failed ({status}): {said}")))
-}
-
-/// Checks and repairs the ext4 file system in a file or on a device. Does nothing for XFS, which the kernel recovers when it mounts it.
-///
-/// # Errors
-/// As [`run`], or e2fsck could not repair all errors.
-pub(super) fn check(input: &File, flags: &str) -> io::Result<()> {
-    if xfs::superblock(input)?.is_some() {
-        return Ok(());
-    }
-    // An exit code of up to 3 means that no uncorrected errors remain (e2fsck(8)).
-    run(command(&format!("e2fsck {flags} {INPUT}")), input, 3)
 }

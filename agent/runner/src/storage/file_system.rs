@@ -1,0 +1,43 @@
+//! Checks and mounts the file system of a volume or a device, whether it is ext4 or XFS.
+
+use super::{
+    tool::{self, INPUT},
+    xfs,
+};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen};
+use std::{
+    fs::{self, File},
+    io,
+    os::fd::{AsRawFd, OwnedFd},
+    path::Path,
+};
+
+/// Checks and repairs the ext4 file system in a file or on a device. Does nothing for XFS, which the kernel recovers when it mounts it.
+///
+/// # Errors
+/// As [`tool::run`], or e2fsck could not repair all errors.
+pub(super) fn check(input: &File, flags: &str) -> io::Result<()> {
+    if xfs::superblock(input)?.is_some() {
+        return Ok(());
+    }
+    // An exit code of up to 3 means that no uncorrected errors remain (e2fsck(8)).
+    tool::run(tool::command(&format!("e2fsck {flags} {INPUT}")), input, 3)
+}
+
+/// Returns a mount that has no mount point. `path`: the volume or the device, for the error message.
+pub(super) fn mount(device: &File, path: &Path) -> io::Result<OwnedFd> {
+    let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
+    let is_xfs = xfs::superblock(device)?.is_some();
+    let failed = |error| {
+        let hint = if is_xfs { "; it needs a kernel with XFS, and `xfs_repair` if it is damaged" } else { "" };
+        io::Error::other(format!("cannot mount {}: {error}{hint}", path.display()))
+    };
+    let context = fsopen(if is_xfs { "xfs" } else { "ext4" }, FsOpenFlags::FSOPEN_CLOEXEC).map_err(failed)?;
+    fsconfig_set_string(&context, "source", &name)?;
+    // With `discard`, deleting files in the volume frees space on the node's disk.
+    fsconfig_set_flag(&context, "discard")?;
+    // Without `nouuid`, XFS refuses the volume while an administrator has a copy of its file mounted.
+    if is_xfs { fsconfig_set_flag(&context, "nouuid") } else { fsconfig_set_string(&context, "errors", "remount-ro") }?;
+    fsconfig_create(&context).map_err(failed)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?)
+}
