@@ -55,7 +55,7 @@ impl<'a> Repository<'a> {
         }
     }
 
-    /// For a damaged repository. Its data can be read without the file `config`.
+    /// For a restore, which must not fail because the file `config` is damaged.
     pub(crate) fn without_config(place: &'a mut dyn Place, secret: &Secret) -> Repository<'a> {
         Repository { place, key: secret.key(), index: Index::default(), index_files: Vec::new(), windows: [None, None] }
     }

@@ -18,7 +18,7 @@ mod room;
 
 use crate::{
     Error, Place, Restored, Secret,
-    format::{Id, Node, NodeKind},
+    format::{Id, Node, NodeKind, SnapshotFile},
     repository::Repository,
 };
 use list::Lists;
@@ -53,6 +53,8 @@ impl Unfinished<'_> {
     /// Makes the folder equal to `folder` of a snapshot. Fetches only the chunks that are not at their place yet. The snapshot may be older
     /// than the last one, or from another repository. `snapshot`: an id, or `latest` for the newest one.
     ///
+    /// It needs only the snapshot and the packs to be sound.
+    ///
     /// With `lost`, files and folders whose data is damaged are left out, and `lost` gets the relative path of each. No file is restored in
     /// part.
     ///
@@ -64,26 +66,39 @@ impl Unfinished<'_> {
         place: &mut dyn Place,
         secret: &Secret,
         (snapshot, folder): (&str, &str),
+        lost: Option<plan::Lost<'_>>,
+    ) -> Result<Restored, Error> {
+        let mut repository = Repository::without_config(place, secret);
+        let snapshot = if snapshot == "latest" { latest(&mut repository)?.to_string() } else { snapshot.to_owned() };
+        let tree = repository.snapshot(&snapshot)?.tree;
+        repository.load_index(true)?;
+        if lost.is_none() {
+            match self.attempt(&mut repository, &tree, (&snapshot, folder), None) {
+                // Perhaps only an index file is lost.
+                Err(Error::Damaged { .. }) => {}
+                done => return done,
+            }
+        }
+        headers::complete_index(&mut repository)?;
+        self.attempt(&mut repository, &tree, (&snapshot, folder), lost)
+    }
+
+    fn attempt(
+        &self,
+        repository: &mut Repository<'_>,
+        tree: &Id,
+        (snapshot, folder): (&str, &str),
         mut lost: Option<plan::Lost<'_>>,
     ) -> Result<Restored, Error> {
         let failed = |source| Error::File { action: "restore", path: self.data.to_owned(), source };
-        let mut repository = if lost.is_some() { Repository::without_config(place, secret) } else { Repository::open(place, secret)? };
-        let (snapshot, file) = match snapshot {
-            "latest" => repository.snapshots()?.pop().map(|(id, file)| (id.to_string(), file)).ok_or(Error::Missing("snapshot".into()))?,
-            id => (id.to_owned(), repository.snapshot(id)?),
-        };
-        repository.load_index(lost.is_some())?;
-        if lost.is_some() {
-            headers::complete_index(&mut repository)?;
-        }
         let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
-        let top = top(&mut repository, &file.tree, folder)?.ok_or_else(missing)?;
+        let top = top(repository, tree, folder)?.ok_or_else(missing)?;
 
         let (lists, is_new) = (Lists(self.notes), !self.data.try_exists().map_err(failed)?);
         let earlier = if is_new { None } else { lists.earlier() };
-        let (list, unmarked) = plan::plan(&mut repository, top, earlier, lists.begin(&snapshot)?, &mut lost)?;
+        let (list, unmarked) = plan::plan(repository, top, earlier, lists.begin(snapshot)?, &mut lost)?;
         if unmarked > self.room {
-            room::check(&mut repository, &list, self.data, self.room)?;
+            room::check(repository, &list, self.data, self.room)?;
         }
         // A list that lacks damaged files does not describe the snapshot, so no later call may build on it.
         if lost.is_some() { lists.forget() } else { lists.adopt() }?;
@@ -92,7 +107,7 @@ impl Unfinished<'_> {
         if !is_new {
             prune::prune(top.as_fd(), list.read()?)?;
         }
-        let restored = files::write(&mut repository, top.as_fd(), list.read()?, &mut lost)?;
+        let restored = files::write(repository, top.as_fd(), list.read()?, &mut lost)?;
         syncfs(&top).map_err(|error| failed(error.into()))?;
         if lost.is_none() {
             lists.finish()?;
@@ -123,6 +138,26 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
     let _ = data.keep();
     File::open(beside).and_then(|parent| parent.sync_all()).map_err(failed)?;
     Ok(restored)
+}
+
+/// The newest snapshot. A damaged one is passed over if another names it as its parent. Otherwise it may be the newest, and the caller must
+/// learn that.
+fn latest(repository: &mut Repository<'_>) -> Result<Id, Error> {
+    let (mut newest, mut parents, mut damaged) = (None, Vec::new(), Vec::new());
+    for (id, _) in repository.list("snapshots")? {
+        match repository.file::<SnapshotFile>(&format!("snapshots/{id}")) {
+            Ok(file) => {
+                newest = newest.max(Some((file.time, id)));
+                parents.extend(file.parent);
+            }
+            Err(error @ Error::Damaged { .. }) => damaged.push((id, error)),
+            Err(error) => return Err(error),
+        }
+    }
+    match damaged.into_iter().find(|(id, _)| !parents.contains(id)) {
+        Some((_, error)) => Err(error),
+        None => newest.map(|(_, id)| id).ok_or_else(|| Error::Missing("snapshot".into())),
+    }
 }
 
 fn top(repository: &mut Repository<'_>, tree: &Id, name: &str) -> Result<Option<Node>, Error> {

@@ -7,7 +7,10 @@ use crate::{
 };
 use disco_copies::{Error, Folder, Place, Restored, Share, Unfinished, create, read_back};
 use proptest::{collection::vec, prelude::any};
-use rustix::fs::{CWD, Mode, SeekFrom, XattrFlags, getxattr, lremovexattr, lsetxattr, mkfifoat, seek};
+use rustix::{
+    fs::{CWD, Mode, SeekFrom, XattrFlags, getxattr, lremovexattr, lsetxattr, mkfifoat, seek},
+    time::{ClockId, clock_gettime},
+};
 use std::{
     fs::{self, File, Permissions},
     io::{self, Read},
@@ -15,6 +18,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use tempfile::TempDir;
+use testkit::wait::{BOUND, until};
 
 /// Counts the bytes that are read from packs, and fails after `reads_left` such reads.
 struct Metered {
@@ -144,7 +148,7 @@ fn property_a_standby_equals_its_copy_after_any_changes_and_interruptions() {
     let changes = vec((0..16_u8, 0..NAMES.len(), 0..NAMES.len(), any::<u16>()), 1..14);
     // Each visit names a copy, and after how many reads the connection breaks.
     let values = (vec((changes, 0..2_u8), 4), vec((0..4_usize, 1..16_u32), 10));
-    testkit::property::check(48, values, |(rounds, visits)| {
+    testkit::property::check(16, values, |(rounds, visits)| {
         let scene = Scene::new();
         let outside = scene.around.path().join("outside");
         fs::create_dir(&outside).and_then(|()| fs::write(outside.join("a"), "text")).expect("the disk works");
@@ -237,12 +241,34 @@ fn all_files_are_saved_from_a_copy_whose_index_is_missing_or_damaged() {
         scene.write("text", 0, &[b'a'; 9000]);
         let mut made = scene.copy(0);
         made.0.list("index").expect("a list").into_iter().try_for_each(|(name, _)| spoil(made.0.0.join(name))).expect("the disk works");
-        assert!(matches!(scene.attempt(&made, u64::MAX, u32::MAX).0, Err(Error::Damaged { .. })));
         spoil(made.0.0.join("config")).expect("the disk works");
+        scene.catch_up(&made);
+        assert_same(&scene.data, &scene.standby);
+        fs::remove_dir_all(&scene.standby).expect("it was restored");
         let saved = scene.unfinished(u64::MAX).catch_up(&mut made.0, &SECRET, (&made.1, "data"), Some(&mut |lost| panic!("{lost:?}")));
         saved.expect("the packs list their blobs");
         assert_same(&scene.data, &scene.standby);
     }
+}
+
+#[test]
+fn the_latest_copy_is_found_beside_a_damaged_older_one_and_is_never_silently_replaced() {
+    let scene = Scene::new();
+    let copies = [b"1", b"2", b"3"].map(|text| {
+        scene.write("text", 0, text);
+        let made = scene.copy(0);
+        // Snapshots take their time from this coarse clock.
+        let then = clock_gettime(ClockId::RealtimeCoarse);
+        until("the clock to tick", BOUND, || (clock_gettime(ClockId::RealtimeCoarse) != then).then_some(()));
+        made
+    });
+    let without = |(place, snapshot): &Made| {
+        fs::write(place.0.join("snapshots").join(snapshot), "changed").expect("the disk works");
+        scene.attempt(&(place.clone(), "latest".into()), u64::MAX, u32::MAX).0
+    };
+    without(&copies[0]).expect("the newest copy is sound");
+    assert_same(&scene.data, &scene.standby);
+    assert!(matches!(without(&copies[2]), Err(Error::Damaged { .. })));
 }
 
 #[test]

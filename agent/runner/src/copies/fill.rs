@@ -106,7 +106,7 @@ impl Work<'_> {
             Ok(_) => list.map_or(Ok(()), |list| list.sync_all()).map_err(cannot),
             Err(Error::NoRoom { needed, room }) => Err(no_room(needed, room, self.size.filter(|_| inside < on_node))),
             Err(error) => {
-                files.is_damaged |= matches!(error, Error::Missing(_)) && snapshot != LATEST;
+                files.is_damaged |= matches!(error, Error::Missing(_));
                 // Other services need the disk.
                 if matches!(&error, Error::File { source, .. } if source.kind() == ErrorKind::StorageFull) {
                     self.delete().map_err(cannot)?;

@@ -115,7 +115,7 @@ fn a_standby_follows_copies_and_sizes_and_becomes_the_volume_without_a_transfer(
         fs::write(source.join("text"), text).expect("the disk works");
         copy(&ground, &source)
     });
-    for (round, mib) in [None, Some(32), Some(48), None, Some(16)].into_iter().enumerate() {
+    for (round, mib) in [None, Some(32), Some(48), None, Some(2048), Some(3072), Some(16)].into_iter().enumerate() {
         let (outcome, fetched) = carry_out(&ground, ("db", 7), &to_fill(&copies[round % 2], mib, true));
         assert_eq!((outcome, fetched > 500_000), (CopyOutcome::Ready, round == 0), "round {round}");
         assert!(!ground.volumes().join("_/db.7").exists());
