@@ -115,7 +115,12 @@ pub struct PlainBackup {
 
 impl Backups {
     pub fn of(&self, volume: &str) -> &Backup {
-        self.volumes.get(volume).unwrap_or(Backup::usual(volume))
+        self.declared(volume).unwrap_or(Backup::usual(volume))
+    }
+
+    /// A folder is declared without a `/` at its end, but may be mounted with one.
+    pub fn declared(&self, volume: &str) -> Option<&Backup> {
+        self.volumes.get(volume.trim_end_matches('/'))
     }
 
     /// Whether a volume has options that kind 7 would refuse or ignore.

@@ -83,6 +83,10 @@ pub struct Repository {
     /// The shares of the packs have been read back without a gap, up to the share of this time.
     #[n(23)]
     pub read_until_ms: Option<u64>,
+    /// `Some(true)`: a volume with copies of its own was renamed to this name. This repository gets none of its copies, and does not
+    /// follow it to its next name.
+    #[n(24)]
+    pub is_displaced: Option<bool>,
 }
 
 /// Where the files of a repository are stored.
@@ -118,6 +122,7 @@ impl Repository {
             former: None,
             held: None,
             read_until_ms: None,
+            is_displaced: None,
         }
     }
 

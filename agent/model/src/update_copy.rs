@@ -19,9 +19,11 @@ pub struct UpdateCopy {
     /// The plan has promised the copy, so the update stops if it fails.
     #[n(2)]
     pub is_promised: bool,
-    /// The data as the last version that worked has left it. After several attempts, this is the copy before the first one.
     #[n(3)]
     pub copy: Option<EarlierCopy>,
+    /// The copy before an earlier update that has failed, or that this one takes back. That update may have changed the data already.
+    #[n(4)]
+    pub earlier: Option<EarlierCopy>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -46,10 +48,12 @@ impl UpdateCopy {
         Some(format!("volume {} was not copied before the update: {why}", self.volume))
     }
 
-    fn way_back(&self) -> Option<String> {
-        let (volume, copy) = (&self.volume, self.copy?);
-        let command = restore_command(volume, &copy.snapshot());
-        Some(format!("volume {volume} was copied before the update, at {}, and {command} brings that data back", utc(copy.at_ms)))
+    fn sentences(&self) -> impl Iterator<Item = String> {
+        let way_back = |(copy, update): (Option<EarlierCopy>, &str)| {
+            let (volume, at, command) = (&self.volume, utc(copy?.at_ms), restore_command(&self.volume, &copy?.snapshot()));
+            Some(format!("volume {volume} was copied before {update}, at {at}, and {command} brings that data back"))
+        };
+        self.failure().into_iter().chain([(self.earlier, "the earlier update"), (self.copy, "the update")].into_iter().filter_map(way_back))
     }
 }
 
@@ -71,14 +75,14 @@ impl UpdateCopies<'_> {
     /// What a person must know about the data if the update fails. Empty, or it begins with `; `.
     pub fn way_back(&self) -> String {
         if self.broken_promise().is_some() {
-            return "; the new image has not run, and the next attempt goes on even if the copy fails again".into();
+            return "; the new image has not run, and when the update begins anew, this failure no longer stops it".into();
         }
-        self.0.iter().filter_map(|copy| Some(format!("; {}", copy.way_back().or_else(|| copy.failure())?))).collect()
+        self.0.iter().flat_map(UpdateCopy::sentences).map(|sentence| format!("; {sentence}")).collect()
     }
 
-    /// One sentence for each copy, for the person who watches the update.
+    /// What has become of each copy, for the person who watches the update.
     pub fn notes(&self) -> Vec<String> {
         let over = self.0.iter().filter(|copy| !copy.is_awaited());
-        over.filter_map(|copy| copy.failure().or_else(|| copy.way_back())).chain(self.awaited()).collect()
+        over.flat_map(UpdateCopy::sentences).chain(self.awaited()).collect()
     }
 }

@@ -14,20 +14,33 @@ use crate::{
         text::{age, size},
     },
 };
-use disco_model::refusal::Reason;
+use disco_model::{copies::LATEST, refusal::Reason};
 use proto::v1::{self, write_request::Op};
 
 /// Copies the volume to another node, or to the project's bucket. `accept`: it may have lost most of its data.
 pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>, accept: bool) -> Result<Exit, Failure> {
+    let (reply, words) = make(&mut session, name, to, accept).await?;
+    session.changed(&reply, words)
+}
+
+/// Does the work of `run`, and returns what it prints.
+pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, accept: bool) -> Result<(v1::WriteReply, String), Failure> {
     let what = format!("cannot copy volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
-    let named = |full: &str| status.volumes.iter().find(|volume| volume.name == full);
+    let named = |full: &str| status.volumes.iter().find(|volume| volume.name.trim_end_matches('/') == full.trim_end_matches('/'));
     // `/data` also means the first project's volume `data`.
-    let full =
-        Some(session.project()?.full_name(name)).filter(|full| named(full).is_some()).unwrap_or(session.project()?.volume_name(name));
+    let [full, of_first] = [session.project()?.volume_name(name), session.project()?.full_name(name)];
+    let exact = status.volumes.iter().find(|volume| volume.name == of_first).or(status.volumes.iter().find(|volume| volume.name == full));
+    let full = exact.or(named(&full)).map_or(full, |volume| volume.name.clone());
     let before: Vec<&str> = named(&full).iter().flat_map(|volume| &volume.copies).map(|copies| copies.snapshot.as_str()).collect();
     let pause = named(&full).and_then(volumes::pause).map(|pause| format!("; the last copy paused its services for {pause}"));
     let node = to.map(|to| node_named(&status, to)).transpose()?.map(|node| node.id.clone()).unwrap_or_default();
+    // Before the copy, because it may fail, and after it, because it may be the first to notice the loss.
+    let acceptance = || Op::VolumeAccept(v1::VolumeAccept { name: full.clone() });
+    if accept && named(&full).and_then(volumes::held).is_some() {
+        session.client.write(acceptance()).await.map_err(|e| e.failure(what.as_str()))?;
+        session.out.say(format!("the loss is accepted: the older copies of {full} expire as usual"));
+    }
     let op = Op::VolumeCopy(v1::VolumeCopy { name: full.clone(), node });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), false);
@@ -65,13 +78,13 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>, acce
         }
         match volume.and_then(volumes::shrunk) {
             _ if accept => {
-                session.client.write(Op::VolumeAccept(v1::VolumeAccept { name: full.clone() })).await.map_err(|e| e.failure(what))?;
+                session.client.write(acceptance()).await.map_err(|e| e.failure(what))?;
             }
             Some(shrunk) => session.out.say(format!("warning: {full} {shrunk}, and --accept says that it is meant")),
             None => {}
         }
         let words = format!("volume {full} is copied to {} ({})", keeper_of(done, status), size(done.bytes));
-        return session.changed(&reply, words);
+        return Ok((reply, words));
     }
 }
 
@@ -99,7 +112,7 @@ fn choose<'a>(volume: &'a v1::Volume, status: &v1::Status, target: &Target, what
         Failure::negative(what).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
     })?;
     let lacks = |why: String| Failure::negative(what).because(why).hint(format!("`disco volume copies {}` lists them", volume.name));
-    if let Some(id) = target.snapshot {
+    if let Some(id) = target.snapshot.filter(|id| *id != LATEST) {
         let mut fitting = all.into_iter().filter(|copy| copy.snapshot.starts_with(id) || id.starts_with(copy.snapshot));
         return match (fitting.next(), fitting.next()) {
             (Some(copy), None) if !id.is_empty() => Ok((copy, true)),
@@ -112,7 +125,15 @@ fn choose<'a>(volume: &'a v1::Volume, status: &v1::Status, target: &Target, what
         return all.into_iter().rfind(|copy| copy.at_ms <= at_ms).map(|copy| (copy, true)).ok_or_else(|| lacks(why));
     }
     let is_reachable = |id: &str| id.is_empty() || status.nodes.iter().any(|node| node.id == id && is_alive(node));
-    let newest = all.into_iter().max_by_key(|copy| (is_reachable(&copy.place.node), copy.at_ms)).expect("there is an oldest one");
+    let newest = all
+        .into_iter()
+        .max_by_key(|copy| (is_reachable(&copy.place.node), !copy.place.of_other_data, copy.at_ms))
+        .expect("there is an oldest one");
+    // A lost volume that had gone back to an earlier copy continues from that one, and not from the data that it has replaced.
+    if newest.place.of_other_data && !is_reachable(&volume.node) {
+        let source = volumes::copies(volume).into_iter().find(|copy| copy.at_ms == volume.restored_ms && is_reachable(&copy.place.node));
+        return Ok(source.map_or((newest, false), |source| (source, true)));
+    }
     // Nobody restores a volume to get nothing.
     Ok(volumes::held(volume).filter(|_| newest.place.bytes == 0).map_or((newest, false), |held| (held, true)))
 }
@@ -143,12 +164,13 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         }
     };
     let old = age(now_ms(), copy.at_ms);
-    if let Some(shrunk) = volumes::shrunk(volume).filter(|_| !is_chosen) {
-        session.out.say(format!("warning: the newest copy of {} {shrunk}", volume.name));
+    if let Some(warning) = volumes::doubt(volume).filter(|_| !is_chosen) {
+        session.out.say(warning);
     }
     if name == volume.name && !volume.node.is_empty() {
         let lost = format!("Later writes to {name} are not in the copy; they stay on {}", volumes::place_of(volume, status));
-        let question = format!("The copy is {old} old. {lost}. Continue with the copy on {}?", node.name);
+        let older = if is_chosen { "" } else { " (if it is damaged, an older one is taken)" };
+        let question = format!("The copy is {old} old{older}. {lost}. Continue with the copy on {}?", node.name);
         if !ask(session.out, target.yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
@@ -158,7 +180,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     let request = v1::VolumeFromCopy { name: name.clone(), node: node.id.clone(), repository: copies.repository, import, at_ms };
     let reply = session.client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);
-    progress.line(format!("{} gets the copy of {name} from {}", node.name, keeper_of(copies, status)));
+    progress.line(format!("{} gets the copy of {} from {}", node.name, volume.name, keeper_of(copies, status)));
     let mut watch = StatusWatch::default();
     let (repository, newest_number) = (copies.repository, copies.repository.max(volume.number));
     loop {

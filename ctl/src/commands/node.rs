@@ -127,8 +127,11 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     for volume in volumes::on(&status, &node.id) {
         give_up(&mut session, volume).await.map_err(|e| e.failure(what.as_str()))?;
     }
-    for old in volumes::aside_on(&status, &node.id) {
-        let op = write_request::Op::VolumeDelete(v1::VolumeDelete { number: old.number });
+    // The copies of removed volumes would keep the node in the cluster.
+    let left = status.left_copies.iter().chain(volumes::on(&status, &node.id).filter(|volume| volume.kept_ms > 0));
+    let left = left.flat_map(|volume| &volume.copies).filter(|copies| copies.node == node.id && copies.at_ms > 0);
+    for number in volumes::aside_on(&status, &node.id).map(|old| old.number).chain(left.map(|copies| copies.repository)) {
+        let op = write_request::Op::VolumeDelete(v1::VolumeDelete { number });
         session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     }
     let op = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });

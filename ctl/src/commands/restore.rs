@@ -16,7 +16,7 @@ use crate::{
     },
     project::{Project, disks, load, ports, restore::Restored, take_over::Consent},
     provider::site_of,
-    render::volumes::{copies, disk_problem, newest, numbered},
+    render::volumes::{copies, disk_problem, doubt, newest, numbered},
     script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
@@ -158,6 +158,7 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
         };
         client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(CANNOT))?;
         progress.line(format!("{} gets the newest copy of volume {}", node.name, volume.name));
+        doubt(volume).into_iter().for_each(|warning| progress.line(warning));
     }
     let mut watch = StatusWatch::default();
     loop {

@@ -6,6 +6,7 @@ use crate::cluster::ready::{set, until_ready};
 use crate::folder::context::Context;
 use crate::project::Project;
 use crate::provider::site_of;
+use crate::render::volumes::copies_on;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::Out;
 use crate::terminal::progress::Progress;
@@ -26,11 +27,15 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, nodes: u32) -> Re
 
 async fn ask(mut session: ClusterSession, nodes: u32) -> Result<Exit, Failure> {
     let what = format!("cannot scale to {nodes}");
+    let before = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let reply = set(&mut session.client, nodes).await.map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);
     let reached = until_ready(&mut session.client, nodes, |words| progress.line(words)).await;
     let status = reached.map_err(|e| e.failure(nodes))?;
     session.remember(&status).await;
+    for gone in before.nodes.iter().filter(|old| status.nodes.iter().all(|node| node.id != old.id)) {
+        copies_on(&before, &gone.id).for_each(|copies| session.out.say(format!("warning: {copies} are gone with {}", gone.name)));
+    }
     if let Some(note) = more_than_wanted(&status) {
         session.out.say(note);
     }

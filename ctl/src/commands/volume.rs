@@ -201,8 +201,13 @@ async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) ->
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
+    // The status recommends this command for a volume on a lost node, and means its copy.
+    let needs_its_copy = |volume: &v1::Volume| {
+        let is_lost = !status.nodes.iter().any(|node| node.id == volume.node && backup::is_alive(node));
+        is_lost && screen::newest(volume).is_some_and(|copies| !copies.of_other_data)
+    };
     let given_up = find_given_up(&status.given_up_volumes, &project, name)
-        .filter(|old| !old.ending || name.contains('.'))
+        .filter(|old| name.contains('.') || !(old.ending || find(&status.volumes, &project, name).is_some_and(needs_its_copy)))
         .filter(|_| target.to.is_none() && target.name.is_none() && !target.names_copy());
     let Some(volume) = given_up else {
         let copied = with_copies(&status, &project, name)?;
@@ -249,7 +254,9 @@ async fn rename(mut session: ClusterSession, name: &str, to: &str, yes: bool) ->
     let volume = find(&status.volumes, &project, name).ok_or_else(|| unknown(&status, name))?;
     let other = find(&status.volumes, &project, to).filter(|other| other.number != volume.number);
     let waits = (!volume.used_by.is_empty()).then(|| format!("{} cannot run until you apply the new name", volume.used_by.join(", ")));
-    let replaces = other.map(|other| format!("{} is given up, and its data is deleted after 7 days", screen::sentence(other, &status)));
+    let replaces = other.map(|other| {
+        format!("{} is given up, its data is deleted after 7 days, and its copies stay with the name", screen::sentence(other, &status))
+    });
     let effects: Vec<String> = replaces.into_iter().chain(waits.clone()).collect();
     if !effects.is_empty() && !ask(session.out, yes, &format!("Rename {name} to {to}? Then {}.", effects.join("; "))).await? {
         return Err(Failure::negative("nothing was changed"));
@@ -265,12 +272,20 @@ async fn rename(mut session: ClusterSession, name: &str, to: &str, yes: bool) ->
 async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot delete copies of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    // A new copy shows that what stays is sound. It may fail for lack of the room that this command is to make.
+    let has_older = find(&status.volumes, &session.project()?, name).is_some_and(|volume| volume.copies.len() > 1);
+    let failure = if has_older { backup::make(&mut session, name, None, false).await.err() } else { None };
+    let doubt = failure.map(|why| format!("The copies that stay could NOT be checked ({}). ", why.in_one_line())).unwrap_or_default();
+    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let volume = with_copies(&status, &session.project()?, name)?;
     let is_removed = volume.node.is_empty();
-    let sound = volume.copies.iter().filter(|copies| !copies.damaged && copies.node != volume.node);
-    // Nothing goes that is not older than a sound copy, or than the last copy of lost data.
-    let held_ms = volume.copies.iter().map(|copies| copies.held_ms).find(|at_ms| *at_ms > 0);
-    let before_ms = if is_removed { u64::MAX } else { held_ms.or(sound.map(|copies| copies.at_ms).max()).unwrap_or(0) };
+    let is_safe =
+        |id: &str| id.is_empty() || (id != volume.node && status.nodes.iter().any(|node| node.id == id && backup::is_alive(node)));
+    let sound = volume.copies.iter().filter(|copies| !copies.damaged && !copies.of_other_data && is_safe(&copies.node));
+    // Only what is older than a sound copy goes. If the volume has lost data, that must be the copy that still has it.
+    let is_held = screen::held(volume).is_some();
+    let sound_ms = sound.map(|copies| if is_held { copies.held_ms } else { copies.at_ms }).max();
+    let before_ms = if is_removed { u64::MAX } else { sound_ms.unwrap_or(0) };
     let old: Vec<_> = volume.copies.iter().filter(|copies| (1..before_ms).contains(&copies.at_ms) && !copies.due).collect();
     let Some(newest_ms) = old.iter().map(|copies| copies.at_ms).max() else {
         let hint = format!("copies are deleted a repository at a time; after `disco volume rm {name}`, this command deletes all");
@@ -278,9 +293,11 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     };
     let which = match is_removed {
         true => format!("ALL copies of the removed volume {}", volume.name),
-        false => format!("the earlier repositories of volume {}, whose newest copy is {} old", volume.name, age(now_ms(), newest_ms)),
+        false => {
+            format!("the copies of volume {} in earlier repositories, which are {} old or older", volume.name, age(now_ms(), newest_ms))
+        }
     };
-    if !ask(session.out, yes, &format!("Delete {which}? Nothing brings them back.")).await? {
+    if !ask(session.out, yes, &format!("{doubt}Delete {which}? Nothing brings them back.")).await? {
         return Err(Failure::negative("nothing was deleted"));
     }
     let mut reply = v1::WriteReply::default();

@@ -32,9 +32,10 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             Some(_) if !volume.moves_to.is_empty() => moves(volume, status),
             Some(_) => {
                 shrunk(volume).or_else(|| problem(volume).map(|why| format!("no new copy: {why}"))).unwrap_or_else(|| {
-                    match newest(volume).filter(|copies| !copies.of_other_data) {
+                    match newest(volume) {
                         _ if volume.left_out => "not copied, except by `disco volume backup`".into(),
                         None => "its data has no copy yet".into(),
+                        Some(copies) if copies.of_other_data => "its data was replaced after this copy".into(),
                         Some(_) => standby(volume, status).map(|standby| format!("standby {standby}")).unwrap_or_default(),
                     }
                 })
@@ -47,7 +48,10 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     for volume in &status.given_up_volumes {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
             Some(_) if volume.import.is_some() => "its data is arriving".to_owned(),
-            None if volume.deleted_ms == 0 => format!("a copy has taken its place; `disco volume rm {}` deletes it", numbered(volume)),
+            None if volume.deleted_ms == 0 => format!(
+                "a copy has taken its place, and may be older; `disco volume restore {0}` or `disco volume rm {0}`",
+                numbered(volume)
+            ),
             None => "its data is being deleted".to_owned(),
             Some(left) if volume.replaced => format!("moved or replaced; this old data is deleted in {}", age(left, 0)),
             Some(left) => format!("given up, deleted in {}; `disco volume restore {}`", age(left, 0), numbered(volume)),
@@ -99,6 +103,13 @@ pub fn held(volume: &v1::Volume) -> Option<ListedCopy<'_>> {
 pub fn shrunk(volume: &v1::Volume) -> Option<String> {
     let held = held(volume).filter(|held| newest(volume).is_some_and(|newest| !newest.of_other_data && newest.at_ms > held.at_ms))?;
     Some(format!("has lost most of its data: {} brings it back", restore_command(&volume.name, held.snapshot)))
+}
+
+/// A warning if the newest copy may not be the one that a person wants back.
+pub fn doubt(volume: &v1::Volume) -> Option<String> {
+    let replaced = format!("has data that was replaced since: `disco volume copies {}` lists the others", volume.name);
+    let doubt = shrunk(volume).or(newest(volume)?.of_other_data.then_some(replaced))?;
+    Some(format!("warning: the newest copy of {} {doubt}", volume.name))
 }
 
 /// How long the newest copy has paused the services.
@@ -173,12 +184,18 @@ pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
         .copies
         .iter()
         .filter(|copies| copies.at_ms > 0 && (copies.node.is_empty() || copies.node != volume.node))
-        .max_by_key(|copies| copies.at_ms)
+        .max_by_key(|copies| (!copies.of_other_data, copies.at_ms))
 }
 
 /// Why the last attempt to copy the volume failed.
 fn problem(volume: &v1::Volume) -> Option<&str> {
-    let last = volume.copies.iter().max_by_key(|copies| copies.changed_ms)?;
+    // The problem of a repository that a later one has followed is that of a restore.
+    let newest_ms = newest(volume).map_or(0, |copies| copies.at_ms);
+    let last = volume
+        .copies
+        .iter()
+        .filter(|copies| !copies.damaged || copies.at_ms == 0 || copies.at_ms >= newest_ms)
+        .max_by_key(|copies| copies.changed_ms)?;
     Some(last.problem.as_str()).filter(|why| !why.is_empty())
 }
 

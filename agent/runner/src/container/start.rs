@@ -103,14 +103,24 @@ impl Building {
     /// Applies each volume's `size`, and then tells the child to start building.
     async fn prepare_volumes(&mut self) -> Result<(), String> {
         let Some(errand) = self.errand.take() else { return Ok(()) };
+        let order = &self.task.order;
+        for (path, number) in order.spec.data().zip(&order.volumes).filter(|(name, _)| name.starts_with('/')) {
+            if let Some(had_much) = order.had_data.get(number) {
+                storage::check_present(path.to_owned(), path.into(), Some(*had_much)).await?;
+            }
+        }
         let folder = self.means.tasks.folder(self.task.number());
         for (name, number, path) in std::mem::take(&mut self.volumes) {
-            if self.task.order.disks.contains(&number) {
+            let has_disk = self.task.order.disks.contains(&number);
+            if has_disk {
+                let path = path.clone();
                 helpers::unblock(move || storage::disk::check(&path)).await.map_err(cannot(format!("use the volume {name}")))?;
-                continue;
             }
             if self.task.order.filled.contains(&number) {
                 storage::check_present(name.clone(), path.clone(), self.task.order.had_data.get(&number).copied()).await?;
+            }
+            if has_disk {
+                continue;
             }
             let size = self.task.order.sizes.get(&number).copied();
             let what = match size {
@@ -215,7 +225,7 @@ pub fn start(
     let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors).and_then(|(child, control, link)| {
         let mut errand = Some(Errand::Build(Box::new(plan)));
         // Files are taken over only into a folder with a record. The next runner would delete any other.
-        let is_ready = volumes.is_empty() && request.order.follows.is_empty();
+        let is_ready = volumes.is_empty() && request.order.had_data.is_empty() && request.order.follows.is_empty();
         if let Some(errand) = errand.take_if(|_| is_ready) {
             tell(&control, &errand)?;
         }

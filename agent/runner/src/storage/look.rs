@@ -1,7 +1,10 @@
 //! Checks that a volume is there, and counts its files and bytes.
 
 use super::sized;
-use disco_model::runner::VolumeData;
+use disco_model::{
+    copies::{LATEST, restore_command},
+    runner::VolumeData,
+};
 use disco_os::helpers;
 use std::{
     fs, io,
@@ -19,15 +22,15 @@ const COUNT_FOR: Duration = Duration::from_secs(10);
 /// Nothing is at its path, or only an empty folder. The message is meant for the user. The path comes last, because the status shortens
 /// long messages.
 pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<bool>) -> Result<(), String> {
+    let restore = restore_command(&name, LATEST);
     helpers::unblock(move || match fs::symlink_metadata(&path) {
-        Ok(about) if had_much.is_some_and(|had_much| had_much || is_untouched(&about)) && is_empty(&path) => Err(format!(
-            "volume {name} is empty, but its copy has data: put the files back, or run `disco volume restore {name}` or \
-             `disco volume backup {name} --accept` (start empty); it is {}",
-            path.display()
+        Ok(about) if had_much.is_some_and(|had_much| had_much || is_untouched(&about)) && is_empty(&name, &path) => Err(format!(
+            "volume {name} is empty, but its copy has data: put the files back, or run {restore} or \
+             `disco volume backup {name} --accept` (start empty)"
         )),
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
-            "the folder of volume {name} is gone: put it back, or run `disco volume restore {name}` (newest copy) or \
+            "the folder of volume {name} is gone: put it back, or run {restore} or \
              `disco volume rm {name}` (start empty); it was {}",
             path.display()
         )),
@@ -36,8 +39,10 @@ pub(crate) async fn check_present(name: String, path: PathBuf, had_much: Option<
     .await
 }
 
-fn is_empty(folder: &Path) -> bool {
-    fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none())
+/// A volume that cannot be mounted does not count: the task's own attempt says why.
+fn is_empty(name: &str, path: &Path) -> bool {
+    let mounted = (!name.starts_with('/') && sized::needs_mount(path)).then(|| sized::mount(path).ok()).flatten();
+    fs::read_dir(mounted.as_ref().map_or_else(|| path.to_owned(), sized::Mounted::data)).is_ok_and(|mut entries| entries.next().is_none())
 }
 
 /// Whether nothing was ever added to this folder or removed from it. Then no service has emptied it: it has replaced the real one.

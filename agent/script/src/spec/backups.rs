@@ -26,14 +26,14 @@ pub(crate) fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
     let mut backups =
         declared.get("backups").map(target).transpose().map_err(|why| format!("cluster.backups(): {why}"))?.unwrap_or_default();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
-        let is_folder = name.starts_with('/');
+        let is_folder = name.trim_end_matches('/').starts_with('/');
         if !is_name(name) && !is_folder {
             return Err(format!("`{}` is not a valid name for a volume", cut(name)));
         }
         let named = |why| format!("volume `{name}`: {why}");
         let known: &[&str] = if is_folder { &["backup"] } else { &["backup", "size", "disk", "on_loss"] };
         let fields = Fields::of(options, "", known, &[]).map_err(named)?;
-        backups.volumes.insert(name.clone(), volume(&fields).map_err(named)?);
+        backups.volumes.insert(name.trim_end_matches('/').to_owned(), volume(&fields).map_err(named)?);
         backups.sizes.extend(fields.read("size", size).map_err(named)?.map(|bytes| (name.clone(), bytes)));
         backups.disks.extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }

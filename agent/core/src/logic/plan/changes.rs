@@ -95,10 +95,12 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
     }
     let named: BTreeSet<&String> = before.volumes.keys().chain(after.volumes.keys()).collect();
     for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {
-        changes.push(PlannedChange::VolumeCopiesChanged {
-            volume: project.short_volume_name(name).into_owned(),
-            options: after.of(name).to_string(),
-        });
+        let is_written = || declaration.services.values().flat_map(ServiceSpec::data).any(|path| path.trim_end_matches('/') == name);
+        let options = match name.starts_with('/') && after.of(name).every_ms.is_some() && !is_written() {
+            true => "NO copies, because no service with one task writes to this folder".into(),
+            false => after.of(name).to_string(),
+        };
+        changes.push(PlannedChange::VolumeCopiesChanged { volume: project.short_volume_name(name).into_owned(), options });
     }
     let sized: BTreeSet<&String> = before.sizes.keys().chain(after.sizes.keys()).collect();
     for name in sized.into_iter().filter(|name| before.sizes.get(*name) != after.sizes.get(*name)) {

@@ -16,10 +16,11 @@ use super::{
     schedules, single,
     standing::{bound, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
 };
-use crate::logic::state::{State, has_labels};
+use crate::logic::state::{State, bounded, has_labels};
 use disco_model::{
     command::Command,
     ids::NodeId,
+    limits::EVENT_TEXT_BYTES_MAX,
     node::{NodeRecord, NodeState},
     service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
     task::TaskRecord,
@@ -432,7 +433,7 @@ impl<'a> ServicePlan<'a> {
                 if let Some(why) = service.copies().broken_promise().or_else(|| self.failure()) {
                     // Start no more tasks for an update that failed.
                     self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. }));
-                    self.end_rollout(Rollout::Stopped(why));
+                    self.end_rollout(Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX) + &service.copies().way_back()));
                     // If the update only changed the size of a volume, the current spec is already known to work. A rollback to an older
                     // spec would not help.
                     let is_new = service.last_completed.and_then(|version| service.specs.get(&version)) != Some(service.spec());

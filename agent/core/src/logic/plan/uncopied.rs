@@ -110,7 +110,7 @@ fn uncopied_folders(state: &State) -> BTreeSet<&str> {
     for service in state.services.values().filter(|one| single_of(&one.name).is_none() && state.tasks_of(&one.name).next().is_some()) {
         for mount in service.spec().container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only) {
             let MountSource::Node(path) = &mount.source else { continue };
-            let declared = state.backups_of(&service.name).and_then(|backups| backups.volumes.get(path));
+            let declared = state.backups_of(&service.name).and_then(|backups| backups.declared(path));
             let is_copied = || state.volume(path).is_some() && state.backup_of(path).every_ms.is_some();
             if declared.is_none_or(|how| how.every_ms.is_some()) && !SYSTEM.iter().any(|system| contains(system, path)) && !is_copied() {
                 folders.insert(path.as_str());

@@ -89,7 +89,9 @@ impl State {
     /// Returns the repository at this keeper that still accepts new copies of the volume.
     pub(super) fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
         let is_young = |copies: &Repository| self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
-        let is_open = |copies: &Repository| copies.origin.is_none() && copies.damaged_ms.is_none() && is_young(copies);
+        let is_open = |copies: &Repository| {
+            copies.origin.is_none() && copies.damaged_ms.is_none() && copies.is_displaced.is_none() && is_young(copies)
+        };
         self.repositories_of(volume.number)
             .filter(|(_, copies)| copies.keeper == *keeper && is_open(copies))
             .map(|(number, _)| number)

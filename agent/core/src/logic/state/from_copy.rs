@@ -83,8 +83,13 @@ impl State {
         // `LATEST` may be newer than the copy whose time it has.
         let before_ms = new.record.restored_ms? + u64::from(tried.snapshot == LATEST);
         let reachable = self.repositories_of(first.volume).filter(|(_, copies)| copies.node().is_none_or(|node| self.is_present(node)));
-        let listed = reachable.flat_map(|(repository, copies)| copies.listed().map(move |copy| (repository, copy)));
-        match listed.filter(|(_, copy)| copy.at_ms < before_ms).max_by_key(|(_, copy)| copy.at_ms) {
+        let listed = reachable
+            .filter(|(_, copies)| copies.is_displaced == first.is_displaced)
+            .flat_map(|(repository, copies)| copies.listed().map(move |copy| (repository, copy)));
+        // Nobody watches `on_loss`, so it does not go back to data that a person has replaced.
+        let lost = self.volume(&new.name).filter(|_| !tried.together.is_empty());
+        let is_own = |at_ms: u64| lost.is_none_or(|lost| at_ms >= lost.made_ms || Some(at_ms) == lost.restored_ms);
+        match listed.filter(|(_, copy)| copy.at_ms < before_ms && is_own(copy.at_ms)).max_by_key(|(_, copy)| copy.at_ms) {
             Some((repository, copy)) => Some((CopySource { repository, snapshot: copy.snapshot(), ..tried }, copy.at_ms)),
             None if first.volume_name() == new.name => None,
             None => {

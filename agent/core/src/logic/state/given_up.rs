@@ -136,6 +136,7 @@ impl State {
             volumes.by_name.insert(name.clone(), record);
         }
         self.gather_copies(&name, restored_ms);
+        self.resume_returns(&name);
         // The newest copy has the data that was just given up. If no node takes a copy now, the plan asks later.
         let is_outdated = self.current_copy(number).is_none() && self.repositories_of(number).any(|(_, copies)| copies.former.is_some());
         if import.is_none() && is_outdated && self.backup_of(&name).every_ms.is_some() {

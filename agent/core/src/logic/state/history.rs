@@ -61,10 +61,13 @@ impl State {
         self.repositories_of(volume).find_map(|(_, copies)| copies.held.as_ref())
     }
 
-    /// The volumes whose lost data is only in a copy on this node.
-    pub(super) fn held_copies_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
-        let held = self.repositories().map(|(_, copies)| copies).filter(|copies| copies.held.is_some() && !copies.is_over);
-        held.filter(move |copies| copies.node() == Some(node)).map(Repository::volume_name)
+    /// The repositories on this node with data that no volume has any more: it has vanished, or its volume was removed. The copies of a
+    /// removed volume do not keep a lost machine from being replaced.
+    pub(super) fn last_data_on(&self, node: NodeId) -> impl Iterator<Item = &Repository> {
+        let held = self.repositories().filter(|(_, copies)| copies.held.is_some() && !copies.is_over);
+        let stays = self.is_present(node) && self.nodes.get(&node).is_some_and(|node| !self.is_leaving(node));
+        let left = self.left_repositories().filter(move |_| stays);
+        held.chain(left).map(|(_, copies)| copies).filter(move |copies| copies.node() == Some(node))
     }
 
     /// Compares a new copy with those before it.
@@ -146,9 +149,9 @@ impl State {
     /// Bounds the lists of earlier copies. Those that a message names stay listed.
     pub(super) fn thin_out_lists(&mut self) {
         let max = (EARLIER_COPIES_MAX / self.repositories().count().max(1)).min(EARLIER_COPIES_PER_REPOSITORY_MAX);
-        let of_updates = self.services.values().flat_map(|service| service.copies().0).filter_map(|update| Some(update.copy?.at_ms));
+        let of_updates = self.services.values().flat_map(|service| service.copies().0).flat_map(|update| [update.copy, update.earlier]);
         let held = self.repositories().filter_map(|(_, copies)| Some(copies.held.as_ref()?.at_ms));
-        let named: BTreeSet<u64> = of_updates.chain(held).collect();
+        let named: BTreeSet<u64> = of_updates.flatten().map(|copy| copy.at_ms).chain(held).collect();
         for copies in self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut()) {
             thin_out(&mut copies.earlier, max, self.stamp_ms, &named);
         }

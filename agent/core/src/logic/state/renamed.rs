@@ -4,6 +4,7 @@
 
 use super::{State, apply::Outcome, events::bounded};
 use disco_model::{
+    copies::Repository,
     limits::NAME_BYTES_MAX,
     project::Project,
     refusal::Reason,
@@ -33,8 +34,16 @@ impl State {
             self.leave_copies(other);
             self.volumes.get_or_insert_default().given_up.entry(other).and_modify(|other| other.is_replaced = true);
         }
-        for copies in self.change_repositories().filter(|copies| copies.volume == record.number) {
-            copies.owner = Some(to.clone());
+        let is_own = |copies: &Repository| copies.volume == record.number && copies.is_displaced.is_none();
+        let has_copies = self.repositories_of(record.number).any(|(_, copies)| is_own(copies) && copies.newest.is_some());
+        for copies in self.change_repositories() {
+            if is_own(copies) {
+                copies.owner = Some(to.clone());
+            } else if copies.volume == record.number {
+                (copies.volume, copies.is_displaced) = (copies.former.take().unwrap_or_default(), None);
+            } else if copies.volume_name() == to {
+                copies.is_displaced = has_copies.then_some(true);
+            }
         }
         let names = record.former_names.get_or_insert_default();
         names.retain(|former| *former != to);

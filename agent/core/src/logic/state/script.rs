@@ -66,6 +66,7 @@ impl State {
             }
             self.set_spec(name, spec);
         }
+        self.check_update_copies();
         self.set_stack_secrets(project, secrets);
         set.rights.into_iter().for_each(|rights| self.forget_versions_beyond(project, rights));
         merged.iter().for_each(|name| self.forget_earlier_versions(name));

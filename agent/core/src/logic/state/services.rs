@@ -137,9 +137,8 @@ impl State {
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
             service.last_completed = Some(service.version);
         }
-        // A failed copy stops one attempt. A restart of a version that has worked has nothing to do with the copies before it.
+        // A restart of a version that has worked has nothing to do with the copies before it.
         service.update_copies.take_if(|_| cause != Cause::Change && service.roll == Rollout::Done);
-        service.update_copies.iter_mut().flatten().for_each(|copy| copy.is_promised &= copy.is_awaited());
         let next = service.version + 1;
         if cause == Cause::Change {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
@@ -238,6 +237,7 @@ impl State {
             Some(_) => {}
         }
         let why = self.reworded("restart of all tasks".into(), "restarts".into());
+        self.copy_again(name);
         self.replace_tasks(name, &why, Cause::Restart);
         Outcome::Done
     }
@@ -335,8 +335,9 @@ impl State {
         if service.version != version {
             return Outcome::refused("stale", format!("service `{name}` is at version {}", service.version));
         }
+        // The reason ends with sentences about each copy before the update.
         let roll = match roll {
-            Rollout::Stopped(why) => Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX) + &service.copies().way_back()),
+            Rollout::Stopped(why) => Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX * (1 + 4 * service.copies().0.len()))),
             other => other,
         };
         if service.roll != roll {

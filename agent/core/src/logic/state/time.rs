@@ -71,7 +71,7 @@ impl State {
         admins.iter_mut().for_each(|admins| by.correct_admins(admins));
         services.values_mut().filter_map(|service| service.runs.as_mut()).for_each(|runs| by.correct_runs(runs));
         for update in services.values_mut().flat_map(|service| service.update_copies.iter_mut().flatten()) {
-            update.copy.iter_mut().for_each(|copy| by.correct(&mut copy.at_ms));
+            update.copy.iter_mut().chain(&mut update.earlier).for_each(|copy| by.correct(&mut copy.at_ms));
             if let UpdateCopyStep::Asked(at) = &mut update.step {
                 by.correct(at);
             }

@@ -10,7 +10,7 @@ use disco_model::{
     container::Image,
     copies::{EarlierCopy, Repository},
     limits::COPY_UNASKED_BYTES_MAX,
-    service::{Rollout, ServiceRecord, ServiceSpec, single_of},
+    service::{Rollout, ServiceSpec, single_of},
     update_copy::{UpdateCopy, UpdateCopyStep},
 };
 use std::collections::BTreeSet;
@@ -38,7 +38,12 @@ impl State {
             return Vec::new();
         };
         let service = self.services.get(name);
-        let is_known = |volume| service.is_some_and(|old| has_image(old.spec(), &container.image) && written(old.spec()).contains(volume));
+        // After a broken promise, the newest spec has never run, but the one before it is running.
+        let ran = service.and_then(|old| match old.copies().broken_promise() {
+            Some(_) => old.specs.get(&old.last_completed?),
+            None => Some(old.spec()),
+        });
+        let is_known = |volume| ran.is_some_and(|old| has_image(old, &container.image) && written(old).contains(volume));
         let may_stop = service.is_some_and(|old| old.roll == Rollout::Done || old.last_completed.is_some()) && spec.schedule.is_none();
         let prospect = |volume: &'a str| match self.prospect(volume, options)? {
             Prospect::Promised if !may_stop => Some((volume, Prospect::Tried)),
@@ -72,25 +77,47 @@ impl State {
 
     /// Called before the service gets this spec. Asks for the copies, and returns the next value of `ServiceRecord::update_copies`.
     pub(super) fn copy_before(&mut self, name: &str, spec: &ServiceSpec) -> Option<Vec<UpdateCopy>> {
-        // Earlier copies still matter if their update has not succeeded, or if this one takes it back.
-        let goes_on = |old: &&ServiceRecord| {
-            let before = old.rollback_target().and_then(|version| old.specs[&version].container.as_ref());
-            old.roll != Rollout::Done || before.is_some_and(|before| has_image(spec, &before.image))
-        };
-        let mut copies = self.services.get(name).filter(goes_on).map(|old| old.copies().0.to_vec()).unwrap_or_default();
-        copies.retain(|copy| spec.data().any(|volume| volume == copy.volume));
+        let old = self.services.get(name);
+        let before = old.map(|old| old.copies().0.to_vec()).unwrap_or_default();
+        let is_unfinished = old.is_some_and(|old| old.roll != Rollout::Done);
+        let last_image = old.and_then(|old| old.specs[&old.rollback_target()?].container.as_ref());
+        let goes_back = last_image.is_some_and(|last| has_image(spec, &last.image));
+        let is_used = |copy: &&UpdateCopy| is_unfinished && spec.data().any(|volume| volume == copy.volume);
+        let mut copies: Vec<UpdateCopy> = before.iter().filter(is_used).cloned().collect();
         copies.iter_mut().for_each(|copy| copy.is_promised &= copy.is_awaited());
         for (volume, prospect) in self.prospects(name, spec, self.backups_of(name)) {
             if matches!(prospect, Prospect::Promised | Prospect::First | Prospect::Tried) {
                 self.volume_copy(volume, None, true);
-                let copy = copies.extract_if(.., |copy| copy.volume == volume).last().and_then(|earlier| earlier.copy);
+                let earlier = before.iter().find(|copy| copy.volume == volume).and_then(|copy| match is_unfinished {
+                    true => copy.earlier.or(copy.copy),
+                    false => copy.copy.filter(|_| goes_back),
+                });
                 let (step, is_promised) = (UpdateCopyStep::Asked(self.stamp_ms), prospect == Prospect::Promised);
-                copies.push(UpdateCopy { volume: volume.to_owned(), step, is_promised, copy });
+                copies.retain(|copy| copy.volume != volume);
+                copies.push(UpdateCopy { volume: volume.to_owned(), step, is_promised, copy: None, earlier });
             }
         }
-        // This is the way out for a person who will not wait.
-        copies.retain(|copy| !copy.is_awaited() || self.backup_of(&copy.volume).every_ms.is_some());
         (!copies.is_empty()).then_some(copies)
+    }
+
+    /// Called when a person restarts the service. If a failed copy has stopped its update, this is the next attempt.
+    pub(super) fn copy_again(&mut self, name: &str) {
+        let Some(spec) = self.services.get(name).filter(|old| old.copies().broken_promise().is_some()).map(|old| old.spec().clone()) else {
+            return;
+        };
+        let copies = self.copy_before(name, &spec);
+        self.services.entry(name.to_owned()).and_modify(|service| service.update_copies = copies);
+    }
+
+    /// Called when a volume has got other data. A return to the version that worked may have stopped because of the old data.
+    pub(super) fn resume_returns(&mut self, volume: &str) {
+        let may = self.allows(kinds::UPDATE_COPIES);
+        for service in self.services.values_mut().filter(|service| may && matches!(service.roll, Rollout::Stopped(_))) {
+            let has_worked = service.last_completed.and_then(|version| service.specs.get(&version)) == Some(service.spec());
+            if has_worked && service.spec().data().any(|used| used == volume) {
+                (service.roll, service.update_copies) = (Rollout::InProgress, None);
+            }
+        }
     }
 
     /// The volumes for whose copies an update waits.
@@ -111,9 +138,12 @@ impl State {
     fn advanced(&self, update: &UpdateCopy) -> UpdateCopy {
         let at = |step| UpdateCopy { step, ..update.clone() };
         let UpdateCopyStep::Asked(asked_ms) = update.step else { return update.clone() };
-        let Some(volume) = self.volume(&update.volume) else { return at(UpdateCopyStep::Over) };
+        // `backup: false` is the way out for a person who will not wait.
+        let Some(volume) = self.volume(&update.volume).filter(|_| self.backup_of(&update.volume).every_ms.is_some()) else {
+            return at(UpdateCopyStep::Over);
+        };
         if let Some((_, copy)) = self.current_copy(volume.number).filter(|(_, copy)| copy.at_ms >= asked_ms) {
-            return UpdateCopy { copy: update.copy.or(EarlierCopy::of(copy)), ..at(UpdateCopyStep::Over) };
+            return UpdateCopy { copy: EarlierCopy::of(copy), ..at(UpdateCopyStep::Over) };
         }
         let last = self.last_tried(volume);
         let away = [Some(volume.node), last.and_then(Repository::node)].into_iter().flatten().find(|node| !self.is_present(*node));

@@ -92,9 +92,9 @@ impl State {
     }
 
     /// Whether this node and its machine must not be removed, because they hold needed data. Needed data is a volume, an old volume that
-    /// was replaced by a restored copy, or the last copy of data that is on a lost node or has vanished.
+    /// was replaced by a restored copy, or the last copy of data that is on a lost node, has vanished or was removed.
     pub(crate) fn holds_data(&self, node: NodeId) -> bool {
-        let mut names = self.volumes_on(node).chain(self.last_copies_on(node)).chain(self.held_copies_on(node));
+        let mut names = self.volumes_on(node).chain(self.last_copies_on(node)).chain(self.last_data_on(node).map(Repository::volume_name));
         names.next().is_some() || self.kept_aside_on(node).next().is_some()
     }
 
@@ -114,8 +114,12 @@ impl State {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let are = if volumes.len() == 1 { "the volume" } else { "the volumes" };
         if volumes.is_empty() {
-            if let Some(shrunk) = self.held_copies_on(node).next() {
-                return Some(format!("{name} has the last copy of the data that the volume {shrunk} has lost"));
+            if let Some(copies) = self.last_data_on(node).next() {
+                let volume = copies.volume_name();
+                return Some(match copies.held {
+                    Some(_) => format!("{name} has the last copy of the data that the volume {volume} has lost"),
+                    None => format!("{name} has copies of the removed volume {volume}, until `disco volume forget {volume}`"),
+                });
             }
             let copied = self.last_copies_on(node).next()?;
             return Some(format!("{name} has the newest copy of the volume {copied}, whose node is lost"));

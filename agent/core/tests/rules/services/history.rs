@@ -47,6 +47,7 @@ fn the_copies_of_a_removed_volume_outlive_its_data_until_keep_is_over() {
     }
     for (days, expected) in [(59, vec![at_ms]), (2, vec![])] {
         assert!(matches!(cluster.apply(Command::Volume(Delete { number: 2, early: false })), Outcome::Refused { .. }));
+        assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(2))), Outcome::Refused { code: "has_volumes", .. }));
         cluster.advance(days * DAY_MS);
         cluster.settle();
         assert_eq!(listed(&cluster, "data"), expected);
@@ -137,4 +138,19 @@ fn copies_come_every_minute_where_the_pause_allows() {
         assert!(copies.abs_diff(expected) <= 1, "{copies} copies in an hour");
         assert_eq!(cluster.notes().iter().any(|note| note.contains("for about 6 s") && note.contains("only every 2 m")), expected == 30);
     }
+}
+
+#[test]
+fn a_rename_onto_another_volume_and_back_keeps_their_histories_apart() {
+    let mut cluster = with_db();
+    let of_other = copy_of(&mut cluster, 5);
+    let rename = |cluster: &mut Cluster, name: &str, to: &str| change(cluster, Rename { name: name.into(), to: to.into(), replace: true });
+    rename(&mut cluster, "data", "other");
+    change(&mut cluster, Remove { name: "data".into(), used: true });
+    cluster.settle();
+    let own = copy_of(&mut cluster, 5);
+    rename(&mut cluster, "data", "other");
+    assert_eq!(listed(&cluster, "other"), [of_other, own]);
+    rename(&mut cluster, "other", "data");
+    assert_eq!((listed(&cluster, "data"), listed(&cluster, "other")), (vec![own], vec![of_other]));
 }

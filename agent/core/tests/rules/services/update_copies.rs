@@ -19,7 +19,7 @@ use disco_model::{
 fn update(cluster: &mut Cluster, program: &str) -> String {
     let mut spec = with(program, &["data"]);
     spec.container.as_mut().expect("it has an image").image.name = program.into();
-    spec.update.rollback = true;
+    spec.update.rollback = program != "stays";
     let backups = cluster.state.script.backups.clone();
     let declaration = Declaration { services: [("db".into(), spec.clone())].into(), backups, ..Declaration::default() };
     let said = format!("{:?}", plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false));
@@ -77,5 +77,33 @@ fn without_a_copy_the_plan_says_why_and_the_update_goes_on() {
         let said = update(&mut cluster, "b");
         assert!(said.contains(&format!("volume `data` is not copied first: {why}")), "{said}");
         assert_eq!(cluster.tasks("db"), ["1:b"]);
+    }
+}
+
+#[test]
+fn the_restart_of_a_stopped_update_tries_the_copy_again() {
+    let mut cluster = with_db();
+    copy_of(&mut cluster, 5);
+    update(&mut cluster, "stays");
+    fail(&mut cluster, 2, false);
+    go_on(&mut cluster);
+    assert!(cluster.problems()[0].contains("stopped: volume data was not copied before the update"), "{:?}", cluster.problems());
+    cluster.apply(Command::ServiceRestart("db".into()));
+    go_on(&mut cluster);
+    assert_eq!((cluster.tasks("db"), complete(&mut cluster)), (vec!["1:a".into()], vec!["data".into()]));
+    go_on(&mut cluster);
+    assert_eq!(cluster.tasks("db"), ["1:stays"]);
+}
+
+#[test]
+fn a_return_to_the_image_before_also_names_the_copy_from_that_time() {
+    let (mut cluster, mut last) = (with_db(), None);
+    for image in ["b", "redis", "b"] {
+        update(&mut cluster, image);
+        complete(&mut cluster);
+        go_on(&mut cluster);
+        let [copies] = cluster.service("db").copies().0 else { panic!("there is one volume") };
+        assert_eq!((copies.earlier, copies.copy.map(|copy| copy.at_ms)), (last, Some(cluster.state.stamp_ms)));
+        last = copies.copy;
     }
 }
