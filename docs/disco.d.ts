@@ -378,7 +378,8 @@ interface ServiceSpec {
   /** default 1 */
   replicas?: number | "every-node";
   /**
-   * `port` is only a label. The node chooses a free port for each label, and passes it to the task in DISCO_PORT_<port> (the first one also
+   * With `image`, `port` is the port inside the container; otherwise it is only a label.
+   * The node chooses a free port for each label, and passes it to the task in DISCO_PORT_<port> (the first one also
    * in PORT). TaskStatus.ports maps each label to the chosen port.
    * `public` is a fixed port of the node, which the old and the new task of an update cannot share. So an update stops the old task first.
    * The exception is a TCP port of a service with `image`: if another node is free, the new task starts there first.

@@ -84,8 +84,7 @@ pub fn copy(
     let (hostname, tags) = (options.host.clone(), options.tags.clone());
     let snapshot = SnapshotFile { time: since, parent: parent.map(|(id, _)| id), tree, paths, hostname, tags, origins };
     let snapshot = packs.write(repository.place, "snapshots", &snapshot)?.to_string();
-    let repository_bytes = repository.index.packs().iter().map(|(_, end)| end).sum::<u64>() + packs.new_bytes;
-    Ok(Copied { snapshot, files, bytes, new_bytes: packs.new_bytes, repository_bytes, skipped, paused, is_cloned })
+    Ok(Copied { snapshot, files, bytes, new_bytes: packs.new_bytes, skipped, paused, is_cloned })
 }
 
 fn top<'a>(name: &'a str, path: &'a Path) -> Result<Top<'a>, Error> {

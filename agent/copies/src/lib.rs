@@ -95,8 +95,6 @@ pub struct Copied {
     pub bytes: u64,
     /// Bytes that this copy added to the repository.
     pub new_bytes: u64,
-    /// Bytes of all copies in the repository, including this one.
-    pub repository_bytes: u64,
     /// Number of sockets and devices, which are not copied.
     pub skipped: u64,
     /// How long the services were paused.

@@ -85,7 +85,7 @@ fn a_replaced_folder_is_read_again_but_not_stored_again() {
     small.write_all_at(b"new", 0).and_then(|()| small.set_modified(fs::metadata(old.join("small"))?.modified()?)).expect("the disk works");
     for folder in [&data, &old] {
         let copied = copy_now(&mut place, folder, around.path());
-        assert!(copied.new_bytes < 5000 && copied.repository_bytes > 5_000_000, "{copied:?}");
+        assert!(copied.new_bytes < 5000, "{copied:?}");
         restore(&mut place, &SECRET, &copied.snapshot, "data", &into).expect("a restored folder");
         assert_same(folder, &into);
         fs::remove_dir_all(&into).expect("it was restored");
