@@ -3,7 +3,10 @@
 //! Each node gets a [`LinkTable`] from the leader. The node's `discod links` process forwards the connections according to this table. It
 //! never has to ask a manager, so links also work while the cluster has no leader.
 
-use super::ids::{NodeId, TaskNumber};
+use super::{
+    ids::{NodeId, TaskNumber},
+    network::{Address, NetworkTable},
+};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::Ipv4Addr;
 use minicbor::{Decode, Encode};
@@ -41,6 +44,13 @@ pub struct LinkTable {
     #[n(7)]
     #[cbor(default)]
     pub connects: Vec<NodeId>,
+    /// `None`: the cluster has no addresses yet, or this node neither runs a task with an address nor passes visitors to one.
+    #[n(8)]
+    pub network: Option<NetworkTable>,
+    /// Like `published`, for the ports that a `discod links` of kind 7 would open in the wrong way: UDP, or at one address only.
+    #[n(9)]
+    #[cbor(default)]
+    pub published_too: Vec<PublishedPort>,
 }
 
 /// A node that relays traffic between two other nodes, each of which can open connections but cannot accept them.
@@ -59,7 +69,13 @@ pub struct Relay {
 impl LinkTable {
     /// Whether the node needs no process for links.
     pub fn is_empty(&self) -> bool {
-        self.links.is_empty() && self.callers.is_empty() && self.published.is_empty() && self.ingress.is_empty() && self.connects.is_empty()
+        self.links.is_empty()
+            && self.callers.is_empty()
+            && self.published.is_empty()
+            && self.ingress.is_empty()
+            && self.connects.is_empty()
+            && self.network.is_none()
+            && self.published_too.is_empty()
     }
 }
 
@@ -112,6 +128,9 @@ pub struct Endpoint {
     /// Whether the task has a network of its own. Otherwise it listens at the node's address.
     #[n(4)]
     pub own_network: bool,
+    /// Its address, if it is `Attachment::Routed`.
+    #[n(5)]
+    pub routed: Option<Address>,
 }
 
 /// A service that may connect to tasks of this node.
@@ -138,6 +157,12 @@ pub struct PublishedPort {
     /// The port that the service declares.
     #[n(2)]
     pub port: u16,
+    #[n(3)]
+    #[cbor(default)]
+    pub udp: bool,
+    /// See `PortSpec::at`.
+    #[n(4)]
+    pub at: Option<String>,
 }
 
 /// The loopback address of the link at position `index` among a task's links. All tasks with their own network use the same addresses,

@@ -135,6 +135,10 @@ pub struct ServiceSpec {
     /// `Some(true)`: the copies are spread over the values of the nodes' label `zone` first, and then over the nodes.
     #[n(26)]
     pub spread_zones: Option<bool>,
+    /// The networks of the service, each with the service's host names there. All members of a network can call each other. The first name
+    /// wins over other members' later names.
+    #[n(27)]
+    pub networks: Option<BTreeMap<String, Vec<String>>>,
 }
 
 impl Default for ServiceSpec {
@@ -167,6 +171,7 @@ impl Default for ServiceSpec {
             reserve: None,
             restart_with: None,
             spread_zones: None,
+            networks: None,
         }
     }
 }
@@ -184,6 +189,9 @@ impl ServiceSpec {
             return 8;
         }
         if self.spread_zones.is_some() || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8) {
+            return 8;
+        }
+        if self.networks.is_some() || self.ports.iter().any(|port| port.at.is_some()) {
             return 8;
         }
         let is_new = self.container.is_some()
@@ -316,6 +324,7 @@ impl ServiceSpec {
             reserve,
             restart_with,
             spread_zones,
+            networks,
         } = self;
         let secret = |name: &String| Content::Secret(name.clone()).to_string();
         let mut command = command.clone();
@@ -348,6 +357,7 @@ impl ServiceSpec {
         options.extend(env.iter().map(|(key, value)| option(&format!("env.{key}"), [value.clone()])));
         options.extend(env_secrets.iter().flatten().map(|(key, name)| option(&format!("env.{key}"), [secret(name)])));
         options.extend(links.iter().flatten().map(|(name, service)| option(&format!("links.{name}"), [service.clone()])));
+        options.extend(networks.iter().flatten().map(|(network, names)| option(&format!("networks.{network}"), names.clone())));
         options.extend(public.iter().flat_map(|public| public.options()));
         options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
         options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));

@@ -1,5 +1,6 @@
 //! The options of a service that have types of their own: copies, ports, restarts, updates and reservations.
 
+use alloc::string::String;
 use core::fmt;
 use minicbor::{Decode, Encode};
 
@@ -21,13 +22,18 @@ pub struct PortSpec {
     pub public: Option<u16>,
     #[n(2)]
     pub udp: bool,
+    /// The only IP address at which `public` is open.
+    #[n(3)]
+    pub at: Option<String>,
 }
 
 impl fmt::Display for PortSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.port)?;
-        if let Some(public) = self.public {
-            write!(f, "={public}")?;
+        match (self.public, &self.at) {
+            (Some(public), Some(at)) => write!(f, "={at}:{public}")?,
+            (Some(public), None) => write!(f, "={public}")?,
+            (None, _) => {}
         }
         f.write_str(if self.udp { "/udp" } else { "" })
     }

@@ -7,6 +7,7 @@ use super::{
     ingress::IngressTable,
     link::LinkTable,
     local_volumes::Merge,
+    network::{Address, Attachment},
     node::NodeState,
     secret::{NodeSecrets, SecretValue, TaskSecrets},
     service::ServiceSpec,
@@ -208,6 +209,12 @@ pub struct TaskOrder {
     #[n(32)]
     #[cbor(default)]
     pub has_renamed_volume: bool,
+    /// The container's address in the cluster's network.
+    #[n(33)]
+    pub address: Option<Address>,
+    /// The task on this node whose network the container shares (`NetworkMode::Service`).
+    #[n(34)]
+    pub joins: Option<TaskNumber>,
 }
 
 impl TaskOrder {
@@ -292,6 +299,8 @@ pub enum TaskEvent {
         /// `None`: no check.
         #[n(3)]
         limits: Option<HealthLimits>,
+        #[n(4)]
+        attachment: Option<Attachment>,
     },
     /// The process ended, and nothing of the task runs any more.
     #[n(1)]

@@ -52,6 +52,7 @@ pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daem
         },
         LinkRequest::Find { task } => Ok((address_of(record_of(task, messages).await), None)),
         LinkRequest::Listen { address } => helpers::unblock(move || listen(&address)).await,
+        LinkRequest::Switch { .. } | LinkRequest::Sockets { .. } | LinkRequest::Traffic => Err(io::ErrorKind::Unsupported.into()),
         LinkRequest::Connect { task, port } => connect(task, port, messages).await,
     };
     let (answer, socket) = answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));

@@ -152,7 +152,7 @@ impl TaskSupervisor {
         }
         let Some(entry) = self.entries.get_mut(&number) else { return };
         match event {
-            TaskEvent::Up { pid, ports, ready, limits } => {
+            TaskEvent::Up { pid, ports, ready, limits, .. } => {
                 (entry.pid, entry.ports) = (pid, ports);
                 entry.health.begin(limits);
                 entry.paused = if ready { None } else { Some(false) };

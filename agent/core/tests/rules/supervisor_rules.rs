@@ -23,7 +23,7 @@ fn restarting(policy: RestartPolicy, max: Option<u32>) -> TaskOrder {
 }
 
 fn up(ready: bool) -> TaskEvent {
-    TaskEvent::Up { pid: 9, ports: BTreeMap::from([(80, 4000)]), ready, limits: None }
+    TaskEvent::Up { pid: 9, ports: BTreeMap::from([(80, 4000)]), ready, limits: None, attachment: None }
 }
 
 /// A supervisor that has found no tasks on the disk and has received these orders from a leader.
@@ -333,7 +333,7 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
 
 /// The `Up` event of a process that has a health check.
 fn checked(ready: bool) -> TaskEvent {
-    TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready, limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }) }
+    TaskEvent::Up { attachment: None, pid: 9, ports: BTreeMap::new(), ready, limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }) }
 }
 
 fn fails(why: &str) -> TaskEvent {

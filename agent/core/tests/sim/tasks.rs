@@ -103,7 +103,7 @@ impl World {
                     if limits.is_some() && ready {
                         passed.push(*number);
                     }
-                    TaskEvent::Up { pid: *pid, ports: BTreeMap::new(), ready, limits }
+                    TaskEvent::Up { pid: *pid, ports: BTreeMap::new(), ready, limits, attachment: None }
                 }
                 None => TaskEvent::Ended(Exit::Unknown),
             };
@@ -268,7 +268,7 @@ impl World {
                 }
                 self.enforce_lease(host, order.number, pid);
                 let limits = self.begins_to_check(host, order.number, pid, &order.spec);
-                (order.number, TaskEvent::Up { pid, ports: BTreeMap::new(), ready: false, limits })
+                (order.number, TaskEvent::Up { pid, ports: BTreeMap::new(), ready: false, limits, attachment: None })
             }
             TaskStep::Fetched(life, number, image, version) => match self.fetched(host, life, number, image, version) {
                 Some(event) => (number, event),

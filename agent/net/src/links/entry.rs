@@ -203,6 +203,7 @@ mod tests {
             address: String::new(),
             ports: BTreeMap::new(),
             own_network: true,
+            routed: None,
         };
         let all = [endpoint(1, 1), endpoint(2, 2), endpoint(3, 3)];
         let order = |turn, wanted: u64, avoided: u64| {

@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     fn public_ports_are_at_all_addresses_of_a_machine_of_its_own() {
-        let port = |public| PortSpec { port: 80, public, udp: false };
+        let port = |public| PortSpec { port: 80, public, udp: false, at: None };
         let host = |text: &str| text.parse::<IpAddr>().expect("an address");
         for (address, public, expected) in [
             ("10.0.0.5", Some(80), "0.0.0.0"),

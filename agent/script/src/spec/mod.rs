@@ -156,7 +156,10 @@ mod tests {
             stop_timeout_ms: 2_500,
             env: BTreeMap::from([map("A", "1"), map("B", "")]),
             replicas: Replicas::Count(3),
-            ports: vec![PortSpec { port: 80, public: None, udp: false }, PortSpec { port: 53, public: Some(5353), udp: true }],
+            ports: vec![
+                PortSpec { port: 80, public: None, udp: false, at: None },
+                PortSpec { port: 53, public: Some(5353), udp: true, at: None },
+            ],
             memory: Some(64 << 20),
             cpus_milli: Some(250),
             labels: BTreeMap::from([map("disk", "ssd")]),

@@ -38,11 +38,12 @@ fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, Stri
 
 fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     if !value.is_object() {
-        return Ok(PortSpec { port: integer(at, value, 1, u16::MAX)?, public: None, udp: false });
+        return Ok(PortSpec { port: integer(at, value, 1, u16::MAX)?, public: None, udp: false, at: None });
     }
     let fields = Fields::of(value, &format!("{at}."), &["port", "public", "protocol"], &[])?;
     let number = |at: &str, value: &Value| integer(at, value, 1, u16::MAX);
     Ok(PortSpec {
+        at: None,
         port: fields.read("port", number)?.ok_or_else(|| format!("`{at}.port` is missing"))?,
         public: fields.read("public", number)?,
         udp: fields.read("protocol", |at, value| one_of(at, value, &["tcp", "udp"]))? == Some("udp"),

@@ -35,8 +35,9 @@ impl State {
         }
         for service in self.services.values() {
             let ports = service.spec().ports.iter().filter(|port| !port.udp);
-            let published =
-                ports.filter_map(|port| Some(PublishedPort { public: port.public?, target: service.name.clone(), port: port.port }));
+            let published = ports.filter_map(|port| {
+                Some(PublishedPort { public: port.public?, target: service.name.clone(), port: port.port, udp: false, at: None })
+            });
             let is_public = service.spec().public.is_some();
             if is_public && self.serves_public_names(node) {
                 table.ingress.push(service.name.clone());
@@ -100,7 +101,7 @@ impl State {
             None => declared.filter_map(|port| Some((port.port, *task.seen.ports.get(&port.port)?))).collect(),
         };
         let own_network = task.seen.listening.is_some();
-        Some(Endpoint { task: task.number, node: task.node, address: node.address.clone(), ports, own_network })
+        Some(Endpoint { task: task.number, node: task.node, address: node.address.clone(), ports, own_network, routed: None })
     }
 
     /// Computes `TaskOrder::link_ports`: for each link, the first port of its target.

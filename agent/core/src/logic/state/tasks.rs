@@ -36,6 +36,8 @@ impl State {
                 user,
                 volumes,
                 link_ports,
+                address: None,
+                joins: None,
                 drains,
                 sizes,
                 disks,

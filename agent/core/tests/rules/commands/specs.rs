@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 /// A spec that fills every field.
 pub fn full_spec() -> ServiceSpec {
     let surroundings = Surroundings {
+        network: None,
         compose: true,
         sysctls: texts("net.core.somaxconn"),
         limits: [("core".into(), Limit { soft: Some(1), hard: Some(2) })].into(),
@@ -63,6 +64,7 @@ pub fn full_spec() -> ServiceSpec {
 /// A spec that fills every field up to kind 7.
 pub fn spec_of_kind_7() -> ServiceSpec {
     ServiceSpec {
+        networks: None,
         command: vec!["/bin/web".into()],
         cwd: Some("/srv".into()),
         user: Some("web".into()),
@@ -70,7 +72,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         stop_timeout_ms: 5_000,
         env: texts("MODE"),
         replicas: Replicas::Count(1),
-        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false }],
+        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None }],
         memory: Some(1 << 20),
         cpus_milli: Some(500),
         labels: texts("zone"),
