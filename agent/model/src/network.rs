@@ -4,7 +4,7 @@
 //! and its machine. Services get the rest in blocks of 16.
 
 use super::ids::{NodeId, TaskNumber};
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::{fmt, net::Ipv4Addr, ops::Range};
 use minicbor::{Decode, Encode};
 
@@ -17,12 +17,28 @@ pub const BLOCKS: Range<u32> = 0x0400..0xfc00;
 /// Where a container finds its name server. Images and their configurations name this address, because it is Docker's.
 pub const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
+pub const RANGE_RULE: &str = "`network_range` is a private IPv4 network of 16 bits, like \"10.88.0.0/16\"";
+
 /// An IPv4 address.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Address(#[n(0)] pub u32);
 
 impl Address {
+    /// Reads a range like `10.88.0.0/16`.
+    ///
+    /// # Errors
+    /// A message for the user.
+    pub fn parse_range(text: &str) -> Result<Address, String> {
+        let range = text.strip_suffix("/16").and_then(|first| first.parse::<Ipv4Addr>().ok()).map(Address::from);
+        range.filter(|range| range.is_range()).ok_or_else(|| format!("{RANGE_RULE}, not \"{text:.40}\""))
+    }
+
+    /// Whether a range may begin here. It must hide no host of the internet (RFC 1918, RFC 6598, RFC 2544).
+    pub fn is_range(self) -> bool {
+        self == self.range() && (self.ip().is_private() || matches!(self.ip().octets(), [100, 64..128, ..] | [198, 18 | 19, ..]))
+    }
+
     pub const fn ip(self) -> Ipv4Addr {
         Ipv4Addr::from_bits(self.0)
     }
@@ -66,6 +82,38 @@ pub enum Attachment {
     /// Its node lacks root or a TUN device. The proxy carries its TCP connections, in both directions.
     #[n(1)]
     Proxied,
+}
+
+/// Why a node refuses connections that it should carry.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum NetworkLimit {
+    /// The kernel's table of connections is full.
+    #[n(0)]
+    Table {
+        #[n(0)]
+        max: u64,
+    },
+    /// The proxy has as many connections as it may have.
+    #[n(1)]
+    Proxy {
+        #[n(0)]
+        max: u64,
+    },
+    /// One link has used up its share of the proxy. An empty `service` stands for visitors.
+    #[n(2)]
+    Link {
+        #[n(0)]
+        service: String,
+        #[n(1)]
+        target: String,
+        #[n(2)]
+        max: u64,
+    },
+    #[n(3)]
+    NoSwitch {
+        #[n(0)]
+        why: String,
+    },
 }
 
 /// The part of the network that concerns one node.

@@ -161,8 +161,18 @@ fn settings(old: &Settings, new: &Settings) -> Differences {
 
 fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
     // The pattern has no `..` on purpose, so that adding a field to `Settings` causes a compile error here.
-    let Settings { managers, min_nodes, max_nodes, max_launches_per_hour, replace_after_ms, below_min, notify, certificates, dns } =
-        settings;
+    let Settings {
+        managers,
+        min_nodes,
+        max_nodes,
+        max_launches_per_hour,
+        replace_after_ms,
+        below_min,
+        notify,
+        certificates,
+        dns,
+        network_range,
+    } = settings;
     let below_min = match below_min {
         BelowMin::Stop => "stop",
         BelowMin::Pause => "pause",
@@ -179,7 +189,8 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
     ];
     let certificates = certificates.iter().map(|authority| ("certificates", authority.name().to_owned()));
     let dns = dns.iter().map(|provider| ("dns", provider.as_str().to_owned()));
-    fields.into_iter().chain(certificates).chain(dns).map(|(name, value)| (name.into(), vec![value])).collect()
+    let range = network_range.iter().map(|range| ("network_range", format!("{range}/16")));
+    fields.into_iter().chain(certificates).chain(dns).chain(range).map(|(name, value)| (name.into(), vec![value])).collect()
 }
 
 fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {

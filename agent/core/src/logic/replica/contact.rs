@@ -8,8 +8,8 @@ use super::{
     Config, Replica,
     description::{Description, own_description, own_update},
     moved::Moved,
-    old_processes::OldProcesses,
     returning::{Returning, possible_managers},
+    told_list::ToldList,
 };
 use crate::logic::{raft::Membership, state::State};
 use disco_model::{
@@ -17,8 +17,10 @@ use disco_model::{
     ids::{MemberId, NodeId, Now},
     io::Effect,
     limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
+    network::NetworkLimit,
     node::TaskUsers,
     query::{ManagerAddress, Peer, Report},
+    runner::OldProcess,
     task::Orders,
 };
 use std::collections::BTreeMap;
@@ -62,7 +64,8 @@ pub(super) struct Contact {
     round_trip_ms: Option<u32>,
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
-    pub(super) old_processes: OldProcesses,
+    pub(super) old_processes: ToldList<OldProcess>,
+    pub(super) network_limits: ToldList<NetworkLimit>,
 }
 
 /// A node counts as unreachable for this long after a failure to reach it.
