@@ -360,6 +360,12 @@ pub enum LinkRequest {
     /// The answer is [`LinkAnswer::Traffic`].
     #[n(11)]
     Traffic,
+    /// Like `Listen`, for UDP.
+    #[n(12)]
+    BindUdp {
+        #[n(0)]
+        address: String,
+    },
 }
 
 /// A process of a node that keeps running while the daemon restarts.

@@ -4,7 +4,7 @@ use super::{
     entry::{Upstream, connect_upstream},
     messages::{Visit, Visited},
     relay,
-    shared::{Counted, Shared},
+    shared::Shared,
 };
 use disco_os::{descriptor, frame};
 use smol::Async;
@@ -30,9 +30,6 @@ pub(super) async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::
 }
 
 async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) -> io::Result<()> {
-    let Some(_counted) = Counted::new(&shared, true) else {
-        return refuse(&stream, "this node carries as many connections as it can").await;
-    };
     if !is_public(&shared, &visit) {
         return refuse(&stream, "the service is not public").await;
     }
@@ -40,6 +37,12 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
         Ok(found) => found,
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
+    // A socket that is handed over costs this process nothing, so it takes no place.
+    let place = matches!(upstream, Upstream::Carrier(_)).then(|| shared.places.take("", &visit.target));
+    if let Some(Err(error)) = &place {
+        shared.facts.borrow_mut().failed("", &visit.target, &error.to_string(), true);
+        return refuse(&stream, &error.to_string()).await;
+    }
     shared.facts.borrow_mut().opened("", &visit.target);
     // Inside this async block, `?` leaves only the block. So `closed` below is called even after an error.
     let relayed = async {
