@@ -39,6 +39,7 @@ impl Declared {
                 builds.insert(spec::build::Build::read(build)?.0, build.to_string());
             }
         }
+        spec::network::check_owners(&declaration.services)?;
         for (key, value) in value["keys"].as_object().into_iter().flatten() {
             let value = value.as_str().ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
             declaration.keys.insert(key.clone(), value.to_owned());
