@@ -68,6 +68,9 @@ pub(super) struct RelayOrder {
     pub host: String,
     #[n(2)]
     pub ports: Vec<RelayPort>,
+    /// `None`: the task has no address in the cluster's network.
+    #[n(3)]
+    pub member: Option<super::relay::Member>,
 }
 
 /// A port of the node that leads to a port of the container.

@@ -24,6 +24,7 @@ use disco_model::{
     ids::NodeId,
     runner::{NodeInfo, VOLUMES},
     service::PortSpec,
+    task::TaskOrder,
     units,
 };
 use disco_os::{
@@ -222,7 +223,7 @@ pub fn start(
     namespaces |= if container.host_network { 0 } else { libc::CLONE_NEWNET };
     namespaces |= if plan.root.is_rootless { NEW_USER } else { 0 };
     let doors = doors_of(&order.spec.ports, &ports, host);
-    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors).and_then(|(child, control, link)| {
+    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order).and_then(|(child, control, link)| {
         let mut errand = Some(Errand::Build(Box::new(plan)));
         // Files are taken over only into a folder with a record. The next runner would delete any other.
         let is_ready = volumes.is_empty() && request.order.had_data.is_empty() && request.order.follows.is_empty();
@@ -259,6 +260,7 @@ fn begin(
     namespaces: i32,
     (host, wanted): (IpAddr, u16),
     doors: &[Door],
+    order: &TaskOrder,
 ) -> Result<(Builder, UnixStream, Option<Link>), String> {
     let tty = plan.root.surroundings.tty;
     if tty {
@@ -283,7 +285,7 @@ fn begin(
             Some(link)
         }
         Network::Relayed => {
-            relay::connect(stage, pid, host, doors)?;
+            relay::connect(stage, pid, host, doors, order)?;
             None
         }
     };
