@@ -185,6 +185,8 @@ declare class Cluster {
      * webhook, for example. `null` turns the notices off.
      */
     notify?: string | null;
+    /** only in cluster.js: the /16 from which containers get their addresses, like "10.88.0.0/16". They reach no outside host in it. */
+    network_range?: string;
     /** On AWS: the bucket of `cluster.backups({ to: "s3" })`, which becomes the default for this project (docs/aws.md). (cluster.js) */
     storage?: S3Storage;
     /** On AWS: the nodes' role. It is the same without this option. */

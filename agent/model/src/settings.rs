@@ -103,6 +103,9 @@ pub struct SettingsChange {
     /// See `Settings::dns` (kind 7).
     #[n(9)]
     pub dns: Option<DnsProvider>,
+    /// See `Settings::network_range` (kind 8).
+    #[n(10)]
+    pub network_range: Option<Address>,
 }
 
 impl SettingsChange {
@@ -110,7 +113,7 @@ impl SettingsChange {
     /// ignore the field. For example, a build that ignored the launch parameters would launch a different machine.
     pub fn kind(&self) -> u32 {
         match self {
-            SettingsChange { dns: Some(DnsProvider::Provider), .. } => 8,
+            SettingsChange { dns: Some(DnsProvider::Provider), .. } | SettingsChange { network_range: Some(_), .. } => 8,
             SettingsChange { notify: Some(_), .. } | SettingsChange { certificates: Some(_), .. } | SettingsChange { dns: Some(_), .. } => {
                 7
             }

@@ -410,7 +410,7 @@
   // ---- cluster
 
   const events = native.events.split(" ");
-  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage"];
+  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage", "network_range"];
   const named = (object) => Object.defineProperty(object, "toString", { value: () => object.name ?? object.id, configurable: true });
   let optionsOf;
   /** The functions of the option `dns`. */
@@ -435,6 +435,10 @@
       if (!(o.storage instanceof FileStorage.S3)) throw new TypeError(`\`storage\` must be \`await aws.storage()\` or a FileStorage.S3, not ${show(o.storage)}`);
       if (native.mode() === "client") console.warn("`storage` takes effect only where cluster.js has it");
       options.storage = { bucket: o.storage.bucket };
+    }
+    if (has("network_range")) {
+      options.network_range = text("`network_range`", o.network_range);
+      if (native.mode() === "client") console.warn("`network_range` takes effect only where cluster.js has it");
     }
     if (has("managers")) options.managers = oneOf("`managers`", o.managers, [1, 3, 5, 7]);
     if (has("min_nodes")) options.min_nodes = integer("`min_nodes`", o.min_nodes, 1, native.nodes_max);

@@ -143,6 +143,17 @@ fn stacks_get_links_only_where_networks_do_not_suffice() {
 }
 
 #[test]
+fn the_range_of_the_network_is_a_setting() {
+    let read = |range: &str| {
+        let source = INIT.replace("name: 'c'", &format!("name: 'c', network_range: '{range}'"));
+        let declared = smol::block_on(ScriptHost::for_cluster(options(memory(&[("cluster.js", &source)]))).configure(&Session::default()));
+        declared.map(|(_, declared)| declared.declaration.settings.network_range.map(|range| range.to_string())).map_err(|e| e.in_words())
+    };
+    assert_eq!(read("10.88.0.0/16"), Ok(Some("10.88.0.0".into())));
+    assert!(read("10.88.0.0/24").expect_err("it is too small").contains("/16"));
+}
+
+#[test]
 fn configure_may_read_the_cluster_and_may_be_missing() {
     let source = r#"export async function configure(cluster) {
         if (await cluster.key("mode").get() === "value" && (await cluster.nodes()).length === 1) await cluster.key("seen").set("yes");

@@ -9,6 +9,7 @@ use disco_model::{
     command::{Command, Proposal},
     ids::{MemberId, NodeId},
     limits::{NODES_MAX, NOTIFY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX},
+    network::RANGE_RULE,
     node::{NodeState, Role, is_address},
     notice::{Posted, is_web_address},
     project::Project,
@@ -264,6 +265,10 @@ impl State {
             authority.check()?;
             new.certificates = Some(authority.clone());
         }
+        if change.network_range.is_some_and(|range| !range.is_range()) {
+            return Err(RANGE_RULE.into());
+        }
+        new.network_range = change.network_range.or(new.network_range);
         new.dns = change.dns.or(new.dns);
         if let Some(url) = &change.notify {
             if !url.is_empty() && !is_web_address(url) {

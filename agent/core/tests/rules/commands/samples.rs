@@ -53,7 +53,8 @@ fn distinct(mut samples: Vec<Command>) -> Vec<Command> {
 
 samples! {
     Scale: [Command::Scale(3)],
-    Configure: [Command::Configure(settings(None)), Command::Configure(settings(Some(texts("type")))), Command::Configure(notifying())],
+    Configure: [Command::Configure(settings(None)), Command::Configure(settings(Some(texts("type")))), Command::Configure(notifying()),
+        Command::Configure(with_range())],
     KvSet: [Command::KvSet { key: "colour".into(), value: vec![1, 2] }],
     KvDelete: [Command::KvDelete("colour".into())],
     TokenCreate: [token(Role::Manager), labelled_token()],
@@ -309,6 +310,7 @@ fn settings(launch: Option<BTreeMap<String, String>>) -> SettingsChange {
         certificates: None,
         notify: None,
         dns: None,
+        network_range: None,
     }
 }
 
@@ -319,6 +321,10 @@ fn notifying() -> SettingsChange {
         dns: Some(DnsProvider::Route53),
         ..settings(Some(texts("type")))
     }
+}
+
+fn with_range() -> SettingsChange {
+    SettingsChange { network_range: Some(disco_model::network::Address(0x0a58_0000)), ..notifying() }
 }
 
 fn token(role: Role) -> Command {
