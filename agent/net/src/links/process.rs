@@ -148,7 +148,8 @@ async fn serve(shared: Rc<Shared>, program: Rc<str>, stream: Async<UnixStream>) 
             }
             Message::Limits => return limits::serve(&shared, &stream).await,
             Message::Facts => {
-                let facts = shared.facts.borrow_mut().list(&shared.setting().table);
+                let traffic = shared.switch.traffic(&shared.runner).await;
+                let facts = shared.facts.borrow().list(&shared.setting(), &traffic, |node| shared.switch.failure_of(node));
                 return frame::send(&mut &stream, &facts).await;
             }
         }

@@ -214,7 +214,11 @@ async fn open(shared: &Shared, node: NodeId, number: u8) -> io::Result<Rc<Lane>>
     let ask = async |carrier: Rc<Carrier>| {
         carrier.tell(&shared.buffers, Kind::Lane, &[number]).await?;
         let lane = Lane::new(carrier, number);
-        while !within(OPENED, receive(shared, &lane)).await? {}
+        let explain = |error: io::Error| match error.kind() {
+            ErrorKind::UnexpectedEof => io::Error::other("the node takes no packets from this one"),
+            _ => error,
+        };
+        while !within(OPENED, receive(shared, &lane)).await.map_err(explain)? {}
         io::Result::Ok(lane)
     };
     if shared.gets_offers(node) {

@@ -2,6 +2,7 @@
 //! `switch_client` keeps it up to date.
 
 use super::{
+    carrier::within,
     lanes::{Failure, Lanes},
     messages::Setting,
     packets::Owners,
@@ -11,6 +12,7 @@ use async_channel::{Receiver, Sender};
 use disco_model::{
     ids::NodeId,
     runner::{LinkAnswer, LinkRequest},
+    switch::Traffic,
 };
 use disco_os::descriptor;
 use smol::{Async, lock::Mutex};
@@ -22,11 +24,13 @@ use std::{
     os::fd::OwnedFd,
     path::Path,
     rc::Rc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 /// How many sockets to ask for at once. Each request costs the runner a thread.
 const SOCKETS: u8 = 32;
+/// A runner that has not answered for this long counts as away.
+pub(super) const AWAY: Duration = Duration::from_secs(2);
 
 pub(super) struct Switch {
     /// The table that the runner has applied, or that it was away for. At rest, this is the newest one.
@@ -96,6 +100,20 @@ impl Switch {
     pub(super) async fn until_changed(&self) {
         // `self` also holds the sender, so the channel stays open.
         let _ = self.changes.1.recv().await;
+    }
+
+    /// Empty if there is no switch, or the runner is away.
+    pub(super) async fn traffic(&self, runner: &Path) -> Vec<Traffic> {
+        if self.tracked.borrow().is_none() {
+            return Vec::new();
+        }
+        match within(AWAY, runner::ask(runner, LinkRequest::Traffic)).await {
+            Ok((LinkAnswer::Traffic(traffic), _)) => traffic,
+            other => {
+                log::warn!("the counts of links lack the connections in the switch: {other:?}");
+                Vec::new()
+            }
+        }
     }
 
     /// A TCP socket in the switch. See `LinkRequest::Sockets`.

@@ -2,7 +2,7 @@
 //!
 //! The switch outlives the runner. So while the runner is away, packets and names go on with the descriptors that it has given before.
 
-use super::{entry, listeners::accept_one, names, routing, shared::Shared, switch_order};
+use super::{entry, listeners::accept_one, names, routing, shared::Shared, switch::AWAY, switch_order};
 use crate::life::runner;
 use async_io::Timer;
 use disco_model::{
@@ -26,8 +26,6 @@ use std::{
 /// The first and the longest pause before the runner is asked again. It doubles after each failure.
 const AGAIN_FIRST: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_secs(5);
-/// A runner that has not answered for this long counts as away.
-const AWAY: Duration = Duration::from_secs(2);
 
 struct Client {
     shared: Rc<Shared>,
