@@ -58,6 +58,12 @@ pub struct TaskRecord {
     /// Set until the task has run, if volumes were waiting to be merged into its own when it was placed.
     #[n(12)]
     pub merges: Option<bool>,
+    /// See `TaskOrder::address` (kind 8). It passes to a successor once the task is unwanted and has ended.
+    #[n(13)]
+    pub address: Option<Address>,
+    /// See `TaskOrder::joins` (kind 8).
+    #[n(14)]
+    pub joins: Option<TaskNumber>,
 }
 
 /// What the successor of a container gets of its files.

@@ -116,6 +116,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         doubled: report.doubled,
         state: report.state.as_ref().map(codec::encode).unwrap_or_default(),
         old_processes: old_processes(&report.old_processes),
+        network_limits: report.network_limits.iter().map(codec::encode).collect(),
         tasks: codec::encode(&report.tasks),
         round_trip_ms: report.round_trip_ms,
         believes: report.certificate_status.newest_trusted_ca,
@@ -340,6 +341,7 @@ fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v
     v1::Task {
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
         id: format!("{}.{}", record.service, record.number.0),
+        ip: record.address.map(|address| address.to_string()).unwrap_or_default(),
         node: record.node.to_string(),
         state: record.seen.state.as_str().into(),
         exit_code,

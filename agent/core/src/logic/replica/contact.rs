@@ -259,6 +259,7 @@ impl Replica {
             // An answer that lists no managers contains no orders: it only names the leader.
             if !managers.is_empty() {
                 self.contact.old_processes.handle_answer();
+                self.contact.network_limits.handle_answer();
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
                     self.monitors.moved.hear_leaders_address(leader, &address, &self.state, &self.seat);
@@ -303,6 +304,7 @@ impl Replica {
                     || must_warn
                     || self.config.lacks_memory_controller && !self.contact.old_processes.is_told(consensus.term())
                     || self.contact.old_processes.is_news(consensus.term())
+                    || self.contact.network_limits.is_news(consensus.term())
                     || own_update(&self.state, &self.config).is_some()
                     || own_description(&self.state, &self.config) != Description::default()
                     || self.trust.certificate_status_update(&self.state, &self.config).is_some();
@@ -343,6 +345,7 @@ impl Replica {
             leads: self.leading.is_some(),
             doubled: false,
             state: self.state_facts().map(Box::new),
+            network_limits: self.contact.network_limits.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
             old_processes: self.contact.old_processes.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
         };
         let try_in_order = if report.leads {

@@ -171,6 +171,8 @@ impl State {
             follows,
             host,
             removed,
+            address: None,
+            joins: None,
             merges,
         };
         self.tasks.insert(record);

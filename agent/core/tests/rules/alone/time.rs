@@ -77,6 +77,7 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, lacks_memory
         task_users: Default::default(),
         lacks_memory_controller,
         old_processes: Vec::new(),
+        network_limits: Vec::new(),
         time_zone: String::new(),
         name: String::new(),
         labels: Default::default(),
