@@ -63,6 +63,7 @@ pub mod schedule;
 pub mod script;
 pub mod secret;
 pub mod service;
+pub mod service_network;
 mod service_options;
 pub mod settings;
 pub mod spelling;

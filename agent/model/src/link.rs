@@ -6,6 +6,7 @@
 use super::{
     ids::{NodeId, TaskNumber},
     network::{Address, NetworkTable},
+    service::PortSpec,
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::Ipv4Addr;
@@ -17,7 +18,7 @@ pub struct LinkTable {
     /// The links of this node's tasks.
     #[n(0)]
     pub links: Vec<Link>,
-    /// The target services of `links`, `published`, `callers` and `ingress`, by full name.
+    /// The target services of `links`, `callers`, `ingress` and the public ports, and the members of `network`, by full name.
     #[n(1)]
     pub targets: BTreeMap<String, Target>,
     /// The services that may connect to this node's tasks, and the nodes that run them.
@@ -67,6 +68,14 @@ pub struct Relay {
 }
 
 impl LinkTable {
+    pub fn all_published(&self) -> impl Iterator<Item = &PublishedPort> {
+        self.published.iter().chain(&self.published_too)
+    }
+
+    pub fn publish(&mut self, port: PublishedPort) {
+        if port.udp || port.at.is_some() { self.published_too.push(port) } else { self.published.push(port) }
+    }
+
     /// Whether the node needs no process for links.
     pub fn is_empty(&self) -> bool {
         self.links.is_empty()
@@ -101,7 +110,7 @@ pub struct Link {
 /// Where a link leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Target {
-    /// The tasks that take connections now.
+    /// The tasks that take connections now: the healthy ones, else the running ones.
     #[n(0)]
     pub endpoints: Vec<Endpoint>,
     /// An address outside the cluster, like `10.0.0.9:5432`. If it is set, there are no endpoints.
@@ -163,6 +172,12 @@ pub struct PublishedPort {
     /// See `PortSpec::at`.
     #[n(4)]
     pub at: Option<String>,
+}
+
+impl PublishedPort {
+    pub fn as_declared(&self) -> PortSpec {
+        PortSpec { port: self.port, public: Some(self.public), udp: self.udp, at: self.at.clone() }
+    }
 }
 
 /// The loopback address of the link at position `index` among a task's links. All tasks with their own network use the same addresses,

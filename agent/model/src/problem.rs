@@ -31,6 +31,7 @@ coded! {
         /// Without `service`, the callers are visitors.
         LinkFull = "link_full" { node: String, service: Option<String>, target: String, max: u64 },
         NodeInNetworkRange = "node_in_network_range" { node: String, address: String, range: String },
+        NetworkRangeFull = "network_range_full" { range: String },
         WritesLost = "writes_lost" { node: String, index: u64 },
         StateDiffers = "state_differs" { node: String, leader: String },
         StateSetAside = "state_set_aside" { node: String, folder: String },
@@ -124,6 +125,7 @@ impl Problem {
             ProxyFull { node, .. } => format!("proxy of {node}"),
             LinkFull { node, service, target, .. } => format!("link {} to {target} on {node}", service.as_deref().unwrap_or("of visitors")),
             NodeInNetworkRange { node, .. } => format!("address of {node}"),
+            NetworkRangeFull { .. } => "network range".into(),
             WritesLost { .. } => "lost writes".into(),
             StateDiffers { node, .. } => format!("state of {node}"),
             StateSetAside { node, .. } | WritesSetAside { node, .. } => format!("former state of {node}"),
@@ -238,6 +240,9 @@ impl fmt::Display for Problem {
                 "node {node} is at {address}, inside the cluster's own range {range}, so containers cannot reach the machines of its \
                  network: set another `network_range` in cluster.js, which restarts the containers"
             ),
+            NetworkRangeFull { range } => {
+                write!(f, "no address is free in {range}: remove services, or lost nodes (`disco node rm`), whose tasks keep theirs")
+            }
             WritesLost { node, index } => write!(
                 f,
                 "writes are lost: node {node} has seen log entry {index}, but the managers came back with older data. Remove other \

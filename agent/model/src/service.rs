@@ -247,7 +247,7 @@ impl ServiceSpec {
         // A container in the node's network opens its ports directly on the node, so two copies would conflict.
         let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
         let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || self.container.is_none());
-        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.data().next().is_none()
+        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.network_owner().is_none() && self.data().next().is_none()
     }
 
     /// The spec of the task that `disco run` makes. The task has the same environment, files, volumes and links as the service. Its first
@@ -258,14 +258,16 @@ impl ServiceSpec {
         let replicas = if self.replicas == Replicas::EveryNode { Replicas::Count(2) } else { self.replicas };
         let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
         // Remove the fixed ports, because the service's regular tasks already use them.
-        let ports = self.ports.iter().map(|port| PortSpec { public: None, ..port.clone() }).collect();
+        let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, ..port.clone() }).collect();
         let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
         let update = ServiceSpec::default().update;
         // The service's health check would fail, because this task does not run the service's program.
         let health = Some(Health { check: Some(Check::Off), ..Health::default() });
         // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
         let (after, schedule, public, restart_with) = (None, None, None, None);
+        let networks = self.networks.as_ref().map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
         ServiceSpec {
+            networks,
             replicas,
             restart,
             ports,

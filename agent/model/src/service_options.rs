@@ -1,7 +1,7 @@
 //! The options of a service that have types of their own: copies, ports, restarts, updates and reservations.
 
 use alloc::string::String;
-use core::fmt;
+use core::{fmt, net::IpAddr};
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -25,6 +25,25 @@ pub struct PortSpec {
     /// The only IP address at which `public` is open.
     #[n(3)]
     pub at: Option<String>,
+}
+
+impl PortSpec {
+    pub fn address(&self) -> Option<IpAddr> {
+        self.at.as_ref()?.parse().ok()
+    }
+
+    /// Whether only the node itself can reach `public`.
+    pub fn is_local(&self) -> bool {
+        self.address().is_some_and(|address| address.to_canonical().is_loopback())
+    }
+
+    /// Whether one node cannot open both.
+    pub fn collides_with(&self, other: &PortSpec) -> bool {
+        let single = |port: &PortSpec| port.address().filter(|address| !address.is_unspecified());
+        self.public.is_some()
+            && (self.public, self.udp) == (other.public, other.udp)
+            && single(self).zip(single(other)).is_none_or(|(one, other)| one == other)
+    }
 }
 
 impl fmt::Display for PortSpec {

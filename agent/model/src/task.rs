@@ -144,6 +144,18 @@ impl TaskRecord {
     }
 }
 
+impl TaskRecord {
+    /// Whether packets reach its address. That is assumed until it has run.
+    pub fn is_routed(&self) -> bool {
+        self.address.is_some() && self.seen.attachment.map_or(!self.has_run(), |attachment| attachment == Attachment::Routed)
+    }
+
+    /// Whether it can go on if its spec changes from `runs` to `next`. A task that has not reported yet may be starting with a hosts file.
+    pub fn outlasts(&self, runs: &ServiceSpec, next: &ServiceSpec) -> bool {
+        if self.seen.attachment.is_some() { runs.runs_alike_but_for_links(next) } else { runs.runs_alike(next) }
+    }
+}
+
 fn is_present(node: Option<NodeState>) -> bool {
     node.is_some_and(|state| state != NodeState::Lost)
 }

@@ -90,7 +90,12 @@ impl State {
             _ => {
                 let may_free_secrets = matches!(command.topic(), Topic::Declaration(_))
                     || matches!(command, Command::RolloutEnded { .. } | Command::Volume(_));
+                let is_frequent = matches!(command.topic(), Topic::Keys(_))
+                    || matches!(command, Command::TaskPlace { .. } | Command::TaskSeen { .. } | Command::TaskStop(_) | Command::StateCheck);
                 let outcome = self.carry_out(index, command);
+                if !is_frequent && !matches!(outcome, Outcome::Refused { .. }) {
+                    self.update_addresses();
+                }
                 if may_free_secrets && outcome == Outcome::Done {
                     self.drop_left_secrets();
                 }
@@ -267,6 +272,14 @@ impl State {
         }
         if change.network_range.is_some_and(|range| !range.is_range()) {
             return Err(RANGE_RULE.into());
+        }
+        if let Some(node) =
+            change.network_range.filter(|range| Some(*range) != new.network_range).and_then(|range| self.nodes_in(range).next())
+        {
+            return Err(format!(
+                "`network_range` contains node {} at {}: choose a range that your machines do not use",
+                node.name, node.address
+            ));
         }
         new.network_range = change.network_range.or(new.network_range);
         new.dns = change.dns.or(new.dns);

@@ -36,8 +36,8 @@ impl State {
                 user,
                 volumes,
                 link_ports,
-                address: None,
-                joins: None,
+                address: task.address,
+                joins: task.joins,
                 drains,
                 sizes,
                 disks,
@@ -104,7 +104,13 @@ impl State {
     /// Filters a node's task reports down to those that differ from what the state has recorded.
     pub fn news_of(&self, node: NodeId, seen: &[TaskSeen]) -> Vec<TaskSeen> {
         let is_new = |seen: &TaskSeen| self.tasks.get(&seen.number).is_some_and(|t| t.node == node && t.seen != *seen);
-        seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new).collect()
+        let news = seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new);
+        news.map(|seen| TaskSeen { attachment: seen.attachment.filter(|_| self.takes_reports_of(kinds::NETWORK)), ..seen }).collect()
+    }
+
+    /// A report of a newer kind would not enter the log before the end of an upgrade, or while a member has missed one.
+    fn takes_reports_of(&self, kind: u32) -> bool {
+        self.allows(kind) && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kind)
     }
 
     /// Trims a node's task report to the part that the state stores. A node could send any amount of data, so only what the service needs
@@ -121,10 +127,12 @@ impl State {
         }
         seen.held_files.iter_mut().for_each(|all| all.truncate(MOUNTS_MAX));
         seen.unhealthy = seen.unhealthy.map(|why| super::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
-        // A report with a note is of kind 8. It would not enter the log before the end of an upgrade, or while a member has missed one.
-        seen.note = seen.note.filter(|_| {
-            self.allows(kinds::CODES) && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kinds::CODES)
-        });
+        seen.note = seen.note.filter(|_| self.takes_reports_of(kinds::CODES));
+        // A daemon that has just started does not know how an ended process was connected.
+        let is_told = (seen.attachment.is_some() || seen.pid != 0) && task.is_some_and(|task| task.address.is_some());
+        if !is_told || !self.takes_reports_of(kinds::NETWORK) {
+            seen.attachment = task.and_then(|task| task.seen.attachment);
+        }
         seen
     }
 
@@ -146,6 +154,14 @@ impl State {
         }
         if self.tasks.len() >= tasks_max || self.tasks.values().filter(|t| t.node == node).count() >= TASKS_PER_NODE_MAX {
             return Outcome::refused("limit", format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"));
+        }
+        let spec = &service.specs[&version];
+        if let Some(why) = self.lacks_address(&name, spec) {
+            return Outcome::refused("limit", why);
+        }
+        let joins = spec.network_owner().and_then(|owner| self.task_to_join(&name, owner, node));
+        if let (Some(owner), None) = (spec.network_owner(), joins) {
+            return Outcome::refused("stale", format!("service `{owner}` does not run on node {node}"));
         }
         let merges = service.specs.get(&version).and_then(|spec| self.merges_into(spec).next()).map(|_| true);
         if let Some(spec) = service.specs.get(&version).cloned()
@@ -172,22 +188,28 @@ impl State {
             host,
             removed,
             address: None,
-            joins: None,
+            joins,
             merges,
         };
         self.tasks.insert(record);
+        self.give_address(number);
         Outcome::Done
     }
 
     pub(super) fn task_stop(&mut self, number: TaskNumber) -> Outcome {
-        let Some(task) = self.tasks.get_mut(&number) else {
+        if !self.tasks.contains_key(&number) {
             return Outcome::refused("not_found", format!("no task {}", number.0));
-        };
+        }
+        self.give_up_task(number);
+        self.update_service_health();
+        Outcome::Done
+    }
+
+    pub(super) fn give_up_task(&mut self, number: TaskNumber) {
+        let Some(task) = self.tasks.get_mut(&number) else { return };
         task.wanted = false;
         let (service, node) = (task.service.clone(), task.node);
         self.give_up_run(&service, number, node);
-        self.update_service_health();
-        Outcome::Done
     }
 
     pub(super) fn task_forget(&mut self, number: TaskNumber) -> Outcome {
@@ -201,6 +223,7 @@ impl State {
         let (service, node) = (task.service.clone(), task.node);
         self.give_up_run(&service, number, node);
         self.fix_host(&service);
+        self.take_address_back(number);
         self.tasks.remove(number);
         self.drop_unused_specs(&service);
         self.update_service_health();
@@ -219,6 +242,7 @@ impl State {
                 (has_ended(&before, &task.seen), task.seen.state == TaskState::Running && before.state != TaskState::Running);
             let (now, wanted, service) = (task.seen.clone(), task.wanted, task.service.clone());
             let version = task.version;
+            self.addresses.iter_mut().for_each(|book| book.end_doubts(node, now.number));
             if task.has_run() {
                 self.finish_hand_over(now.number);
                 self.finish_merges(now.number);

@@ -38,7 +38,7 @@ fn ports(table: &LinkTable) -> Vec<u16> {
 fn a_link_leads_to_a_task_only_while_it_runs_and_listens() {
     let mut cluster = linked();
     for (state, listening, expected) in [
-        (TaskState::Starting, &[5432][..], &[][..]),
+        (TaskState::Starting, &[5432][..], &[5432][..]),
         (TaskState::Running, &[], &[]),
         (TaskState::Running, &[5432, 9187], &[5432, 9187]),
         (TaskState::Stopping, &[5432], &[]),
