@@ -119,6 +119,10 @@ pub struct Target {
     /// The declared ports that visitors may reach.
     #[n(2)]
     pub public_ports: Vec<u16>,
+    /// None of the endpoints is healthy yet. Services may call them, but the ingress must wait.
+    #[n(3)]
+    #[cbor(default)]
+    pub is_starting: bool,
 }
 
 /// A task that takes connections.

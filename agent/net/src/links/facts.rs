@@ -96,7 +96,7 @@ impl Facts {
         let here = || members().filter(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node));
         let links = table.links.iter().map(|link| (link.service.as_str(), &link.target));
         let of_members = here().flat_map(|(service, member)| member.links.values().map(|target| (service.as_str(), target)));
-        let published = setting.published().map(|port| &port.target).chain(&table.ingress).map(|target| ("", target));
+        let published = table.all_published().map(|port| &port.target).chain(&table.ingress).map(|target| ("", target));
         for (service, target) in links.chain(of_members).chain(published) {
             all.of(service, target);
         }

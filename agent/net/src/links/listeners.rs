@@ -156,10 +156,10 @@ async fn open_on_node(
 /// Opens the public ports that are missing. Returns whether one has failed.
 async fn publish_all(shared: &Rc<Shared>) -> bool {
     let (setting, mut has_failed) = (shared.setting(), false);
-    for port in setting.published().filter(|port| !shared.published.borrow().contains_key(port)) {
+    for port in setting.table.all_published().filter(|port| !shared.published.borrow().contains_key(port)) {
         match Box::pin(publish(shared, port, &setting.host)).await {
             // Keep the socket only if the port is still wanted, because a newer table may have arrived during `publish`.
-            Ok(Some(open)) if shared.setting().published().any(|wanted| wanted == port) => {
+            Ok(Some(open)) if shared.setting().table.all_published().any(|wanted| wanted == port) => {
                 shared.published.borrow_mut().insert(port.clone(), open);
                 shared.switch.has_changed();
             }

@@ -1,12 +1,7 @@
 //! The messages from the daemon to the process `discod links`, encoded as described in `disco_os::frame`. Also the messages between the
 //! `discod links` processes of two nodes. These travel over a reusable TLS connection that is called a carrier.
 
-use disco_model::{
-    ids::NodeId,
-    link::{LinkTable, PublishedPort},
-    network::Address,
-    task::TaskNumber,
-};
+use disco_model::{ids::NodeId, link::LinkTable, network::Address, task::TaskNumber};
 use minicbor::{Decode, Encode, bytes::ByteVec};
 
 /// A message from the daemon. The first message of a connection says what the connection is for.
@@ -104,12 +99,6 @@ pub(crate) struct Setting {
     pub host: String,
     #[n(2)]
     pub table: LinkTable,
-}
-
-impl Setting {
-    pub(super) fn published(&self) -> impl Iterator<Item = &PublishedPort> {
-        self.table.published.iter().chain(&self.table.published_too)
-    }
 }
 
 /// The type of a message on a carrier. It is sent as the first byte of the TLS record.

@@ -14,7 +14,10 @@ use crate::life::{self, About};
 use async_channel::Receiver;
 use disco_model::{ids::NodeId, link::LinkTable, task::TaskNumber};
 use disco_os::{descriptor, frame, resident::Life, syscall};
-use futures_lite::{FutureExt, future::block_on};
+use futures_lite::{
+    FutureExt,
+    future::{block_on, yield_now},
+};
 use minicbor::bytes::ByteVec;
 use smol::Async;
 use std::{
@@ -60,11 +63,6 @@ async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() 
         if has_table {
             shared.succession.has_followed_table(again);
         }
-        if rested.elapsed() >= LOOK {
-            rested = Instant::now();
-            routing::rest(shared);
-            let _ = shared.look_at_limits.borrow().as_ref().map(|look| look.try_send(()));
-        }
         let wait = if again { pause } else { LOOK };
         pause = if again { (pause * 2).min(AGAIN_MAX) } else { AGAIN_FIRST };
         let timer = async {
@@ -72,7 +70,15 @@ async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() 
             false
         };
         let change = async { changes.recv().await.is_ok() };
-        if change.or(timer).await {
+        let has_changed = change.or(timer).await;
+        if rested.elapsed() >= LOOK {
+            rested = Instant::now();
+            routing::rest(shared);
+            let _ = shared.look_at_limits.borrow().as_ref().map(|look| look.try_send(()));
+            // Let that run now, so that the pages of its code are given back below.
+            yield_now().await;
+        }
+        if has_changed {
             pause = AGAIN_FIRST;
             continue;
         }

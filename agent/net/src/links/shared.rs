@@ -97,7 +97,7 @@ impl Shared {
     /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
     /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
     pub(super) fn follow(&self, setting: Setting) {
-        self.published.borrow_mut().retain(|port, _| setting.published().any(|wanted| wanted == port));
+        self.published.borrow_mut().retain(|port, _| setting.table.all_published().any(|wanted| wanted == port));
         if setting.table.is_empty() {
             // A node whose offered carrier is closed offers a new one, which a successor gets.
             self.kept.take();

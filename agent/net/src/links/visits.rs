@@ -33,6 +33,9 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
     if !is_public(&shared, &visit) {
         return refuse(&stream, "the service is not public").await;
     }
+    if shared.setting().table.targets.get(&visit.target).is_some_and(|target| target.is_starting) {
+        return fail(&shared, &visit, &stream, "no task is healthy yet").await;
+    }
     let (task, upstream) = match Box::pin(connect_upstream(&shared, "", &visit.target, visit.port, visit.wanted)).await {
         Ok(found) => found,
         Err(error) => return refuse(&stream, &error.to_string()).await,
@@ -40,8 +43,7 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
     // A socket that is handed over costs this process nothing, so it takes no place.
     let place = matches!(upstream, Upstream::Carrier(_)).then(|| shared.places.take("", &visit.target));
     if let Some(Err(error)) = &place {
-        shared.facts.borrow_mut().failed("", &visit.target, &error.to_string(), true);
-        return refuse(&stream, &error.to_string()).await;
+        return fail(&shared, &visit, &stream, &error.to_string()).await;
     }
     shared.facts.borrow_mut().opened("", &visit.target);
     // Inside this async block, `?` leaves only the block. So `closed` below is called even after an error.
@@ -76,6 +78,11 @@ fn is_public(shared: &Shared, visit: &Visit) -> bool {
     let setting = shared.setting();
     let target = setting.table.targets.get(&visit.target).filter(|_| setting.table.ingress.contains(&visit.target));
     target.is_some_and(|target| target.public_ports.contains(&visit.port))
+}
+
+async fn fail(shared: &Shared, visit: &Visit, stream: &Async<UnixStream>, why: &str) -> io::Result<()> {
+    shared.facts.borrow_mut().failed("", &visit.target, why, true);
+    refuse(stream, why).await
 }
 
 async fn refuse(stream: &Async<UnixStream>, why: &str) -> io::Result<()> {

@@ -5,7 +5,7 @@ mod rig;
 use disco_model::{
     ids::{ClusterId, TaskNumber},
     link::{LinkTable, Relay, Target},
-    network::{Address, Member, NetworkTable, Peer, Seat},
+    network::{Address, Member, NetworkLimit, NetworkTable, Peer, Seat},
     switch::Traffic,
 };
 use disco_net::links::{Visit, Visited};
@@ -162,8 +162,9 @@ fn a_large_pool_leaves_the_sites_up() {
         let listen = || Async::<TcpListener>::bind(([127, 0, 0, 1], 0));
         let (node, server, relay) = (&nodes[0], listen()?, listen()?);
         let target = Target { external: Some(server.get_ref().local_addr()?.to_string()), public_ports: vec![80], ..Target::default() };
-        let targets = [("s1".into(), target.clone()), ("site".into(), target)].into();
-        node.links.set(LinkTable { targets, ingress: vec!["site".into()], ..table(&nodes, 0, |_| {}) });
+        let targets =
+            [("s1".into(), target.clone()), ("site".into(), target.clone()), ("new".into(), Target { is_starting: true, ..target })].into();
+        node.links.set(LinkTable { targets, ingress: vec!["site".into(), "new".into()], ..table(&nodes, 0, |_| {}) });
         node.until_ordered(|_| true).await;
         let mut pool = Vec::new();
         for _ in 0..600 {
@@ -174,14 +175,30 @@ fn a_large_pool_leaves_the_sites_up() {
             called.read_exact(&mut [0]).await?;
             pool.push((caller, called));
         }
-        let ((mut ours, theirs), visit) = (Async::<UnixStream>::pair()?, Visit { target: "site".into(), port: 80, wanted: None });
-        descriptor::send_with(&node.tell(&Message::Visits).await?, theirs, &frame::framed(&visit)?).await?;
-        assert_eq!(frame::receive(&mut ours).await?, Some(Visited::Direct { task: None }));
+        for (target, expected) in [("site", Visited::Direct { task: None }), ("new", Visited::Refused("no task is healthy yet".into()))] {
+            let ((mut ours, theirs), visit) = (Async::<UnixStream>::pair()?, Visit { target: target.into(), port: 80, wanted: None });
+            descriptor::send_with(&node.tell(&Message::Visits).await?, theirs, &frame::framed(&visit)?).await?;
+            assert_eq!(frame::receive(&mut ours).await?, Some(expected));
+        }
         assert!(node.links.facts().await?.iter().any(|link| link.open == 600));
         drop(pool);
         while node.links.facts().await?.iter().any(|link| link.open > 0) {
             Timer::after(PAUSE).await;
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn the_daemon_learns_of_a_refused_order_and_of_its_end() {
+    play(async |spawner, nodes: [Node; 1]| {
+        let (report, reports) = async_channel::unbounded();
+        let _watching = spawner.0.spawn(nodes[0].links.clone().watch_limits(move |limits| drop(report.try_send(limits))));
+        let refusal = NetworkLimit::NoSwitch { why: "no members".into() };
+        nodes[0].links.set(table(&nodes, 0, |network| network.members.clear()));
+        while !reports.recv().await.expect("it watches").contains(&refusal) {}
+        nodes[0].links.set(table(&nodes, 0, |_| {}));
+        while reports.recv().await.expect("it watches").contains(&refusal) {}
         Ok(())
     });
 }

@@ -128,8 +128,9 @@ impl Runner {
                 for other in &self.others {
                     descriptor::send(&stream, other.as_fd()).await?;
                 }
-                while let Some(order) = frame::receive(&mut &stream).await? {
-                    frame::send(&mut &stream, &LinkAnswer::Done).await?;
+                while let Some(order) = frame::receive::<SwitchOrder>(&mut &stream).await? {
+                    let answer = if order.table.members.is_empty() { LinkAnswer::Refused("no members".into()) } else { LinkAnswer::Done };
+                    frame::send(&mut &stream, &answer).await?;
                     *self.order.lock().expect("no test panics with it") = Some(order);
                 }
                 return Ok(());

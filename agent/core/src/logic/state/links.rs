@@ -91,8 +91,10 @@ impl State {
     pub fn target(&self, service: &str) -> Target {
         let spec = self.services.get(service).map(ServiceRecord::spec);
         let public = spec.into_iter().flat_map(|spec| self.public_ports(spec));
+        let answering = self.answering(service);
         Target {
-            endpoints: self.answering(service).into_iter().filter_map(|task| self.endpoint(task)).collect(),
+            is_starting: answering.iter().any(|task| task.seen.state == TaskState::Starting),
+            endpoints: answering.into_iter().filter_map(|task| self.endpoint(task)).collect(),
             external: spec.and_then(|spec| spec.external.clone()),
             public_ports: public.filter(|port| !port.udp).map(|port| port.number).collect(),
         }
