@@ -191,7 +191,7 @@ impl ServiceSpec {
         if self.spread_zones.is_some() || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8) {
             return 8;
         }
-        if self.networks.is_some() || self.ports.iter().any(|port| port.at.is_some()) {
+        if self.needs_newer_runner() {
             return 8;
         }
         let is_new = self.container.is_some()
@@ -204,6 +204,13 @@ impl ServiceSpec {
             || self.schedule.is_some()
             || self.public.is_some();
         if is_new { 7 } else { 2 }
+    }
+
+    /// Whether the runner of kind 7 would start the task in another way, because it skips the fields that it does not know.
+    pub fn needs_newer_runner(&self) -> bool {
+        self.networks.is_some()
+            || self.ports.iter().any(|port| port.at.is_some())
+            || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
     }
 
     /// What a node must have free for one task.

@@ -129,12 +129,7 @@ impl TaskRecord {
 
     /// Whether new connections may be sent to the task. An unhealthy task gets no new connections, even while its processes still run.
     pub fn takes_connections(&self, node: Option<NodeState>) -> bool {
-        self.wanted && self.still_answers(node)
-    }
-
-    /// Like `takes_connections`, but also true for an unwanted task that its node has not yet begun to stop.
-    pub fn still_answers(&self, node: Option<NodeState>) -> bool {
-        self.seen.state == TaskState::Running && is_present(node)
+        self.wanted && self.seen.state == TaskState::Running && is_present(node)
     }
 
     /// The value of `healthy` in the status, and what `disco apply` waits for. Paused and held tasks are not healthy, because they serve no
@@ -252,7 +247,7 @@ pub struct NextImage {
     pub version: u64,
     #[n(2)]
     pub image: Image,
-    /// The next version needs a runner of kind 8 (`ContainerSpec::needs_newer_runner`). Without one, the current task must go on.
+    /// The next version needs a runner of kind 8 (`ServiceSpec::needs_newer_runner`). Without one, the current task must go on.
     #[n(3)]
     #[cbor(default)]
     pub needs_newer_runner: bool,

@@ -469,3 +469,15 @@ fn a_task_with_a_lease_runs_only_while_the_node_has_one_whatever_its_restart_pol
         assert_eq!(supervisor.seen()[0].error, LAPSED);
     }
 }
+
+#[test]
+fn a_task_in_the_network_of_another_waits_for_it_without_a_timer() {
+    let mut guest = TaskOrder { joins: Some(TaskNumber(1)), ..order(2, true) };
+    guest.spec.container = Some(ContainerSpec::new(Image { name: "box".into(), digest: None }).into());
+    let mut supervisor = supervisor(vec![order(1, true), guest]);
+    supervisor.poll(0);
+    supervisor.handle(TaskNumber(2), TaskEvent::Fetched, 1);
+    assert_eq!((supervisor.poll(1), supervisor.deadline()), (vec![], None));
+    supervisor.handle(TaskNumber(1), up(false), 2);
+    assert!(matches!(&supervisor.poll(2)[..], [TaskCall::Start { order, .. }] if order.number.0 == 2));
+}

@@ -108,8 +108,8 @@ impl<'a> FreeCapacity<'a> {
         let choose = |among| self.choose(service, version, spec, self.candidates(spec, among)?);
         let node = match self.node_of_volumes(spec)? {
             None => {
-                let near =
-                    self.node_of_neighbours(spec).or_else(|| self.node_of_guests(service, version, spec)).filter(|_| among.is_none());
+                let among = self.node_of_guests(service, version, spec).or(among);
+                let near = self.node_of_neighbours(spec).filter(|_| among.is_none());
                 near.and_then(|node| choose(Some(node)).ok()).map_or_else(|| choose(among), Ok)?
             }
             Some(node) => choose(Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?,
@@ -206,8 +206,12 @@ impl<'a> FreeCapacity<'a> {
         let slot = self.slots.get(self.guests.get(service)?)?;
         let is_free =
             spec.has_one_task() && self.state.desired(self.state.services.get(service)?) == 1 && self.node_of_neighbours(spec).is_none();
-        let is_there = slot.runs.contains_key(&(service, version));
-        (is_free && (is_there || self.choose(service, version, spec, vec![slot]).is_ok())).then_some(slot.node.id)
+        // Its old task may have to make room first.
+        let mut then = slot.clone();
+        for task in self.state.tasks_of(service).filter(|task| task.node == slot.node.id && !task.seen.state.ended()) {
+            self.state.spec_of(task).into_iter().for_each(|spec| then.give_back(service, spec));
+        }
+        (is_free && self.choose(service, version, spec, vec![&then]).is_ok()).then_some(slot.node.id)
     }
 
     /// The nodes that have the network for a task with this spec.

@@ -77,7 +77,7 @@ impl AddressBook {
         Address(self.range.0 + u32::from(offset))
     }
 
-    pub fn of_node(&self, node: NodeId) -> Option<Address> {
+    pub(super) fn of_node(&self, node: NodeId) -> Option<Address> {
         self.nodes.get(&node).map(|offset| self.at(*offset))
     }
 

@@ -111,7 +111,9 @@ impl State {
         let taken: BTreeSet<u16> = others().map(|task| self.ordinal_of(task.number)).collect();
         let kept: BTreeSet<u16> = others().filter(stays).map(|task| self.ordinal_of(task.number)).collect();
         let desired = self.desired(self.services.get(&new.service)?) as u16;
-        let mut free = new.follows.map(|before| self.ordinal_of(before)).into_iter().chain(1..=desired);
+        // In a young cluster, a host name looks like one of these names, and must lead to the same task.
+        let of_host = (1..=desired).find(|ordinal| u64::from(*ordinal) == new.host.unwrap_or(new.number.0));
+        let mut free = new.follows.map(|before| self.ordinal_of(before)).into_iter().chain(of_host).chain(1..=desired);
         free.find(|ordinal| !taken.contains(ordinal)).or_else(|| (1..u16::MAX).find(|ordinal| !kept.contains(ordinal)))
     }
 

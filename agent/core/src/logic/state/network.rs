@@ -103,6 +103,11 @@ impl State {
             let (is_direct, runs) = (task.is_routed() && (stays || !is_taken_over(address)), stays && task.seen.pid != 0);
             member.seats.push(Seat { task: task.number, node: task.node, address, is_direct, runs, names: self.names_of(task) });
         }
+        // A host name wins over the name that Compose would give to a task.
+        let hosts: BTreeSet<String> = member.seats.iter().filter_map(|seat| seat.names.first().cloned()).collect();
+        for seat in member.seats.iter_mut().filter(|seat| seat.names.len() > 1) {
+            seat.names.pop_if(|name| hosts.contains(name));
+        }
         if !member.is_proxied && (member.has_one_task || newest.is_of_compose()) {
             let placed = self.tasks_of(name).filter(|task| self.serves(task)).filter_map(|task| self.seat_address(task));
             member.answers = if takers.is_empty() { placed.collect() } else { member.takers.clone() };

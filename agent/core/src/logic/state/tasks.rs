@@ -79,10 +79,9 @@ impl State {
         let needs_room = next.reserved() != Reserve::default() || next.has_public_port();
         let runs = service.specs.get(&task.version)?;
         let is_here = image(runs).as_ref() == Some(&new);
-        let is_newer = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.needs_newer_runner());
-        let needs_newer_runner = (is_newer(next) || task.hands_over == Some(HandOver::Volumes)) && !is_newer(runs);
+        let needs_newer_runner = (next.needs_newer_runner() || task.hands_over == Some(HandOver::Volumes)) && !runs.needs_newer_runner();
         // Compose's services stop first. Their successors mostly get the same node, and should not wait there for a download.
-        let stops_first = !next.update.start_first && next.container.as_ref().is_some_and(|container| container.is_of_compose());
+        let stops_first = !next.update.start_first && next.is_of_compose();
         let next = NextImage { task: task.number, version: service.version, image: new, needs_newer_runner };
         (is_replaced && (needs_newer_runner || ((stays_here || needs_room || stops_first) && !is_here))).then_some(next)
     }
