@@ -3,9 +3,8 @@
 //! thread's own namespace.
 
 use super::{
-    datagrams,
-    member::Member,
-    names,
+    super::channel::Member,
+    datagrams, names,
     target::{Route, Target},
 };
 use async_io::Timer;

@@ -1,5 +1,6 @@
 //! A container's part in the cluster's network: `discod links` knows the names there, and carries the connections.
 
+use super::super::channel::Member;
 use async_io::Timer;
 use disco_model::{
     network::Address,
@@ -11,7 +12,7 @@ use disco_os::{
     resident::{self, Home},
 };
 use futures_lite::FutureExt;
-use minicbor::{Decode, Encode, bytes::ByteVec};
+use minicbor::{Encode, bytes::ByteVec};
 use smol::Async;
 use std::{
     io::{self, ErrorKind},
@@ -25,22 +26,6 @@ use std::{
 const NAME_WITHIN: Duration = Duration::from_secs(3);
 const CALL_WITHIN: Duration = Duration::from_secs(15);
 const TRY_AGAIN: Duration = Duration::from_millis(100);
-
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub(crate) struct Member {
-    #[n(0)]
-    task: TaskNumber,
-    #[n(1)]
-    pub address: Address,
-    /// The daemon's data dir, where `discod links` listens.
-    #[n(2)]
-    folder: String,
-    /// See `NetworkOptions::dns`.
-    #[n(3)]
-    pub name_servers: Vec<String>,
-    #[n(4)]
-    pub is_internal: bool,
-}
 
 /// Two of the messages of `discod links`, whose crate the runner may not use. Each is the first on its connection.
 #[derive(Encode)]

@@ -20,11 +20,10 @@ mod target;
 
 pub(crate) use inside::GATEWAY;
 pub(super) use inside::OWN;
-pub(super) use member::Member;
 
 use self::{connections::Way, target::Target};
 use super::{
-    channel::{self, Errand, RelayOrder, RelayPort},
+    channel::{self, Errand, Member, RelayOrder, RelayPort},
     helper,
     tables::Door,
     trouble::cannot,

@@ -1,9 +1,9 @@
 //! Where the connections and datagrams of a container go.
 
 use super::{
+    super::channel::Member,
     super::veth::{METADATA, NAMES},
     inside::GATEWAY,
-    member::Member,
 };
 use disco_model::network;
 use disco_os::syscall::socket_option;
