@@ -39,7 +39,6 @@ pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daem
         LinkRequest::Begin { folder, runner } => begin(Resident::Links, Rank::Current, folder, runner, daemon).await,
         LinkRequest::BeginIngress { folder } => begin(Resident::Ingress, Rank::Current, folder, String::new(), daemon).await,
         LinkRequest::BeginSuccessor { role, folder, runner } => begin(role, Rank::Successor, folder, runner, daemon).await,
-        LinkRequest::BindUdp { address } => bind_udp(&address),
         LinkRequest::ListenersOf { pid } => helpers::unblock(move || inspect(pid, daemon)?.listeners()).await.map(|found| {
             listeners = found;
             (LinkAnswer::Count(listeners.len()), None)
@@ -53,7 +52,6 @@ pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daem
         },
         LinkRequest::Find { task } => Ok((address_of(record_of(task, messages).await), None)),
         LinkRequest::Listen { address } => helpers::unblock(move || listen(&address)).await,
-        LinkRequest::Switch { .. } | LinkRequest::Sockets { .. } | LinkRequest::Traffic => Err(io::ErrorKind::Unsupported.into()),
         LinkRequest::Connect { task, port } => connect(task, port, messages).await,
     };
     let (answer, socket) = answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));
@@ -140,9 +138,4 @@ fn listen(address: &str) -> io::Result<Answered> {
     net::bind(&socket, &address).map_err(|error| port_holder::explain(error.into(), address.port()))?;
     net::listen(&socket, WAITING_MAX)?;
     Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket)))
-}
-
-fn bind_udp(address: &str) -> io::Result<Answered> {
-    let socket = std::net::UdpSocket::bind(address.parse::<SocketAddr>().map_err(io::Error::other)?)?;
-    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket.into())))
 }

@@ -64,13 +64,7 @@ impl Running {
             return TaskEvent::Building;
         }
         let ready = self.has_begun && self.checks.as_ref().map_or(ready, |checks| checks.passed);
-        TaskEvent::Up {
-            pid: self.pid,
-            ports: self.ports.clone(),
-            ready,
-            limits: self.checks.as_ref().map(Checks::limits),
-            attachment: None,
-        }
+        TaskEvent::Up { pid: self.pid, ports: self.ports.clone(), ready, limits: self.checks.as_ref().map(Checks::limits) }
     }
 
     pub(crate) fn go_on_checking(&mut self) {

@@ -18,8 +18,8 @@ mod xfs;
 
 pub use children::{ChildSetup, become_user, prepare_child, take_descriptor, take_descriptor_3};
 pub use containers::{
-    Instruction, avoid_gateways, become_program, filter_calls, limit_unsent, new_cgroup_namespace, own_program, prefer_second_listener,
-    restrict_mounts, set_defaults, socket_option,
+    Instruction, avoid_gateways, become_program, filter_calls, new_cgroup_namespace, own_program, prefer_second_listener, restrict_mounts,
+    set_defaults, socket_option,
 };
 pub use files::{data_from, punch};
 pub use fork_exec::{Apart, ExecFailure, HeldChild, Identity, Program, Status, Step, collect, wait_for};

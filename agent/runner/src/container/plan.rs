@@ -15,7 +15,6 @@ use disco_model::{
     secret,
     secret::{SecretValue, TaskSecrets},
     service::{ServiceSpec, single_of},
-    service_network::{self, HOST_NAME_BYTES_MAX},
     surroundings::{FileRights, Limit, Surroundings, check_sysctl},
     task::TaskOrder,
 };
@@ -27,6 +26,8 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 const SHM_BYTES: u64 = 64 << 20;
 /// The default limit on open files. A much larger limit would slow down programs that close all descriptors one by one.
 const FILES_MAX: u64 = 1 << 19;
+/// The longest host name that the kernel accepts.
+const HOST_NAME_BYTES_MAX: usize = 64;
 /// Placeholders for the node's address in the declared `hosts`. `host-gateway` is the name that Docker uses.
 const NODE: [&str; 2] = ["node", "host-gateway"];
 
@@ -195,7 +196,7 @@ impl Plan {
         let host_name = match &container.hostname {
             Some(name) => name.clone(),
             None if container.host_network => host_name.to_owned(),
-            None => service_network::host_name(&order.service, order.host.unwrap_or(order.number.0), spec),
+            None => host_name_of(order),
         };
         if host_name.len() > HOST_NAME_BYTES_MAX {
             return Err(format!("`hostname` is longer than {HOST_NAME_BYTES_MAX} bytes"));
@@ -356,6 +357,17 @@ fn hosts(order: &TaskOrder, container: &ContainerSpec) -> Vec<(String, String)> 
 
 fn address_of_link(order: &TaskOrder, container: &ContainerSpec, index: u8) -> Ipv4Addr {
     if container.host_network { link_address_on_node(order.number, index) } else { link_address(index) }
+}
+
+/// Builds a host name that is valid in DNS, such as `blog-web` or `blog-web-17`.
+fn host_name_of(order: &TaskOrder) -> String {
+    let mut name = order.service.replace(['/', '_', '.'], "-");
+    let number = order.host.unwrap_or(order.number.0);
+    // In /etc/hosts, the container's own name would hide a link with that name.
+    if number != 0 || order.spec.links.iter().any(|links| links.contains_key(&name)) {
+        name = format!("{name}-{number}");
+    }
+    name[name.len().saturating_sub(HOST_NAME_BYTES_MAX - 1)..].trim_start_matches('-').to_owned()
 }
 
 fn absolute(path: &str) -> String {

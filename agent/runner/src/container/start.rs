@@ -24,7 +24,6 @@ use disco_model::{
     ids::NodeId,
     runner::{NodeInfo, VOLUMES},
     service::PortSpec,
-    task::TaskOrder,
     units,
 };
 use disco_os::{
@@ -223,7 +222,7 @@ pub fn start(
     namespaces |= if container.host_network { 0 } else { libc::CLONE_NEWNET };
     namespaces |= if plan.root.is_rootless { NEW_USER } else { 0 };
     let doors = doors_of(&order.spec.ports, &ports, host);
-    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order).and_then(|(child, control, link)| {
+    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors).and_then(|(child, control, link)| {
         let mut errand = Some(Errand::Build(Box::new(plan)));
         // Files are taken over only into a folder with a record. The next runner would delete any other.
         let is_ready = volumes.is_empty() && request.order.had_data.is_empty() && request.order.follows.is_empty();
@@ -260,7 +259,6 @@ fn begin(
     namespaces: i32,
     (host, wanted): (IpAddr, u16),
     doors: &[Door],
-    order: &TaskOrder,
 ) -> Result<(Builder, UnixStream, Option<Link>), String> {
     let tty = plan.root.surroundings.tty;
     if tty {
@@ -285,7 +283,7 @@ fn begin(
             Some(link)
         }
         Network::Relayed => {
-            relay::connect(stage, pid, host, doors, order)?;
+            relay::connect(stage, pid, host, doors)?;
             None
         }
     };
@@ -355,7 +353,7 @@ mod tests {
 
     #[test]
     fn public_ports_are_at_all_addresses_of_a_machine_of_its_own() {
-        let port = |public| PortSpec { port: 80, public, udp: false, at: None };
+        let port = |public| PortSpec { port: 80, public, udp: false };
         let host = |text: &str| text.parse::<IpAddr>().expect("an address");
         for (address, public, expected) in [
             ("10.0.0.5", Some(80), "0.0.0.0"),
