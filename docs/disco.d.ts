@@ -544,6 +544,8 @@ interface ServiceStatus {
 interface TaskStatus {
   id: string; service: string; node: string; state: "pending" | "starting" | "running" | "stopping" | "exited" | "failed" | "paused" | "held";
   exit: { code: number | null; signal: number | null } | null; last_error: string | null; address: string | null; ports: Record<number, number>;
+  /** its address in the cluster's network */
+  ip: string | null;
   version: number; restarts: number; pid: number | null; wanted: boolean;
   /** the code of `last_error`, for programs: see docs/json.md */
   note: { code: string; fields: Record<string, unknown> } | null;
