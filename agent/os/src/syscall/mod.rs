@@ -14,6 +14,7 @@ mod init;
 mod loop_device;
 mod memory;
 mod namespaces;
+mod network;
 mod xfs;
 
 pub use children::{ChildSetup, become_user, prepare_child, take_descriptor, take_descriptor_3};
@@ -26,8 +27,9 @@ pub use fork_exec::{Apart, ExecFailure, HeldChild, Identity, Program, Status, St
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
 pub use memory::{CODE_KEPT, give_back_memory, release_code_pages, release_stack, split_code_finely, trim_allocator, tune_memory};
-pub use namespaces::leave_namespaces;
 pub(crate) use namespaces::new_user_namespace;
+pub use namespaces::{leave_namespaces, new_network_namespace};
+pub use network::{mark_socket, open_tun};
 pub use xfs::grow_xfs;
 
 use rustix::{

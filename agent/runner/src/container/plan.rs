@@ -11,6 +11,8 @@ use crate::stage::{link_variables, marks};
 use disco_model::{
     container::{ContainerSpec, Content, ImageConfig},
     link::{link_address, link_address_on_node},
+    network::Address,
+    network_options::NetworkMode,
     runner::NodeInfo,
     secret,
     secret::{SecretValue, TaskSecrets},
@@ -120,7 +122,7 @@ pub(super) enum Network {
     /// The container shares the node's network.
     #[n(0)]
     Node,
-    /// A network namespace with its own address.
+    /// A network namespace that is connected straight to the machine.
     #[n(1)]
     Own {
         #[n(0)]
@@ -131,6 +133,12 @@ pub(super) enum Network {
     /// A network namespace whose connections are forwarded by the `relay` process.
     #[n(2)]
     Relayed,
+    /// The container has this address in the cluster's network, and uses the cluster's name server. The runner sets the network up.
+    #[n(3)]
+    Member(#[n(0)] Address),
+    /// Only loopback.
+    #[n(4)]
+    Off,
 }
 
 /// A program in a container, and its rights.
@@ -191,7 +199,13 @@ impl Plan {
         host_name: &str,
     ) -> Result<Plan, String> {
         let spec = &order.spec;
-        let network = if container.host_network { Network::Node } else { Network::Own { address: [0; 4], address_6: None } };
+        let network = match (container.network_mode(), order.address) {
+            _ if container.host_network => Network::Node,
+            // `wiring::join` fills in the owner's network.
+            (Some(NetworkMode::Off | NetworkMode::Service(_)), _) => Network::Off,
+            (None, Some(address)) => Network::Member(address),
+            (None, None) => Network::Own { address: [0; 4], address_6: None },
+        };
         let host_name = match &container.hostname {
             Some(name) => name.clone(),
             None if container.host_network => host_name.to_owned(),
@@ -347,10 +361,11 @@ fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, no
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
-/// The lines of /etc/hosts for the links and for the declared `hosts`.
+/// The lines of /etc/hosts for the declared `hosts`, and for the links of a container without an address.
 fn hosts(order: &TaskOrder, container: &ContainerSpec) -> Vec<(String, String)> {
     let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
-    let links = links.map(|(name, index)| (address_of_link(order, container, index).to_string(), name.clone()));
+    let links =
+        links.filter(|_| order.address.is_none()).map(|(name, index)| (address_of_link(order, container, index).to_string(), name.clone()));
     links.chain(container.hosts.iter().map(|(name, address)| (address.clone(), name.clone()))).collect()
 }
 

@@ -204,9 +204,7 @@ impl Client {
     async fn send(&mut self, writer: &mut &Async<UnixStream>, id: u64, call: TaskCall) -> io::Result<()> {
         match &call {
             TaskCall::Start { order, .. }
-                if self.fetches.has_old_runner.load(Ordering::Relaxed)
-                    && (order.has_renamed_volume
-                        || order.spec.container.as_ref().is_some_and(|container| container.needs_newer_runner())) =>
+                if self.fetches.has_old_runner.load(Ordering::Relaxed) && (order.has_renamed_volume || order.spec.needs_newer_runner()) =>
             {
                 self.open.remove(&id);
                 self.tell(order.number, TaskEvent::NotStarted { why: OLD_RUNNER.into() });
