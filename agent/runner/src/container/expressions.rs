@@ -231,7 +231,7 @@ impl Rule {
         self.add("bitwise", data.nest(4, Attributes::default().with(1, &mask)).nest(5, zero))
     }
 
-    pub(super) fn is_not(self, value: &[u8]) -> Rule {
+    pub(super) fn differs_from(self, value: &[u8]) -> Rule {
         self.compare(true, value)
     }
 

@@ -97,7 +97,7 @@ fn forwarding(own: Address) -> Vec<Message> {
     let outward = vec![
         from(INTERNAL).go_to("refuse"),
         // The machine drops this too, but not while its firewall reloads.
-        rule().destination().is(&METADATA.octets()).port().is_not(&NAMES.to_be_bytes()).drop(),
+        rule().destination().is(&METADATA.octets()).port().differs_from(&NAMES.to_be_bytes()).drop(),
         from(TASKS).accept(),
         rule().drop(),
     ];

@@ -51,7 +51,7 @@ pub(super) fn count() -> io::Result<()> {
     }
     changes.extend(nft::branch(IPV4, TABLE, "answers", answers));
     // Before NAT, while an answer still has the task as its source.
-    let rare = vec![rule().tcp_flags(SYN | RESET).is_not(&[0]).go_to("answers")];
+    let rare = vec![rule().tcp_flags(SYN | RESET).differs_from(&[0]).go_to("answers")];
     changes.extend(nft::chain(IPV4, TABLE, "packets", "filter", nft::POSTROUTING, 50, None, rare));
     nft::carry_out(changes)
 }
