@@ -185,6 +185,10 @@ declare class Cluster {
      * webhook, for example. `null` turns the notices off.
      */
     notify?: string | null;
+    /** only in cluster.js: the /16 from which containers get their addresses, like "10.88.0.0/16". They reach no outside host in it. */
+    network_range?: string;
+    /** only in cluster.js: the proxies that may say who a visitor is (docs/routes.md). `null` removes the list. */
+    trusted_proxies?: Addresses | null;
     /** On AWS: the bucket of `cluster.backups({ to: "s3" })`, which becomes the default for this project (docs/aws.md). (cluster.js) */
     storage?: S3Storage;
     /** On AWS: the nodes' role. It is the same without this option. */
@@ -298,6 +302,7 @@ type EventName =
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"
   | "script.reloaded" | "script.failed"
   | "ca.introduced" | "ca.certifying" | "ca.showing" | "ca.replaced"
+  | "ingress.full" | "ingress.restarted" // a node refuses visitors at a limit, or its process for them has died
   | "certificate.ready" | "certificate.failing" // of a public name; `text` says until when, or what is wrong
   | "admin.issued" | "admin.renewed" | "admin.revoked"; // an administrator's certificate
 
@@ -384,7 +389,9 @@ interface ServiceSpec {
    * `public` is a fixed port of the node, which the old and the new task of an update cannot share. So an update stops the old task first.
    * The exception is a TCP port of a service with `image`: if another node is free, the new task starts there first.
    */
-  ports?: (number | { port: number; public?: number; protocol?: "tcp" | "udp" })[];
+  ports?: (number | { port: number; public?: number; protocol?: "tcp" | "udp";
+    /** the only IP address at which `public` is open, like "127.0.0.1"; needs a container with a network of its own */
+    at?: string })[];
   memory?: Size;
   /** cores: 0.5, 2 */
   cpus?: number;
@@ -410,6 +417,8 @@ interface ServiceSpec {
    * skipped, unless `overlap` is set. With a schedule, `restart` is "never" (default) or "on-failure".
    */
   schedule?: string | { cron: string; zone?: string; overlap?: boolean };
+  /** Stops a task after this long without a connection (at least "1s"). The next connection waits and starts it. See docs/sleep.md. */
+  sleep?: Duration;
   /**
    * How the node checks whether a task works. Set at most one of `command`, `http` and `tcp`. Without them, the node uses the image's
    * health check, unless `health` is `false`.
@@ -442,11 +451,10 @@ interface ServiceSpec {
    * The domain names at which visitors from outside reach the first of `ports`: "example.org", or only one path: "example.org/api".
    * "*.example.org" matches every direct subdomain. In a list of names, the other names redirect to the first. With `true`, the service has
    * no name, and visitors use the nodes' addresses.
-   * `password`: a secret with lines of the form `user:password`.
-   * `timeout`: how long the task may take to begin its answer (default 1m).
+   * In `routes`, each name answers by itself, and the options beside `routes` are defaults (docs/routes.md).
    * `certificate`: a secret with your own certificate and its key, as PEM. Without it, the cluster orders a certificate (docs/public.md).
    */
-  public?: string | string[] | true | { names: string[]; password?: Secret; timeout?: Duration; certificate?: Secret };
+  public?: PublicNames | (RouteOptions & { names?: PublicNames; routes?: (PublicNames | Route)[]; certificate?: Secret });
   /** Defaults: `order` "start-first", `parallel` 1, `deadline` 5 min. `rollback` is on by default only if `health` declares a check. */
   update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration };
 }
@@ -477,9 +485,23 @@ interface ServiceSpec {
   init?: boolean;
   /**
    * "own" (default): the task has a network of its own, so tasks' ports never clash, and a declared port is the container's port.
-   * "host": the node's network
+   * "host": the node's network. "none": only loopback.
+   * "service:vpn": the network of a task of `vpn`, on its node. Ports, links, networks and name servers are then those of `vpn`.
    */
-  network?: "own" | "host";
+  network?: "own" | "host" | "none" | `service:${string}`;
+  /**
+   * All services in a network call each other by name. ["back"]: this service has its own name there. { back: ["db", "sql"] }: it has
+   * these names. "shop/back" is a network of the project `shop`. Needs `network: "own"`, as `internal` and `mtu` do.
+   */
+  networks?: string[] | Record<string, string[]>;
+  /** the container reaches other services, and nothing outside of the cluster */
+  internal?: boolean;
+  /** the largest packet, 576 to 65535 bytes */
+  mtu?: number;
+  /** the IP addresses of the servers for outside names, and `search` (["."]: none) and `options` of resolv.conf; default: the node's */
+  dns?: string[]; dns_search?: string[]; dns_options?: string[];
+  /** completes `hostname` */
+  domainname?: string;
   /** names as in capabilities(7), without CAP_; by default, a container has Docker's default capabilities, except MKNOD */
   capabilities?: { add?: string[]; drop?: string[] };
   /**
@@ -511,11 +533,11 @@ interface ServiceSpec {
  */
 interface Service { readonly name: string; toString(): string; scale(replicas: number): Promise<void>; restart(): Promise<void>; rollback(): Promise<void>; remove(): Promise<void>; status(): Promise<ServiceStatus> }
 /**
- * `disco service ls --json` prints the same objects. `healthy`: number of tasks that are running or have ended as intended, except on lost
+ * `disco service ls --json` prints the same objects. `healthy`: number of tasks that are running, asleep or have ended as intended, except on lost
  * nodes.
  */
 interface ServiceStatus {
-  name: string; project: string; desired: number; running: number; healthy: number; version: number; command: string[];
+  name: string; project: string; desired: number; running: number; asleep: number; healthy: number; version: number; command: string[];
   image: string | null; roll: "going" | "done" | "stopped"; roll_problem: string | null; unplaced: string[]; scaled_by_hand: boolean; public: string[]; tasks: TaskStatus[];
   /**
    * For a service with a schedule: `next_run_ms` is the time of its next run. `runs` has its newest runs, oldest first. `failure` says why
@@ -524,8 +546,10 @@ interface ServiceStatus {
   schedule: string | null; next_run_ms: number | null; runs: { task: string; due_ms: number; ended_ms: number | null; failure: string | null }[];
 }
 interface TaskStatus {
-  id: string; service: string; node: string; state: "pending" | "starting" | "running" | "stopping" | "exited" | "failed" | "paused" | "held";
+  id: string; service: string; node: string; state: "pending" | "starting" | "running" | "asleep" | "stopping" | "exited" | "failed" | "paused" | "held";
   exit: { code: number | null; signal: number | null } | null; last_error: string | null; address: string | null; ports: Record<number, number>;
+  /** its address in the cluster's network */
+  ip: string | null;
   version: number; restarts: number; pid: number | null; wanted: boolean;
   /** the code of `last_error`, for programs: see docs/json.md */
   note: { code: string; fields: Record<string, unknown> } | null;
@@ -548,3 +572,33 @@ interface TaskStatus {
 //   follower(cluster, node)               this node is no longer the leader
 // `disco plan` warns of other exports, and refuses a misspelt `configure`.
 // The process that runs cluster.js may end between two calls, and its variables are lost then. So keep state in cluster.key().
+
+type PublicNames = string | string[] | true;
+/** Addresses, ranges like "10.0.0.0/8", "private" and "cloudflare". */
+type Addresses = string[];
+/** `redirect`: a name like "example.org", to which visitors are sent with the rest of their path. */
+interface Route extends RouteOptions { names: PublicNames; redirect?: string }
+/** In a route, `null` turns a default off. */
+interface RouteOptions {
+  /** default: the first of `ports` */
+  port?: number | null;
+  /** the task gets the path without the prefix of the name */
+  strip?: boolean | null;
+  /** what the task speaks; "h2c" is for gRPC */
+  protocol?: "http" | "h2c" | "https" | null;
+  /** keeps a visitor at one task; a string names the cookie */
+  sticky?: boolean | string | null;
+  compress?: boolean | null;
+  /** `null` or "" as a value removes the header */
+  headers?: { request?: Record<string, string | null>; response?: Record<string, string | null> } | null;
+  allow?: Addresses | null;
+  deny?: Addresses | null;
+  /** this service decides about each request; the task gets these `headers` of its answer */
+  auth?: { service: string; port?: number; path?: string; headers?: string[] } | null;
+  /** the HTML that visitors get while no task answers */
+  down?: string | null;
+  /** a secret with lines of the form `user:password` */
+  password?: Secret | null;
+  /** how long the task may take to begin its answer (default 1m) */
+  timeout?: Duration | null;
+}

@@ -68,6 +68,10 @@ docker_test() {
     as_root env PATH="$PATH" TMPDIR="${TMPDIR:-/tmp}" DISCO_TOOLS="$tools" DISCO_BIN="${CARGO_TARGET_DIR:-$root/target}/debug" \
         DISCO_BEFORE="${DISCO_BEFORE-}" PYTHONDONTWRITEBYTECODE=1 "ctl/tests/docker/$1" "${@:2}"
 }
+install_visitors() {
+    install_missing curl curl openssl openssl nginx nginx-light haproxy haproxy h2load nghttp2-client chromium chromium node nodejs npm npm &&
+        scripts/tools visitors
+}
 run_readme_example() { install_missing openssl openssl && build_for_docker_tests && scripts/tools wordpress && docker_test wordpress; }
 
 # Keeps compiled third-party crates for other clones. `take_crates` copies them into a clone that has none, so that cargo compiles only

@@ -42,7 +42,7 @@ memprof: measures how much memory Disco takes
   memprof streams serve | flood | call | hold HOST:PORT
       Measures plain TCP connections. `serve` is the server. `flood` sends as much as possible for three seconds and prints
       the number of bytes. `call` opens connections for three seconds and prints their number. `hold` opens 500 connections,
-      prints `ready` and waits until standard input is closed. `scripts/bench links` uses this.
+      prints `ready` and waits until standard input is closed. `scripts/bench proxy` uses this.
   memprof trend FILE [--svg FILE]
       Draws the recorded measurements in the terminal. With --svg, also writes them to a file as a picture.
   memprof touch BYTES

@@ -1,4 +1,4 @@
-//! Plain TCP connections for `scripts/bench links`: one server and three kinds of clients. A client sends as much data as it can, opens
+//! Plain TCP connections for `scripts/bench proxy`: one server and three kinds of clients. A client sends as much data as it can, opens
 //! many connections in a row, or holds idle connections.
 //!
 //! The benchmark uses this server and these clients to measure both Disco's links (its connections between services) and HAProxy, so that

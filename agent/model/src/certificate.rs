@@ -274,9 +274,9 @@ pub enum CertificateCall {
         /// The value of the secret [`BINDING`]. It is used only if the authority asks for it.
         binding: Option<SecretValue>,
         thumbprint: String,
-        /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, a machine cannot reach its own
-        /// public address, although the authority can reach it.
-        even_if_silent: bool,
+        /// Order the certificate even if the check fails, provided that the name has an address. Behind a router or a CDN, the authority may
+        /// reach the cluster although this node does not.
+        insists: bool,
         /// See `Continue::dns`. If this is set, the name does not have to point to this cluster.
         dns: Option<DnsAccess>,
     },

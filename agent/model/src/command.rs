@@ -11,6 +11,7 @@ use super::{
     container::Image,
     digest::Digest,
     ids::{NodeId, OperationId, RequestId},
+    ingress::VisitorTrouble,
     instance::{EndReason, InstanceDesired, InstanceState},
     node::{NodeState, Role},
     notice::Posted,
@@ -394,6 +395,14 @@ pub enum Command {
         #[n(2)]
         is_last: bool,
     },
+    /// Only adds an event (kind 8).
+    #[n(136)]
+    NodeVisitors {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        trouble: VisitorTrouble,
+    },
     /// The state of this manager differs from the majority's, so it must set its data aside (kind 8).
     #[n(135)]
     NodeDiffered {
@@ -453,7 +462,7 @@ impl Command {
             Scale(_) => Topic::Size,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
-            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } => Topic::Leader,
+            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } => Topic::Leader,
             AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => Topic::Cluster,
             // Clients cannot request these commands directly. They send another `Op`, from which the leader makes the command.
             TokenCreate { .. } | NodeRemove(_) | NodeDrain { .. } | NodePrefer { .. } | CaIntroduce(_) | KindsAllow(_) => Topic::Leader,
@@ -475,7 +484,7 @@ impl Command {
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
-            NodeDiffered { .. } => false,
+            NodeDiffered { .. } | NodeVisitors { .. } => false,
             Scale(_) | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) | InstanceSet { .. } | Destroy => false,
             Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => false,
             InstanceSeen { .. } | Leading(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | ServiceScale { .. } => false,
@@ -503,14 +512,18 @@ impl Command {
             Project { change, .. } => change.kind(),
             ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) => 2,
             ServiceScale { .. } | ServiceRestart(_) | ServiceRollback(_) | ServiceRemove(_) | NodeDrain { .. } => 2,
-            TaskSeen { tasks, .. } if tasks.iter().any(|task| task.held_files.is_some() || task.note.is_some()) => 8,
+            TaskSeen { tasks, .. }
+                if tasks.iter().any(|task| task.held_files.is_some() || task.note.is_some() || task.attachment.is_some()) =>
+            {
+                8
+            }
             TaskSeen { tasks, .. } if tasks.iter().any(|task| task.has_new_fields()) => 7,
             TaskPlace { .. } | TaskStop(_) | TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } => 2,
             Piece { .. } => 8,
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,
-            NodeDiffered { .. } => 8,
+            NodeDiffered { .. } | NodeVisitors { .. } => 8,
             NodePrefer { .. } | MinNodes { .. } => 3,
             CaIntroduce(_) | CaAdvance { .. } | NodeCertificateStatus { .. } => 5,
             KindsAllow(_) | StateCheck | ClockSetBack(_) | ClientsForget(_) | InstanceEnd { .. } | AdminRevoke { .. } => 6,

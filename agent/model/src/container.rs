@@ -1,6 +1,12 @@
 //! Tasks that run in a container: what a service declares.
 
-use super::{digest::Digest, surroundings::Surroundings, units, units::option};
+use super::{
+    digest::Digest,
+    network_options::{NetworkMode, NetworkOptions},
+    surroundings::Surroundings,
+    units,
+    units::option,
+};
 use alloc::{
     boxed::Box,
     collections::BTreeMap,
@@ -188,6 +194,14 @@ impl ContainerSpec {
         if let Some(ImageVolumes::At(paths)) = &self.image_volumes { paths } else { &[] }
     }
 
+    pub fn network_options(&self) -> Option<&NetworkOptions> {
+        self.surroundings.as_ref()?.network.as_ref()
+    }
+
+    pub fn network_mode(&self) -> Option<&NetworkMode> {
+        self.network_options()?.mode.as_ref()
+    }
+
     /// Whether the service has Compose's defaults.
     pub fn is_of_compose(&self) -> bool {
         self.surroundings.as_ref().is_some_and(|surroundings| surroundings.compose)
@@ -236,7 +250,7 @@ impl ContainerSpec {
             flag("read_only", read_only),
             option("hostname", hostname.clone()),
             flag("init", init),
-            option("network", host_network.then(|| "host".into())),
+            option("network", host_network.then(|| "host".into()).or(self.network_mode().map(NetworkMode::as_declared))),
             option("pid", host_pids.then(|| "host".into())),
             option("capabilities.add", capabilities_added.clone()),
             option("capabilities.drop", capabilities_dropped.clone()),

@@ -16,6 +16,7 @@ pub const NAMES: &str = "leader follower \
     cluster.scaled cluster.below_min cluster.recovered cluster.at_min cluster.destroyed cluster.clock cluster.upgraded \
     script.reloaded script.failed \
     ca.introduced ca.certifying ca.showing ca.replaced \
+    ingress.full ingress.restarted \
     certificate.ready certificate.failing \
     admin.issued admin.renewed admin.revoked";
 

@@ -3,8 +3,9 @@
 //! Each node that serves them gets an [`IngressTable`] from the leader. The node's `discod ingress` process needs only this table to answer
 //! requests, so public services also work while the cluster has no leader.
 
-use super::{ids::TaskNumber, public::PublicName, secret::SecretValue};
-use alloc::{string::String, vec::Vec};
+pub use super::visitor_load::{VisitorLimit, VisitorLoad, VisitorTrouble};
+use super::{address_range::AddressRange, ids::TaskNumber, public::PublicName, route_options::RouteOptions, secret::SecretValue};
+use alloc::{boxed::Box, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// If any node has this label, only the nodes with the label serve public names.
@@ -21,6 +22,9 @@ pub struct IngressTable {
     /// no account yet.
     #[n(2)]
     pub thumbprint: String,
+    /// The proxies that may say who a visitor is. `None`: the cluster has no list, and anybody may send `X-Forwarded-Proto: https`.
+    #[n(3)]
+    pub trusted_proxies: Option<Vec<AddressRange>>,
 }
 
 /// Where requests for one public name are routed.
@@ -46,6 +50,11 @@ pub struct Route {
     /// The tasks that take connections now. Open connections to other tasks must not carry further requests.
     #[n(6)]
     pub tasks: Vec<TaskNumber>,
+    #[n(7)]
+    pub options: Option<Box<RouteOptions>>,
+    /// As `tasks`, for the service that `options.auth` names.
+    #[n(8)]
+    pub auth_tasks: Option<Vec<TaskNumber>>,
 }
 
 /// A certificate with its key.

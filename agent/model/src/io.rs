@@ -13,14 +13,16 @@ use super::{
     disk::{DiskAnswer, DiskCall, DiskOrder},
     dns::DnsCall,
     ids::{MemberId, NodeId, OperationId, Ticket},
-    ingress::IngressTable,
+    ingress::{IngressTable, VisitorTrouble},
     instance::{Attached, InstanceSeen},
     link::LinkTable,
+    network::NetworkLimit,
     notice::Notice,
     project::Project,
     query::{Answer, LaunchRequest, LogFacts, ManagerAddress, Peer, Principal, Report, Request},
     runner::OldProcess,
     script::{ScriptCall, ScriptReport},
+    sleep::{Demand, Supply},
     task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
 use alloc::{boxed::Box, string::String, sync::Arc, vec::Vec};
@@ -203,6 +205,12 @@ pub enum Input {
     CertificateStatus(CertificateStatus),
     /// The processes of this node that run another program than this one. Sent soon after the start, and after each change.
     OldProcesses(Vec<OldProcess>),
+    /// All limits at which this node refuses connections now. Sent after each change.
+    NetworkLimits(Vec<NetworkLimit>),
+    /// The same from `discod ingress`.
+    VisitorTroubles(Vec<VisitorTrouble>),
+    /// Which tasks of this node must sleep or wake.
+    Demand(Demand),
     /// The answer to a report said that this node was permanently removed from the cluster.
     Removed,
     /// The runtime reports what happened to a task's process. When the daemon starts, the runtime sends one `Up { ready: true }` or `Ended`
@@ -367,6 +375,8 @@ pub enum Effect {
     Task(TaskCall),
     /// The connections that this node must forward for its tasks. Replaces the previous table.
     Links(LinkTable),
+    /// How this node's tasks with `sleep` stand. Sent after each change.
+    Supply(Supply),
     /// The public names that this node must serve. Replaces the previous table.
     Ingress(IngressTable),
     /// The pushed images that this node must have. The driver gets missing ones from other nodes.

@@ -204,8 +204,6 @@ pub const TASKS_PER_NODE_MAX: usize = 256;
 pub const ORDERS_BYTES_MAX: usize = 1024 * 1024;
 pub const PORTS_PER_SERVICE_MAX: usize = 1024;
 pub const COMMAND_ARGUMENTS_MAX: usize = 128;
-/// Maximum number of connections that one node forwards for links and public ports at the same time.
-pub const LINK_CONNECTIONS_MAX: usize = 500;
 /// Maximum number of links of one service, and maximum number of TCP ports of one task that links can reach.
 pub const LINKS_PER_SERVICE_MAX: usize = 128;
 pub const LISTENING_PORTS_MAX: usize = 32;
@@ -234,24 +232,20 @@ pub(crate) const AUTHORITY_URL_BYTES_MAX: usize = 256;
 /// The minimum time that a task of a public service keeps running after other tasks have taken over. Nodes stop sending it new requests
 /// within about a second. Once `DRAIN_MS` has passed, the runner waits for requests that are still in flight (`TaskCall::Stop`).
 pub const DRAIN_MS: u64 = 3_000;
+/// The options of all routes. A node's table repeats them for each name, and must fit into `LARGE_MESSAGE_BYTES_MAX` with the certificates.
+pub const ROUTE_OPTIONS_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// The length of `allow`, `deny` and `trusted_proxies`.
+pub const ADDRESS_RANGES_MAX: usize = 1024;
 /// Limits for public names: the number of hosts, the number of names (host plus path), the length of a host, and the length of a path.
 pub const PUBLIC_HOSTS_MAX: usize = 1024;
 pub const PUBLIC_NAMES_MAX: usize = 4096;
 pub(crate) const PUBLIC_HOST_BYTES_MAX: usize = 253;
 pub(crate) const PUBLIC_PATH_BYTES_MAX: usize = 256;
-/// Limits for the connections of visitors to one node: the total number, and the number from one address. From `VISITORS_CROWDED` on,
-/// each new connection closes the longest-idle one, if that has been idle for some seconds.
-pub const VISITORS_MAX: usize = 2048;
-pub const VISITORS_PER_ADDRESS_MAX: usize = 128;
-pub const VISITORS_CROWDED: usize = 1024;
-/// Maximum size of the header lines of a visitor's request.
-pub const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of concurrent requests on one HTTP/2 connection of a visitor. If the visitor does not read the responses, each response
-/// keeps up to three buffers of `ANSWER_PIECE_BYTES` in memory. For all connections from one address, these buffers take at most 48 MiB.
-pub const REQUESTS_PER_VISITOR_MAX: u32 = 8;
-pub const ANSWER_PIECE_BYTES: usize = 16 * 1024;
-/// Number of idle connections that a node keeps to each task of a public service.
-pub const TASK_CONNECTIONS_KEPT: usize = 16;
+/// Limits for the head of a visitor's request, and for that of its answer.
+pub const HEAD_BYTES_MAX: usize = 64 * 1024;
+pub const HEAD_LINES_MAX: usize = 500;
+/// Maximum number of concurrent requests on one HTTP/2 connection. All tabs of a browser share one (RFC 9113, 6.5.2 asks for 100).
+pub const REQUESTS_PER_VISITOR_MAX: u32 = 128;
 /// Number of recent visitor requests that a node remembers, for all public services together.
 pub const REQUESTS_KEPT: usize = 1_000;
 /// How many characters of a request's path the node remembers.

@@ -3,7 +3,12 @@
 //! Each node gets a [`LinkTable`] from the leader. The node's `discod links` process forwards the connections according to this table. It
 //! never has to ask a manager, so links also work while the cluster has no leader.
 
-use super::ids::{NodeId, TaskNumber};
+use super::{
+    ids::{NodeId, TaskNumber},
+    network::{Address, NetworkTable},
+    service::PortSpec,
+    sleep::Sleeper,
+};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::Ipv4Addr;
 use minicbor::{Decode, Encode};
@@ -14,7 +19,7 @@ pub struct LinkTable {
     /// The links of this node's tasks.
     #[n(0)]
     pub links: Vec<Link>,
-    /// The target services of `links`, `published`, `callers` and `ingress`, by full name.
+    /// The target services of `links`, `callers`, `ingress` and the public ports, and the members of `network`, by full name.
     #[n(1)]
     pub targets: BTreeMap<String, Target>,
     /// The services that may connect to this node's tasks, and the nodes that run them.
@@ -41,6 +46,21 @@ pub struct LinkTable {
     #[n(7)]
     #[cbor(default)]
     pub connects: Vec<NodeId>,
+    /// `None`: the cluster has no addresses yet, or this node neither runs a task with an address nor passes visitors to one.
+    #[n(8)]
+    pub network: Option<NetworkTable>,
+    /// Like `published`, for the ports that a `discod links` of kind 7 would open in the wrong way: UDP, or at one address only.
+    #[n(9)]
+    #[cbor(default)]
+    pub published_too: Vec<PublishedPort>,
+    /// This node's tasks of services with `sleep`.
+    #[n(12)]
+    #[cbor(default)]
+    pub sleepers: BTreeMap<TaskNumber, Sleeper>,
+    /// The `at` of all public ports.
+    #[n(10)]
+    #[cbor(default)]
+    pub port_addresses: Vec<String>,
 }
 
 /// A node that relays traffic between two other nodes, each of which can open connections but cannot accept them.
@@ -57,9 +77,24 @@ pub struct Relay {
 }
 
 impl LinkTable {
+    pub fn all_published(&self) -> impl Iterator<Item = &PublishedPort> {
+        self.published.iter().chain(&self.published_too)
+    }
+
+    pub fn publish(&mut self, port: PublishedPort) {
+        if port.udp || port.at.is_some() { self.published_too.push(port) } else { self.published.push(port) }
+    }
+
     /// Whether the node needs no process for links.
     pub fn is_empty(&self) -> bool {
-        self.links.is_empty() && self.callers.is_empty() && self.published.is_empty() && self.ingress.is_empty() && self.connects.is_empty()
+        self.links.is_empty()
+            && self.callers.is_empty()
+            && self.published.is_empty()
+            && self.ingress.is_empty()
+            && self.connects.is_empty()
+            && self.network.is_none()
+            && self.published_too.is_empty()
+            && self.sleepers.is_empty()
     }
 }
 
@@ -85,7 +120,7 @@ pub struct Link {
 /// Where a link leads.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Target {
-    /// The tasks that take connections now.
+    /// The tasks that take connections now: the healthy ones, else the running ones.
     #[n(0)]
     pub endpoints: Vec<Endpoint>,
     /// An address outside the cluster, like `10.0.0.9:5432`. If it is set, there are no endpoints.
@@ -94,6 +129,10 @@ pub struct Target {
     /// The declared ports that visitors may reach.
     #[n(2)]
     pub public_ports: Vec<u16>,
+    /// None of the endpoints is healthy yet. Services may call them, but the ingress must wait.
+    #[n(3)]
+    #[cbor(default)]
+    pub is_starting: bool,
 }
 
 /// A task that takes connections.
@@ -112,6 +151,9 @@ pub struct Endpoint {
     /// Whether the task has a network of its own. Otherwise it listens at the node's address.
     #[n(4)]
     pub own_network: bool,
+    /// Its address, if it is `Attachment::Routed` and never sleeps.
+    #[n(5)]
+    pub routed: Option<Address>,
 }
 
 /// A service that may connect to tasks of this node.
@@ -138,6 +180,18 @@ pub struct PublishedPort {
     /// The port that the service declares.
     #[n(2)]
     pub port: u16,
+    #[n(3)]
+    #[cbor(default)]
+    pub udp: bool,
+    /// See `PortSpec::at`.
+    #[n(4)]
+    pub at: Option<String>,
+}
+
+impl PublishedPort {
+    pub fn as_declared(&self) -> PortSpec {
+        PortSpec { port: self.port, public: Some(self.public), udp: self.udp, at: self.at.clone() }
+    }
 }
 
 /// The loopback address of the link at position `index` among a task's links. All tasks with their own network use the same addresses,

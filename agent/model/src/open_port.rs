@@ -32,7 +32,9 @@ impl fmt::Display for OpenPort {
 pub fn open_ports<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> BTreeSet<OpenPort> {
     let of_service = |spec: &'a ServiceSpec| {
         let of_names = spec.public.iter().flat_map(|_| [80, 443]).map(OpenPort::tcp);
-        of_names.chain(spec.ports.iter().filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp })))
+        of_names.chain(
+            spec.ports.iter().filter(|port| !port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp })),
+        )
     };
     services.into_iter().flat_map(of_service).collect()
 }

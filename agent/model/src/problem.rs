@@ -25,6 +25,18 @@ coded! {
         NodeClockWrong = "node_clock_wrong" { node: String, ahead_ms: i64 },
         NodeDiskFull = "node_disk_full" { node: String, free: u64 },
         NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 },
+        NodeNetworkFails = "node_network_fails" { node: String, why: String },
+        ConnectionTableFull = "connection_table_full" { node: String, max: u64 },
+        ProxyFull = "proxy_full" { node: String, max: u64 },
+        /// Without `service`, the callers are visitors.
+        LinkFull = "link_full" { node: String, service: Option<String>, target: String, max: u64 },
+        VisitorMemoryFull = "visitor_memory_full" { node: String },
+        VisitorFilesFull = "visitor_files_full" { node: String },
+        VisitorShareFull = "visitor_share_full" { node: String, service: String },
+        VisitorAddressFull = "visitor_address_full" { node: String, address: String },
+        NodeInNetworkRange = "node_in_network_range" { node: String, address: String, range: String },
+        NetworkRangeFull = "network_range_full" { range: String },
+        PortAddressMissing = "port_address_missing" { service: String, port: u64, address: String },
         WritesLost = "writes_lost" { node: String, index: u64 },
         StateDiffers = "state_differs" { node: String, leader: String },
         StateSetAside = "state_set_aside" { node: String, folder: String },
@@ -113,6 +125,17 @@ impl Problem {
             NodeClockWrong { node, .. } => format!("clock of {node}"),
             NodeDiskFull { node, .. } => format!("disk of {node}"),
             NodeDiskSlow { node, .. } => format!("slow disk of {node}"),
+            NodeNetworkFails { node, .. } => format!("network of {node}"),
+            ConnectionTableFull { node, .. } => format!("connections of {node}"),
+            ProxyFull { node, .. } => format!("proxy of {node}"),
+            LinkFull { node, service, target, .. } => format!("link {} to {target} on {node}", service.as_deref().unwrap_or("of visitors")),
+            VisitorMemoryFull { node } => format!("memory for visitors of {node}"),
+            VisitorFilesFull { node } => format!("files for visitors of {node}"),
+            VisitorShareFull { node, service } => format!("visitors of {service} on {node}"),
+            VisitorAddressFull { node, .. } => format!("visitors from one address on {node}"),
+            NodeInNetworkRange { node, .. } => format!("address of {node}"),
+            NetworkRangeFull { .. } => "network range".into(),
+            PortAddressMissing { service, port, address } => format!("port {port} of {service} at {address}"),
             WritesLost { .. } => "lost writes".into(),
             StateDiffers { node, .. } => format!("state of {node}"),
             StateSetAside { node, .. } | WritesSetAside { node, .. } => format!("former state of {node}"),
@@ -206,6 +229,44 @@ impl fmt::Display for Problem {
             NodeDiskSlow { node, took_ms, max_ms } => {
                 let [took, max] = [took_ms, max_ms].map(|ms| *ms as f64 / 1000.0);
                 write!(f, "the disk of node {node} takes {took:.1} s for a write; elections need less than {max:.1} s")
+            }
+            NodeNetworkFails { node, why } => write!(f, "node {node} cannot set up the network of its containers: {why}"),
+            ConnectionTableFull { node, max } => write!(
+                f,
+                "node {node} drops new connections, because its kernel tracks at most {max}: raise the sysctl \
+                 net.netfilter.nf_conntrack_max there, or let programs reuse their connections"
+            ),
+            VisitorMemoryFull { node } => {
+                write!(f, "node {node} refuses visitors, because they take half of its memory: give it more, or add nodes")
+            }
+            VisitorFilesFull { node } => {
+                write!(f, "node {node} refuses visitors, because it may open no more files: raise `LimitNOFILE` or `ulimit -Hn` there")
+            }
+            VisitorShareFull { node, service } => {
+                write!(f, "node {node} refuses visitors of {service}, to keep room for other services: give it more memory, or add nodes")
+            }
+            VisitorAddressFull { node, address } => {
+                write!(f, "node {node} refuses further connections from {address}: if that is your proxy, add it to `trusted_proxies`")
+            }
+            ProxyFull { node, max } => {
+                write!(f, "node {node} refuses connections, because its proxy carries at most {max}: `disco link ls` shows who has them")
+            }
+            LinkFull { node, service, target, max } => write!(
+                f,
+                "node {node} refuses connections from {} to {target}, because its proxy carries at most {max} for one link: close idle \
+                 connections, or spread the callers over more nodes",
+                service.as_deref().unwrap_or("visitors")
+            ),
+            NodeInNetworkRange { node, address, range } => write!(
+                f,
+                "node {node} is at {address}, inside the cluster's own range {range}, so containers cannot reach the machines of its \
+                 network: set another `network_range` in cluster.js, which restarts the containers"
+            ),
+            NetworkRangeFull { range } => {
+                write!(f, "no address is free in {range}: remove services, or lost nodes (`disco node rm`), whose tasks keep theirs")
+            }
+            PortAddressMissing { service, port, address } => {
+                write!(f, "port {port} of {service} is open nowhere, because no node has the address {address}: name another one, or none")
             }
             WritesLost { node, index } => write!(
                 f,

@@ -3,7 +3,7 @@
 //! The first project has no name. Its services have plain names like `web`, as in earlier releases that had only one project. The full name
 //! of any other project's service begins with the project's name: `blog/web`. The state, events and nodes use full names.
 
-use super::{container::MountSource, service};
+use super::{container::MountSource, network_options::NetworkMode, service};
 use alloc::{borrow::Cow, format, string::String};
 use core::fmt;
 use minicbor::{Decode, Encode};
@@ -76,16 +76,28 @@ impl Project {
         if written.starts_with("./") && !self.is_first() { format!("{}/{written}", self.0) } else { written.into() }
     }
 
-    /// Replaces the names of services, volumes and images inside a spec with their full names.
+    /// Replaces the names of services, networks, volumes and images inside a spec with their full names.
     pub fn use_full_names(&self, spec: &mut service::ServiceSpec) {
         if let Some(container) = &mut spec.container {
             container.image.name = self.image_name(&container.image.name);
+            if let Some(NetworkMode::Service(owner)) =
+                container.surroundings.as_mut().and_then(|around| around.network.as_mut()?.mode.as_mut())
+            {
+                *owner = self.full_name(owner);
+            }
+        }
+        if let Some(networks) = spec.networks.take() {
+            spec.networks = Some(networks.into_iter().map(|(network, names)| (self.full_name(&network), names)).collect());
         }
         for name in spec.avoid.iter_mut().chain(spec.restart_with.iter_mut().flatten()) {
             *name = self.full_name(name);
         }
         for service in spec.links.iter_mut().flat_map(|links| links.values_mut()) {
             *service = self.full_name(service);
+        }
+        let routes = spec.public.iter_mut().flat_map(|public| public.routes.iter_mut().flatten());
+        for auth in routes.filter_map(|route| route.options.auth.as_mut()) {
+            auth.service = self.full_name(&auth.service);
         }
         if let Some(after) = spec.after.take() {
             spec.after = Some(after.into_iter().map(|(name, milestone)| (self.full_name(&name), milestone)).collect());

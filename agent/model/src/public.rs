@@ -2,10 +2,11 @@
 
 use super::{
     limits::{PUBLIC_HOST_BYTES_MAX, PUBLIC_PATH_BYTES_MAX},
+    route_options::{ForwardAuth, RouteOptions},
     units::{self, option},
 };
 use alloc::{
-    borrow::ToOwned,
+    borrow::{Cow, ToOwned},
     format,
     string::{String, ToString},
     vec::Vec,
@@ -16,9 +17,9 @@ use minicbor::{Decode, Encode};
 /// How long a service may take to begin its answer, unless its declaration says otherwise.
 pub const ANSWER_TIMEOUT_MS: u64 = 60_000;
 
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Public {
-    /// Never empty. Requests to any name but the first are redirected to the first.
+    /// All names; never empty. Without `routes`, requests to any name but the first are redirected to the first.
     #[n(0)]
     pub names: Vec<PublicName>,
     /// The name of a secret in the service's project. It holds one `user:password` per line, and visitors must log in with one of them.
@@ -31,15 +32,83 @@ pub struct Public {
     /// the cluster orders no certificate.
     #[n(3)]
     pub certificate: Option<String>,
+    /// Each of `names` is in one route (kind 8). The routes have their own `password` and `timeout_ms`.
+    #[n(4)]
+    pub routes: Option<Vec<PublicRoute>>,
+}
+
+/// Names whose requests are treated alike.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct PublicRoute {
+    #[n(0)]
+    pub names: Vec<PublicName>,
+    /// `None`: the service's first port.
+    #[n(1)]
+    pub port: Option<u16>,
+    #[n(2)]
+    pub redirect: Option<PublicName>,
+    #[n(3)]
+    pub password: Option<String>,
+    #[n(4)]
+    pub timeout_ms: Option<u64>,
+    #[n(5)]
+    pub options: RouteOptions,
+}
+
+impl PublicRoute {
+    fn options(&self) -> impl Iterator<Item = (String, Vec<String>)> {
+        let own = [
+            option("port", self.port.map(|port| port.to_string())),
+            option("redirect", self.redirect.as_ref().map(PublicName::to_string)),
+            option("password", self.password.as_ref().map(|name| format!("secret {name}"))),
+            option("timeout", self.timeout_ms.map(units::duration)),
+        ];
+        own.into_iter().chain(self.options.listed()).filter(|(_, value)| !value.is_empty())
+    }
 }
 
 impl Public {
+    /// The names that answer come first, because the first name is shown as the service's address.
+    pub fn of_routes(mut routes: Vec<PublicRoute>) -> Public {
+        routes.sort_by_key(|route| route.redirect.is_some());
+        Public { names: routes.iter().flat_map(|route| &route.names).cloned().collect(), routes: Some(routes), ..Public::default() }
+    }
+
+    /// The routes, also of a declaration that has only names.
+    pub fn all_routes(&self) -> Cow<'_, [PublicRoute]> {
+        let (None, Some((first, others))) = (&self.routes, self.names.split_first()) else {
+            return self.routes.as_deref().unwrap_or_default().into();
+        };
+        let (password, timeout_ms) = (self.password.clone(), self.timeout_ms);
+        let main = PublicRoute { names: [first.clone()].into(), password, timeout_ms, ..PublicRoute::default() };
+        let aliases = PublicRoute { names: others.into(), redirect: Some(first.clone()), ..PublicRoute::default() };
+        [main, aliases].into_iter().filter(|route| !route.names.is_empty()).collect()
+    }
+
+    /// The ports that get requests. `None`: the service's first port.
+    pub fn ports(&self) -> impl Iterator<Item = Option<u16>> {
+        let answering = self.routes.iter().flatten().filter(|route| route.redirect.is_none());
+        answering.map(|route| route.port).chain(self.routes.is_none().then_some(None))
+    }
+
+    pub fn auths(&self) -> impl Iterator<Item = &ForwardAuth> {
+        self.routes.iter().flatten().filter_map(|route| route.options.auth.as_ref())
+    }
+
+    pub(super) fn secrets(&self) -> impl Iterator<Item = &String> {
+        [&self.password, &self.certificate].into_iter().chain(self.routes.iter().flatten().map(|route| &route.password)).flatten()
+    }
+
     pub(super) fn options(&self) -> impl Iterator<Item = (String, Vec<String>)> {
         let names = option("public", self.names.iter().map(PublicName::to_string));
         let password = self.password.as_ref().map(|name| option("public.password", [format!("secret {name}")]));
         let timeout = self.timeout_ms.map(|ms| option("public.timeout", [units::duration(ms)]));
         let certificate = self.certificate.as_ref().map(|name| option("public.certificate", [format!("secret {name}")]));
-        [Some(names), password, timeout, certificate].into_iter().flatten()
+        let named = self.routes.iter().flatten().flat_map(|route| route.names.iter().map(move |name| (name, route)));
+        let of_routes =
+            named.flat_map(|(name, route)| route.options().map(move |(option, value)| (format!("public[{name}].{option}"), value)));
+        let routes = self.routes.as_ref().map(|routes| option("public.routes", [routes.len().to_string()]));
+        [Some(names), password, timeout, certificate, routes].into_iter().flatten().chain(of_routes)
     }
 }
 

@@ -5,6 +5,7 @@ use super::{
     authority::CertificateStatus,
     comparison::{LogPosition, StateFacts},
     ids::{MemberId, NodeId},
+    network::NetworkLimit,
     node::TaskUsers,
     runner::OldProcess,
     task::TaskSeen,
@@ -48,6 +49,7 @@ pub struct Report {
     /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.
     pub lacks_memory_controller: bool,
     pub old_processes: Vec<OldProcess>,
+    pub network_limits: Vec<NetworkLimit>,
     /// Only members have a state.
     pub state: Option<Box<StateFacts>>,
 }

@@ -35,7 +35,7 @@ pub enum Permission {
     Processes = 2,
     /// All other [`NodeRight`]s.
     Node = 4,
-    /// Links to other projects, their images, and paths below their public hosts.
+    /// Links to other projects, their networks and images, and paths below their public hosts.
     Projects = 8,
     /// The options of the cluster, its number of nodes, and the bucket for its backup. Only the first project has these.
     Cluster = 16,
@@ -121,9 +121,23 @@ impl Rights {
         if let Some(new) = spec.external.as_deref().filter(|new| Some(*new) != address && may_be_node(new)) {
             self.need(Permission::Node, || format!("service `{name}` makes the node connect to {new}, which may be the node itself"))?;
         }
-        if let Some(other) = spec.links.iter().flat_map(|links| links.values()).find(|other| !project.owns(other)) {
+        if let Some(other) = spec.linked().find(|other| !project.owns(other)) {
             let other = project.short_name(other);
             self.need(Permission::Projects, || format!("service `{name}` has a link to `{other}` of another project"))?;
+        }
+        if let Some(other) = spec.auth_services().find(|other| !project.owns(other)) {
+            let other = project.short_name(other);
+            self.need(Permission::Projects, || format!("service `{name}` has its visitors checked by `{other}` of another project"))?;
+        }
+        if let Some(other) = spec.network_names().find(|other| !project.owns(other)) {
+            let other = project.short_name(other);
+            self.need(Permission::Projects, || format!("service `{name}` is in the network `{other}` of another project"))?;
+        }
+        // The node asks these servers for the container.
+        if let Some(server) =
+            spec.network_options().iter().flat_map(|options| &options.dns).find(|ip| ip.parse().ok().is_none_or(is_of_node))
+        {
+            self.need(Permission::Node, || format!("service `{name}` asks the name server {server}, which only the node reaches"))?;
         }
         let image = spec.container.as_ref().map(|container| &container.image.name);
         if let Some(image) = image.filter(|name| image::owner(&image::full_name(name)).is_some_and(|owner| owner != project)) {

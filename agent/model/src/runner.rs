@@ -9,7 +9,9 @@ use crate::{
     digest::Digest,
     ids::{ClusterId, NodeId},
     limits::LARGE_MESSAGE_BYTES_MAX,
+    network::Address,
     secret::TaskSecrets,
+    switch::Traffic,
     task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
@@ -334,6 +336,36 @@ pub enum LinkRequest {
         #[n(0)]
         pid: u32,
     },
+    /// Make the switch, unless it exists, and keep it while this connection is open. The answer is [`LinkAnswer::Switch`], or `Done` on a
+    /// node without root, which has none. Then any number of `SwitchOrder`s follow, each answered with `Done` or `Refused`. The program of
+    /// a task with an address starts when an order has named its seat.
+    #[n(9)]
+    Switch {
+        /// See `NetworkTable::own`.
+        #[n(0)]
+        own: Address,
+        /// See [`NodeInfo::host`].
+        #[n(1)]
+        host: String,
+    },
+    /// Make TCP sockets in the switch, not connected and not blocking. They follow [`LinkAnswer::Count`].
+    #[n(10)]
+    Sockets {
+        #[n(0)]
+        count: u8,
+        /// True: they reach public ports, on any node. False: they reach all ports of this node's tasks.
+        #[n(1)]
+        for_visitors: bool,
+    },
+    /// The answer is [`LinkAnswer::Traffic`].
+    #[n(11)]
+    Traffic,
+    /// Like `Listen`, for UDP.
+    #[n(12)]
+    BindUdp {
+        #[n(0)]
+        address: String,
+    },
 }
 
 /// A process of a node that keeps running while the daemon restarts.
@@ -438,6 +470,18 @@ pub enum LinkAnswer {
     Ports(#[n(0)] BTreeMap<u16, u16>),
     #[n(6)]
     Count(#[n(0)] usize),
+    /// Descriptors follow: the name server's UDP socket and its TCP listener, the proxy's listener, the switch's file
+    /// `nf_conntrack_count`, and, if `has_tun`, a new queue of the TUN device that leads to other nodes.
+    #[n(7)]
+    Switch {
+        #[n(0)]
+        has_tun: bool,
+    },
+    /// The address of a task in the switch.
+    #[n(8)]
+    InSwitch(#[n(0)] Address),
+    #[n(9)]
+    Traffic(#[n(0)] Vec<Traffic>),
 }
 
 /// The answer to [`Request::Renew`].

@@ -152,8 +152,7 @@ pub struct Declaration {
 impl Declaration {
     /// Returns the kind of a log command that contains this declaration.
     pub fn kind(&self) -> u32 {
-        let SettingsChange { notify, certificates, dns, .. } = &self.settings;
-        let is_new = self.backups.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
+        let is_new = self.backups.is_some() || self.settings.kind() >= 7;
         let of_settings = if is_new { self.settings.kind().max(7) } else { 2 };
         let of_volumes = self.backups.iter().filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some()).map(|_| 8);
         self.services.values().map(ServiceSpec::kind).chain(of_volumes).fold(of_settings, u32::max)

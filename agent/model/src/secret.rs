@@ -51,7 +51,7 @@ impl SecretName {
 impl ServiceSpec {
     /// The secrets with the password and the certificate of its public names. Its tasks do not get them.
     pub fn secrets_for_visitors(&self) -> impl Iterator<Item = &str> {
-        self.public.iter().flat_map(|public| [&public.password, &public.certificate]).flatten().map(String::as_str)
+        self.public.iter().flat_map(|public| public.secrets()).map(String::as_str)
     }
 }
 

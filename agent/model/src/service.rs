@@ -135,6 +135,13 @@ pub struct ServiceSpec {
     /// `Some(true)`: the copies are spread over the values of the nodes' label `zone` first, and then over the nodes.
     #[n(26)]
     pub spread_zones: Option<bool>,
+    /// The networks of the service, each with the service's host names there. All members of a network can call each other. The first name
+    /// wins over other members' later names.
+    #[n(27)]
+    pub networks: Option<BTreeMap<String, Vec<String>>>,
+    /// A task is stopped after this long without a connection, and the next one starts it (`model::sleep`).
+    #[n(29)]
+    pub sleep_ms: Option<u64>,
 }
 
 impl Default for ServiceSpec {
@@ -167,6 +174,8 @@ impl Default for ServiceSpec {
             reserve: None,
             restart_with: None,
             spread_zones: None,
+            networks: None,
+            sleep_ms: None,
         }
     }
 }
@@ -178,12 +187,20 @@ impl ServiceSpec {
         names.map(|name| name.host.as_str()).filter(|host| !host.is_empty())
     }
 
+    /// The services that decide who may visit this one.
+    pub fn auth_services(&self) -> impl Iterator<Item = &str> {
+        self.public.iter().flat_map(|public| public.auths()).map(|auth| auth.service.as_str())
+    }
+
     /// The kind of a log command that contains this spec: the newest kind that introduced a field that is set here.
     pub fn kind(&self) -> u32 {
         if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
             return 8;
         }
         if self.spread_zones.is_some() || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8) {
+            return 8;
+        }
+        if self.needs_newer_runner() || self.public.as_ref().is_some_and(|public| public.routes.is_some()) {
             return 8;
         }
         let is_new = self.container.is_some()
@@ -198,9 +215,17 @@ impl ServiceSpec {
         if is_new { 7 } else { 2 }
     }
 
-    /// What a node must have free for one task.
+    /// Whether the runner of kind 7 would start the task in another way, because it skips the fields that it does not know.
+    pub fn needs_newer_runner(&self) -> bool {
+        self.networks.is_some()
+            || self.sleep_ms.is_some()
+            || self.ports.iter().any(|port| port.at.is_some())
+            || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
+    }
+
+    /// What a node must have free for one task. Tasks that sleep take turns, so their limits are not reserved.
     pub fn reserved(&self) -> Reserve {
-        self.reserve.unwrap_or(Reserve { memory: self.memory, cpus_milli: self.cpus_milli })
+        self.reserve.or(self.sleep_ms.map(|_| Reserve::default())).unwrap_or(Reserve { memory: self.memory, cpus_milli: self.cpus_milli })
     }
 
     /// Whether the service is declared with at most one copy.
@@ -239,7 +264,7 @@ impl ServiceSpec {
         // A container in the node's network opens its ports directly on the node, so two copies would conflict.
         let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
         let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || self.container.is_none());
-        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.data().next().is_none()
+        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.network_owner().is_none() && self.data().next().is_none()
     }
 
     /// The spec of the task that `disco run` makes. The task has the same environment, files, volumes and links as the service. Its first
@@ -250,14 +275,16 @@ impl ServiceSpec {
         let replicas = if self.replicas == Replicas::EveryNode { Replicas::Count(2) } else { self.replicas };
         let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
         // Remove the fixed ports, because the service's regular tasks already use them.
-        let ports = self.ports.iter().map(|port| PortSpec { public: None, ..port.clone() }).collect();
+        let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, ..port.clone() }).collect();
         let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
         let update = ServiceSpec::default().update;
         // The service's health check would fail, because this task does not run the service's program.
         let health = Some(Health { check: Some(Check::Off), ..Health::default() });
         // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
         let (after, schedule, public, restart_with) = (None, None, None, None);
+        let networks = self.networks.as_ref().map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
         ServiceSpec {
+            networks,
             replicas,
             restart,
             ports,
@@ -270,6 +297,7 @@ impl ServiceSpec {
             schedule,
             public,
             restart_with,
+            sleep_ms: None,
             ..self.clone()
         }
     }
@@ -316,6 +344,8 @@ impl ServiceSpec {
             reserve,
             restart_with,
             spread_zones,
+            networks,
+            sleep_ms,
         } = self;
         let secret = |name: &String| Content::Secret(name.clone()).to_string();
         let mut command = command.clone();
@@ -332,6 +362,7 @@ impl ServiceSpec {
             option("reserve.memory", reserve.and_then(|reserve| reserve.memory).map(units::size)),
             option("reserve.cpus", reserve.and_then(|reserve| reserve.cpus_milli).map(|milli| units::cores(milli.into()))),
             option("ports", ports.iter().map(PortSpec::to_string)),
+            option("sleep", sleep_ms.map(units::duration)),
             option("place.avoid", avoid.clone()),
             option("place.spread", spread_zones.map(|_| "zone".to_owned())),
             option("restart.policy", [restart.policy.as_str().to_owned()]),
@@ -348,6 +379,7 @@ impl ServiceSpec {
         options.extend(env.iter().map(|(key, value)| option(&format!("env.{key}"), [value.clone()])));
         options.extend(env_secrets.iter().flatten().map(|(key, name)| option(&format!("env.{key}"), [secret(name)])));
         options.extend(links.iter().flatten().map(|(name, service)| option(&format!("links.{name}"), [service.clone()])));
+        options.extend(networks.iter().flatten().map(|(network, names)| option(&format!("networks.{network}"), names.clone())));
         options.extend(public.iter().flat_map(|public| public.options()));
         options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
         options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));
@@ -381,6 +413,8 @@ impl ServiceSpec {
             after: None,
             public: None,
             restart_with: None,
+            // Nobody has counted the open connections of a task that started without `sleep`.
+            sleep_ms: s.sleep_ms.map(|_| 0),
             ..s.without_image_volumes()
         };
         process(self) == process(other) && self.data().eq(other.data())

@@ -1,6 +1,7 @@
 //! The options of a service that have types of their own: copies, ports, restarts, updates and reservations.
 
-use core::fmt;
+use alloc::string::String;
+use core::{fmt, net::IpAddr};
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -21,13 +22,37 @@ pub struct PortSpec {
     pub public: Option<u16>,
     #[n(2)]
     pub udp: bool,
+    /// The only IP address at which `public` is open.
+    #[n(3)]
+    pub at: Option<String>,
+}
+
+impl PortSpec {
+    pub fn address(&self) -> Option<IpAddr> {
+        self.at.as_ref()?.parse().ok()
+    }
+
+    /// Whether only the node itself can reach `public`.
+    pub fn is_local(&self) -> bool {
+        self.address().is_some_and(|address| address.to_canonical().is_loopback())
+    }
+
+    /// Whether one node cannot open both.
+    pub fn collides_with(&self, other: &PortSpec) -> bool {
+        let single = |port: &PortSpec| port.address().filter(|address| !address.is_unspecified());
+        self.public.is_some()
+            && (self.public, self.udp) == (other.public, other.udp)
+            && single(self).zip(single(other)).is_none_or(|(one, other)| one == other)
+    }
 }
 
 impl fmt::Display for PortSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.port)?;
-        if let Some(public) = self.public {
-            write!(f, "={public}")?;
+        match (self.public, &self.at) {
+            (Some(public), Some(at)) => write!(f, "={at}:{public}")?,
+            (Some(public), None) => write!(f, "={public}")?,
+            (None, _) => {}
         }
         f.write_str(if self.udp { "/udp" } else { "" })
     }

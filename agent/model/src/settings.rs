@@ -1,8 +1,8 @@
 //! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a field that was introduced with command
 //! kind N.
 
-use super::{certificate::CertificateAuthority, dns::DnsProvider};
-use alloc::{collections::BTreeMap, string::String};
+use super::{address_range::AddressRange, certificate::CertificateAuthority, dns::DnsProvider, network::Address};
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -32,6 +32,12 @@ pub struct Settings {
     /// Who sets the DNS records of public names (kind 7). `None`: the user sets them by hand.
     #[n(8)]
     pub dns: Option<DnsProvider>,
+    /// The first address of the /16 for containers (kind 8). `None`: the cluster chooses.
+    #[n(9)]
+    pub network_range: Option<Address>,
+    /// See `IngressTable::trusted_proxies` (kind 8).
+    #[n(10)]
+    pub trusted_proxies: Option<Vec<AddressRange>>,
 }
 
 impl Default for Settings {
@@ -46,6 +52,8 @@ impl Default for Settings {
             certificates: None,
             notify: None,
             dns: None,
+            network_range: None,
+            trusted_proxies: None,
         }
     }
 }
@@ -99,14 +107,25 @@ pub struct SettingsChange {
     /// See `Settings::dns` (kind 7).
     #[n(9)]
     pub dns: Option<DnsProvider>,
+    /// See `Settings::network_range` (kind 8).
+    #[n(10)]
+    pub network_range: Option<Address>,
+    #[n(11)]
+    pub trusted_proxies: Option<TrustedProxies>,
 }
+
+/// A new value of `Settings::trusted_proxies` (kind 8).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TrustedProxies(#[n(0)] pub Option<Vec<AddressRange>>);
 
 impl SettingsChange {
     /// The kind of a `Command::Configure` that contains this change. A newer field raises the kind, because an older build would silently
     /// ignore the field. For example, a build that ignored the launch parameters would launch a different machine.
     pub fn kind(&self) -> u32 {
         match self {
-            SettingsChange { dns: Some(DnsProvider::Provider), .. } => 8,
+            SettingsChange { dns: Some(DnsProvider::Provider), .. }
+            | SettingsChange { network_range: Some(_), .. }
+            | SettingsChange { trusted_proxies: Some(_), .. } => 8,
             SettingsChange { notify: Some(_), .. } | SettingsChange { certificates: Some(_), .. } | SettingsChange { dns: Some(_), .. } => {
                 7
             }

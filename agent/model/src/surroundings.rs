@@ -2,7 +2,7 @@
 //!
 //! The runner is root and checks these values again, so their rules are here, where both it and the reader of cluster.js find them.
 
-use super::units::option;
+use super::{network_options::NetworkOptions, units::option};
 use alloc::{
     collections::BTreeMap,
     format,
@@ -65,6 +65,8 @@ pub struct Surroundings {
     /// The rights of those `ContainerSpec::files` that are not root's and readable by all.
     #[n(9)]
     pub files: BTreeMap<String, FileRights>,
+    #[n(10)]
+    pub network: Option<NetworkOptions>,
 }
 
 /// `None`: no limit.
@@ -106,7 +108,8 @@ impl Surroundings {
     /// See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose. The container shows `tmpfs` together with its folders.
-        let Surroundings { compose, sysctls, limits, tmpfs: _, tty, stdin_open, groups, no_new_privileges, unconfined, files } = self;
+        let Surroundings { compose, sysctls, limits, tmpfs: _, tty, stdin_open, groups, no_new_privileges, unconfined, files, network } =
+            self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
             flag("compose", compose),
@@ -116,6 +119,7 @@ impl Surroundings {
             flag("no_new_privileges", no_new_privileges),
             option("seccomp", unconfined.then(|| "false".into())),
         ];
+        options.extend(network.clone().unwrap_or_default().options());
         options.extend(sysctls.iter().map(|(name, value)| option(&format!("sysctls.{name}"), [value.clone()])));
         options.extend(limits.iter().map(|(name, limit)| option(&format!("limits.{name}"), [limit.to_string()])));
         for (path, FileRights { uid, gid, mode, .. }) in files {

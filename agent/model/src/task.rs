@@ -7,6 +7,7 @@ use super::{
     ingress::IngressTable,
     link::LinkTable,
     local_volumes::Merge,
+    network::{Address, Attachment},
     node::NodeState,
     secret::{NodeSecrets, SecretValue, TaskSecrets},
     service::ServiceSpec,
@@ -57,6 +58,12 @@ pub struct TaskRecord {
     /// Set until the task has run, if volumes were waiting to be merged into its own when it was placed.
     #[n(12)]
     pub merges: Option<bool>,
+    /// See `TaskOrder::address` (kind 8). It passes to a successor once the task is unwanted and has ended.
+    #[n(13)]
+    pub address: Option<Address>,
+    /// See `TaskOrder::joins` (kind 8).
+    #[n(14)]
+    pub joins: Option<TaskNumber>,
 }
 
 /// What the successor of a container gets of its files.
@@ -122,18 +129,25 @@ impl TaskRecord {
 
     /// Whether new connections may be sent to the task. An unhealthy task gets no new connections, even while its processes still run.
     pub fn takes_connections(&self, node: Option<NodeState>) -> bool {
-        self.wanted && self.still_answers(node)
-    }
-
-    /// Like `takes_connections`, but also true for an unwanted task that its node has not yet begun to stop.
-    pub fn still_answers(&self, node: Option<NodeState>) -> bool {
-        self.seen.state == TaskState::Running && is_present(node)
+        self.wanted && self.seen.state == TaskState::Running && is_present(node)
     }
 
     /// The value of `healthy` in the status, and what `disco apply` waits for. Paused and held tasks are not healthy, because they serve no
     /// requests. A task that has ended as intended stays healthy even if its node is lost.
     pub fn is_healthy(&self, node: Option<NodeState>) -> bool {
         self.seen.state == TaskState::Exited || (self.does_its_job() && is_present(node))
+    }
+}
+
+impl TaskRecord {
+    /// Whether packets reach its address. That is assumed until it has run.
+    pub fn is_routed(&self) -> bool {
+        self.address.is_some() && self.seen.attachment.map_or(!self.has_run(), |attachment| attachment == Attachment::Routed)
+    }
+
+    /// Whether it can go on if its spec changes from `runs` to `next`. A task that has not reported yet may be starting with a hosts file.
+    pub fn outlasts(&self, runs: &ServiceSpec, next: &ServiceSpec) -> bool {
+        if self.seen.attachment.is_some() { runs.runs_alike_but_for_links(next) } else { runs.runs_alike(next) }
     }
 }
 
@@ -208,6 +222,12 @@ pub struct TaskOrder {
     #[n(32)]
     #[cbor(default)]
     pub has_renamed_volume: bool,
+    /// The container's address in the cluster's network.
+    #[n(33)]
+    pub address: Option<Address>,
+    /// The task on this node whose network the container shares (`NetworkMode::Service`).
+    #[n(34)]
+    pub joins: Option<TaskNumber>,
 }
 
 impl TaskOrder {
@@ -227,7 +247,7 @@ pub struct NextImage {
     pub version: u64,
     #[n(2)]
     pub image: Image,
-    /// The next version needs a runner of kind 8 (`ContainerSpec::needs_newer_runner`). Without one, the current task must go on.
+    /// The next version needs a runner of kind 8 (`ServiceSpec::needs_newer_runner`). Without one, the current task must go on.
     #[n(3)]
     #[cbor(default)]
     pub needs_newer_runner: bool,
@@ -292,6 +312,8 @@ pub enum TaskEvent {
         /// `None`: no check.
         #[n(3)]
         limits: Option<HealthLimits>,
+        #[n(4)]
+        attachment: Option<Attachment>,
     },
     /// The process ended, and nothing of the task runs any more.
     #[n(1)]

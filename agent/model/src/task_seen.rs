@@ -1,6 +1,6 @@
 //! What a node reports about one of its tasks.
 
-use super::{exit::Exit, ids::TaskNumber, task_note::TaskNote};
+use super::{exit::Exit, ids::TaskNumber, network::Attachment, task_note::TaskNote};
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -41,6 +41,9 @@ pub struct TaskSeen {
     /// The code of `error`, or of `unhealthy` if there is no error (kind 8). `None` beside a text: an earlier release has reported it.
     #[n(12)]
     pub note: Option<TaskNote>,
+    /// How the container was connected at its last start (kind 8).
+    #[n(13)]
+    pub attachment: Option<Attachment>,
 }
 
 /// Changes of a file or folder beside cluster.js that the node has not brought into its volume, because they would replace or delete what
@@ -94,6 +97,7 @@ impl TaskSeen {
             unhealthy: None,
             held_files: None,
             note: None,
+            attachment: None,
         }
     }
 }

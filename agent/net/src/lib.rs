@@ -6,3 +6,4 @@ pub mod ingress;
 pub mod life;
 pub mod links;
 pub mod renewal;
+mod share;

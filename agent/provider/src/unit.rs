@@ -118,7 +118,7 @@ RestartSec=0.1
 KillMode=process
 OOMPolicy=continue
 OOMScoreAdjust=-900
-LimitNOFILE=65536
+LimitNOFILE=65536:1048576
 TasksMax=infinity
 UMask=0077
 

@@ -25,8 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// While a task starts, the pause between its checks grows from `FIRST_PAUSE` to `STARTING_PAUSE_MAX`. Slow checks get longer pauses.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// While a task starts, the pause between its checks grows from `TaskFile::first_pause` to this. Slow checks get longer pauses.
 const STARTING_PAUSE_MAX: Duration = Duration::from_millis(900);
 /// While a task starts, the pause after a check is at least this many times the check's duration, so that expensive checks do not take too
 /// much processor time from the starting task.
@@ -47,6 +46,7 @@ pub(super) struct Checks {
     task: TaskNumber,
     /// One of the task's processes, if the task has a network of its own.
     pid: Option<u32>,
+    first_pause: Duration,
     messages: Sender<Message>,
     spawner: Arc<Executor<'static>>,
 }
@@ -64,8 +64,8 @@ impl Checks {
         let needs_none = !matches!(plan.check, Check::Command(_)) || task.order.spec.secrets().next().is_none();
         let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
         let (messages, spawner) = (messages.clone(), spawner.clone());
-        let pid = (task.network.is_some() || task.is_relayed()).then_some(task.pid);
-        Some(Checks { plan, secrets, passed, going_on: None, task: task.number(), pid, messages, spawner })
+        let pid = task.has_own_network().then_some(task.pid);
+        Some(Checks { plan, secrets, passed, going_on: None, task: task.number(), pid, first_pause: task.first_pause(), messages, spawner })
     }
 
     /// Takes the result of a check. The first pass is recorded on the disk.
@@ -100,7 +100,8 @@ impl Checks {
     /// Starts the checks, unless they are already running.
     pub(crate) fn go_on(&mut self) {
         let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else { return };
-        let checking = keep_checking(self.plan.clone(), (self.task, self.pid), secrets, self.passed, self.messages.clone());
+        let checking =
+            keep_checking(self.plan.clone(), (self.task, self.pid), self.first_pause, secrets, self.passed, self.messages.clone());
         self.going_on = Some(self.spawner.spawn(checking));
     }
 }
@@ -109,12 +110,13 @@ impl Checks {
 async fn keep_checking(
     plan: HealthPlan,
     (task, pid): (TaskNumber, Option<u32>),
+    first_pause: Duration,
     secrets: TaskSecrets,
     mut passed: bool,
     messages: Sender<Message>,
 ) {
     let every = Duration::from_millis(plan.every_ms);
-    let (mut pause, mut fails) = (FIRST_PAUSE, !passed);
+    let (mut pause, mut fails) = (first_pause, !passed);
     loop {
         async_io::Timer::after(pause.min(every)).await;
         let began = Instant::now();

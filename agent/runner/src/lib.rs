@@ -42,6 +42,7 @@ mod start;
 pub mod storage;
 mod supervisor;
 pub mod sweep;
+mod switching;
 pub mod task_logs;
 mod usage;
 mod volume_data;
@@ -53,6 +54,7 @@ pub use recorded::end_recorded;
 
 use self::{
     cgroup::Cgroups,
+    container::switch::{SharedSwitch, Switch},
     message::{Message, Stopped},
     output::Output,
     record::Tasks,
@@ -224,20 +226,26 @@ impl Prepared {
             log::error!("cannot resume the tasks that were paused for a copy: {error}");
         }
         let lease = lease::NodeLease::read(&folder);
-        let tasks = Tasks::open(folder, node)?;
+        let switch = SharedSwitch::find(folder.clone());
+        let tasks = Tasks::open(folder.clone(), node)?;
         let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), lease };
-        let mut supervisor = Supervisor::new(node, means, output.clone(), spawner.clone(), messages.clone());
+        let mut supervisor = Supervisor::new(node, means, switch.clone(), output.clone(), spawner.clone(), messages.clone());
         supervisor.adopt().await;
+        // This ends at once on a node without root or nftables, which has no switch either.
+        let _watching = spawner.spawn(switching::watch_firewall(switch.clone(), folder));
         // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed. Closing them also makes the old mover exit.
         drop(former_output);
         asker.into_iter().for_each(renewal::report_done);
         listener.set_nonblocking(true)?;
         let listener = Async::new_nonblocking(listener)?;
-        let mut accepting = pin!(accept(&listener, daemon, layers, spawner, messages));
+        let mut accepting = pin!(accept(&listener, daemon, layers, switch.clone(), spawner, messages));
         loop {
             let never = async { match accepting.as_mut().await {} };
             match futures_lite::future::or(supervisor.run(&received), never).await {
-                Stopped::Idle => return Ok(()),
+                Stopped::Idle => {
+                    switch.with(Switch::remove_if_empty).await;
+                    return Ok(());
+                }
                 Stopped::Renew(wish) => {
                     let error = wish.carry_out(&lock, &listener, &output).await;
                     log::warn!("the runner keeps its program: {error}");
@@ -253,6 +261,7 @@ async fn accept(
     listener: &Async<UnixListener>,
     daemon: u32,
     layers: Arc<Path>,
+    switch: SharedSwitch,
     spawner: Arc<Executor<'static>>,
     messages: Sender<Message>,
 ) -> Infallible {
@@ -269,7 +278,7 @@ async fn accept(
             }
         };
         if is_allowed(&stream, daemon) {
-            spawner.spawn(serve(connection, stream, daemon, layers.clone(), spawner.clone(), messages.clone())).detach();
+            spawner.spawn(serve(connection, stream, daemon, layers.clone(), switch.clone(), spawner.clone(), messages.clone())).detach();
         }
     }
 }
@@ -286,6 +295,7 @@ async fn serve(
     stream: Async<UnixStream>,
     daemon: u32,
     layers: Arc<Path>,
+    switch: SharedSwitch,
     spawner: Arc<Executor<'static>>,
     messages: Sender<Message>,
 ) {
@@ -319,7 +329,7 @@ async fn serve(
             });
             disco_os::frame::send(&mut &*stream, &missing.await).await
         }
-        Ok(Some(Request::Link(request))) => links::serve(&stream, request, daemon, &messages).await,
+        Ok(Some(Request::Link(request))) => links::serve(&stream, request, daemon, &switch, &messages).await,
         Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
             let _ = messages.send(Message::Unpacking).await;
             let runner = layers.parent().unwrap_or(&layers);

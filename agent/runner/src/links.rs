@@ -1,7 +1,13 @@
 //! What the runner does for the process `discod links`: starts it, connects it with the networks of containers, and opens ports for it.
 //! That process forwards connections between services.
 
-use super::{container::link_rules, message::Message, probe, record::TaskFile};
+use super::{
+    container::{link_rules, switch::SharedSwitch},
+    message::Message,
+    probe,
+    record::TaskFile,
+    switching,
+};
 use async_channel::Sender;
 use disco_model::{
     link::link_address,
@@ -32,13 +38,20 @@ const ACCEPTED: Duration = Duration::from_secs(3);
 type Answered = (LinkAnswer, Option<OwnedFd>);
 
 /// `daemon`: the user id of the daemon.
-pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daemon: u32, messages: &Sender<Message>) -> io::Result<()> {
-    let opens = if let LinkRequest::Open { task, .. } = request { Some(task) } else { None };
+pub(super) async fn serve(
+    stream: &Async<UnixStream>,
+    request: LinkRequest,
+    daemon: u32,
+    switch: &SharedSwitch,
+    messages: &Sender<Message>,
+) -> io::Result<()> {
+    let mut opens = None;
     let mut listeners = Vec::new();
     let answered = match request {
         LinkRequest::Begin { folder, runner } => begin(Resident::Links, Rank::Current, folder, runner, daemon).await,
         LinkRequest::BeginIngress { folder } => begin(Resident::Ingress, Rank::Current, folder, String::new(), daemon).await,
         LinkRequest::BeginSuccessor { role, folder, runner } => begin(role, Rank::Successor, folder, runner, daemon).await,
+        LinkRequest::BindUdp { address } => bind_udp(&address),
         LinkRequest::ListenersOf { pid } => helpers::unblock(move || inspect(pid, daemon)?.listeners()).await.map(|found| {
             listeners = found;
             (LinkAnswer::Count(listeners.len()), None)
@@ -47,11 +60,21 @@ pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daem
             helpers::unblock(move || Ok((LinkAnswer::Count(inspect(pid, daemon)?.tcp_sockets()?.len()), None))).await
         }
         LinkRequest::Open { task, ports, listen } => match record_of(task, messages).await {
-            Some(task) => helpers::unblock(move || open(&task, &ports, listen)).await,
+            Some(task) if task.attachment().is_some() => Ok((LinkAnswer::Done, None)),
+            Some(task) => {
+                opens = Some(task.number());
+                helpers::unblock(move || open(&task, &ports, listen)).await
+            }
             None => Ok((LinkAnswer::Refused(format!("task {} does not run", task.0)), None)),
         },
         LinkRequest::Find { task } => Ok((address_of(record_of(task, messages).await), None)),
         LinkRequest::Listen { address } => helpers::unblock(move || listen(&address)).await,
+        LinkRequest::Switch { own, host } => return switching::serve(stream, own, host, switch, messages).await,
+        LinkRequest::Sockets { count, for_visitors } => switch.with(move |switch| switch.sockets(count, for_visitors)).await.map(|made| {
+            listeners = made;
+            (LinkAnswer::Count(listeners.len()), None)
+        }),
+        LinkRequest::Traffic => switch.with(|switch| switch.traffic()).await.map(|rows| (LinkAnswer::Traffic(rows), None)),
         LinkRequest::Connect { task, port } => connect(task, port, messages).await,
     };
     let (answer, socket) = answered.unwrap_or_else(|error| (LinkAnswer::Refused(error.to_string()), None));
@@ -120,6 +143,9 @@ fn open(task: &TaskFile, ports: &[(u8, u16)], listen: bool) -> io::Result<Answer
 
 fn address_of(task: Option<TaskFile>) -> LinkAnswer {
     let Some(task) = task else { return LinkAnswer::Refused("the task does not run".into()) };
+    if let Some(switched) = task.switched {
+        return LinkAnswer::InSwitch(switched.address);
+    }
     match task.network {
         None if task.is_relayed() => LinkAnswer::Ports(task.ports),
         None => LinkAnswer::NodeNetwork { pid: task.pid, started: task.started },
@@ -138,4 +164,9 @@ fn listen(address: &str) -> io::Result<Answered> {
     net::bind(&socket, &address).map_err(|error| port_holder::explain(error.into(), address.port()))?;
     net::listen(&socket, WAITING_MAX)?;
     Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket)))
+}
+
+fn bind_udp(address: &str) -> io::Result<Answered> {
+    let socket = std::net::UdpSocket::bind(address.parse::<SocketAddr>().map_err(io::Error::other)?)?;
+    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket.into())))
 }

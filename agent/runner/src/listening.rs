@@ -1,7 +1,7 @@
-//! Finds out on which ports a container listens, so that links accept connections only for those ports (`container/link_rules.rs`).
+//! Finds out on which ports a container listens, so that the proxy and the ingress send connections only to those ports.
 //! Also finds out whether a task still has open client connections.
 
-use super::{container::link_rules, record::TaskFile};
+use super::{container, record::TaskFile};
 use disco_model::limits::LISTENING_PORTS_MAX;
 use disco_os::{helpers, syscall};
 use std::{
@@ -12,16 +12,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The limits of the polling interval. The interval is a tenth of the time since the ports last changed. This way, the port of a
+/// The limit of the polling interval. The interval is a tenth of the time since the ports last changed. This way, the port of a
 /// slow-starting program is noticed quickly, and polling costs little for a program that runs for days.
-const LOOK_MIN: Duration = Duration::from_millis(100);
 const LOOK_MAX: Duration = Duration::from_secs(5);
 /// Each change becomes an entry in the cluster's log. A program may open and close ports all the time, so after this many changes, the
 /// runner polls only every `LOOK_MAX`.
 const QUICK_CHANGES: u32 = 50;
 
 /// Reports the ports of a container's network whenever they change, until the container has ended. `pid`: one of its processes.
-pub(crate) async fn watch(pid: u32, report: impl Fn(Vec<u16>)) {
+pub(crate) async fn watch(pid: u32, first_pause: Duration, report: impl Fn(Vec<u16>)) {
     let (mut known, mut changed, mut changes) = (None, Instant::now(), 0);
     loop {
         match helpers::unblock(move || ports_of(pid)).await {
@@ -36,7 +35,7 @@ pub(crate) async fn watch(pid: u32, report: impl Fn(Vec<u16>)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return,
             Err(error) => log::debug!("cannot look for the ports of process {pid}: {error}"),
         }
-        let pause = if changes > QUICK_CHANGES { LOOK_MAX } else { (changed.elapsed() / 10).clamp(LOOK_MIN, LOOK_MAX) };
+        let pause = if changes > QUICK_CHANGES { LOOK_MAX } else { (changed.elapsed() / 10).clamp(first_pause, LOOK_MAX) };
         async_io::Timer::after(pause).await;
     }
 }
@@ -45,7 +44,7 @@ pub(crate) async fn watch(pid: u32, report: impl Fn(Vec<u16>)) {
 /// only for programs in the same container.
 pub(crate) fn ports_of(pid: u32) -> io::Result<Vec<u16>> {
     if syscall::effective_uid() == 0 {
-        let all = link_rules::listening(pid)?;
+        let all = container::listening(pid)?;
         let ports: BTreeSet<u16> = all.iter().filter(|address| !address.ip().is_loopback()).map(SocketAddr::port).collect();
         return Ok(ports.into_iter().take(LISTENING_PORTS_MAX).collect());
     }
@@ -59,7 +58,7 @@ pub(crate) fn ports_of(pid: u32) -> io::Result<Vec<u16>> {
 /// Whether a connection to one of the task's ports is open.
 pub(crate) fn has_callers(task: &TaskFile) -> io::Result<bool> {
     const ESTABLISHED: &str = "01";
-    let ports = if task.network.is_some() || task.is_relayed() { ports_of(task.pid)? } else { task.ports.values().copied().collect() };
+    let ports = if task.has_own_network() { ports_of(task.pid)? } else { task.ports.values().copied().collect() };
     let is_call = |line: String| socket(&line).is_some_and(|(_, port, state)| state == ESTABLISHED && ports.contains(&port));
     // A busy machine has megabytes of these lines, so read them one by one.
     let tables = ["tcp", "tcp6"].into_iter().filter_map(|name| fs::File::open(format!("/proc/{}/net/{name}", task.pid)).ok());

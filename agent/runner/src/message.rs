@@ -9,7 +9,7 @@ use disco_model::{
 };
 use disco_os::syscall;
 use futures_lite::FutureExt;
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 pub(crate) enum Message {
     /// A daemon has connected. It replaces the daemon that was connected before.
@@ -74,6 +74,12 @@ pub(crate) enum Message {
     Listening(TaskNumber, Vec<u16>),
     /// The links of this task are open.
     Linked(TaskNumber),
+    /// The switch and the name server know these tasks of this node.
+    Seated(BTreeSet<TaskNumber>),
+    /// A `discod links` has begun or ceased to need the switch.
+    SwitchHeld(bool),
+    /// Sent a few seconds after a container or a `discod links` has left the switch.
+    SwitchLeft,
     /// The result of a health check of this task: the reason for a failure, or `None` if the check passed.
     Checked(TaskNumber, Option<String>),
     /// How much of this task's output is missing from its log, in total.

@@ -173,13 +173,13 @@ pub(crate) fn own_address(host: &str) -> IpAddr {
 /// connections before it looks for a listener. The ports would therefore look free, so the runner keeps them bound to prevent other
 /// programs from taking them.
 #[derive(Debug, Default)]
-pub struct Reserved {
+pub(crate) struct Reserved {
     _sockets: Vec<OwnedFd>,
 }
 
 impl Reserved {
     /// Binds the ports. Skips any port that another program has already taken.
-    pub fn new(ports: impl Iterator<Item = (SocketAddr, bool)>) -> Reserved {
+    pub(crate) fn new(ports: impl Iterator<Item = (SocketAddr, bool)>) -> Reserved {
         Reserved { _sockets: ports.filter_map(|(address, udp)| bind(address, udp).ok()).collect() }
     }
 }

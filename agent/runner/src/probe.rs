@@ -3,7 +3,7 @@
 //! No helper process is needed. A socket stays in the network namespace in which it was created, even if a thread in another namespace uses
 //! it.
 
-use super::{exec::Beside, listening, ports::own_address, record::TaskFile};
+use super::{exec::Beside, listening, ports::own_address};
 use disco_model::health::HttpCheck;
 use disco_os::helpers;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
@@ -112,7 +112,7 @@ fn open(beside: &Beside, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
             format!("the task does not listen on port {port}, or does not declare it"),
         ));
     }
-    if !has_own_network(task) || task.is_relayed() {
+    if !task.has_own_network() || task.is_relayed() {
         let port = task.ports.get(&port).copied().unwrap_or(port);
         let ip = Some(own_address(&beside.node.host)).filter(|ip| !ip.is_unspecified()).unwrap_or(Ipv4Addr::LOCALHOST.into());
         return Ok((socket(ip)?, (ip, port).into()));
@@ -126,10 +126,6 @@ fn open(beside: &Beside, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     let made = thread::scope(|scope| scope.spawn(inside).join());
     let made = made.unwrap_or_else(|_| Err(io::Error::other("the thread that creates the socket panicked")))?;
     Ok((made, (Ipv4Addr::LOCALHOST, port).into()))
-}
-
-fn has_own_network(task: &TaskFile) -> bool {
-    task.order.spec.container.as_ref().is_some_and(|container| !container.host_network)
 }
 
 async fn connected(socket: OwnedFd, address: SocketAddr) -> io::Result<Async<TcpStream>> {

@@ -10,6 +10,7 @@ use disco_model::{
     container::ImageConfig,
     ids::NodeId,
     limits,
+    network::{Address, Attachment},
     task::{Exit, TaskEvent, TaskNumber, TaskOrder},
 };
 use disco_os::{folder, plain_file, process, process::ProcessRecord};
@@ -20,6 +21,7 @@ use std::{
     io::{self, ErrorKind},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 /// The size limit for reading a record. The runner never writes a longer one.
@@ -68,13 +70,27 @@ pub struct TaskFile {
     /// The configuration of its image, if it is a container.
     #[n(11)]
     pub image: Option<Box<ImageConfig>>,
-    /// `None`: the task is not a container with a network of its own.
+    /// Set for a container without an address, which is connected straight to its machine.
     #[n(12)]
     pub network: Option<TaskNetwork>,
     /// Set if the task was asked to stop. If the runner restarts, it must not send the stop signal again, but must still kill the task at
     /// the deadline.
     #[n(13)]
     pub stopping: Option<Stopping>,
+    /// Set for a container in the switch, and for one that shares the network of such a container.
+    #[n(14)]
+    pub switched: Option<Switched>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Switched {
+    #[n(0)]
+    pub address: Address,
+    #[n(1)]
+    pub attachment: Attachment,
+    /// The address of the node at which the container's ports are open.
+    #[n(2)]
+    pub host: String,
 }
 
 /// How a container is connected with its node.
@@ -122,7 +138,23 @@ impl TaskFile {
     /// Whether the task is a container with its own network on a node without root. The node cannot reach that network directly. Instead, a
     /// relay forwards connections from ports of the node to the container.
     pub(crate) fn is_relayed(&self) -> bool {
-        self.network.is_none() && self.order.spec.container.as_ref().is_some_and(|container| !container.host_network)
+        let has_mode = self.order.spec.container.as_ref().is_some_and(|container| container.network_mode().is_some());
+        self.has_own_network() && self.network.is_none() && self.switched.is_none() && !has_mode
+    }
+
+    /// Whether the task has another network than the node.
+    pub(crate) fn has_own_network(&self) -> bool {
+        self.order.spec.container.as_ref().is_some_and(|container| !container.host_network)
+    }
+
+    pub(crate) fn attachment(&self) -> Option<Attachment> {
+        let relayed = (self.is_relayed() && self.order.address.is_some()).then_some(Attachment::Proxied);
+        self.switched.as_ref().map(|switched| switched.attachment).or(relayed)
+    }
+
+    /// The first pause between two looks at the ports or the health of the starting task. A visitor waits for one that wakes.
+    pub(crate) fn first_pause(&self) -> Duration {
+        Duration::from_millis(if self.order.spec.sleep_ms.is_some() { 10 } else { 100 })
     }
 
     /// `service.number`.

@@ -54,6 +54,7 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
     if let Some(runner) = ProcessRecord::read(&folder.join(RUNNER_PID))? {
         runner.end(RUNNER_ENDS_WITHIN)?;
     }
+    container::switch::remove(folder);
     failed
 }
 

@@ -2,7 +2,10 @@
 
 use super::{check::Checks, pause, ports::Reserved, record::TaskFile, watch::StopWish};
 use async_channel::Sender;
-use disco_model::task::{TaskEvent, TaskNumber};
+use disco_model::{
+    network::Attachment,
+    task::{TaskEvent, TaskNumber},
+};
 use disco_os::helpers;
 use std::{collections::BTreeMap, path::Path};
 
@@ -32,13 +35,24 @@ pub(super) struct Running {
     pub has_begun: bool,
     /// See `TaskOrder::takes_over`.
     takes_over: bool,
+    attachment: Option<Attachment>,
+    /// The task whose network it shares, and how it is stopped when that one has ended.
+    joins: Option<(TaskNumber, StopWish)>,
     _reserved: Reserved,
 }
 
 impl Running {
     pub(crate) fn new(task: &TaskFile, stop: Sender<StopWish>, linked: Sender<()>, reserved: Reserved, has_begun: bool) -> Running {
         let (ports, pid, cgroup) = (task.ports.clone(), task.pid, task.cgroup.clone());
+        let with_owner = || StopWish {
+            signal: task.order.spec.stop_signal,
+            timeout_ms: task.order.spec.stop_timeout_ms,
+            failure: Some("the task whose network it shares has ended".into()),
+            drains: false,
+        };
         Running {
+            attachment: task.attachment(),
+            joins: task.order.joins.filter(|_| task.stopping.is_none()).map(|owner| (owner, with_owner())),
             ports,
             listening: None,
             pid,
@@ -64,7 +78,13 @@ impl Running {
             return TaskEvent::Building;
         }
         let ready = self.has_begun && self.checks.as_ref().map_or(ready, |checks| checks.passed);
-        TaskEvent::Up { pid: self.pid, ports: self.ports.clone(), ready, limits: self.checks.as_ref().map(Checks::limits) }
+        TaskEvent::Up {
+            pid: self.pid,
+            ports: self.ports.clone(),
+            ready,
+            limits: self.checks.as_ref().map(Checks::limits),
+            attachment: self.attachment,
+        }
     }
 
     pub(crate) fn go_on_checking(&mut self) {
@@ -73,11 +93,19 @@ impl Running {
 
     /// Asks the task to stop. If the channel is full, the request is dropped, because several stop requests are already waiting.
     pub(crate) fn stop(&mut self, wish: StopWish) {
+        self.joins = None;
         self.checks.iter_mut().for_each(Checks::rest);
         let _ = self.stop.try_send(wish);
         // The task may still be waiting for its links to open. The stop request is handled only after the program has started, so let the
         // program start now.
         self.let_run();
+    }
+
+    /// Stops the task if it shares the network of `ended`, because the next run of that task gets a new network.
+    pub(crate) fn end_with(&mut self, ended: TaskNumber) {
+        if let Some((_, wish)) = self.joins.take_if(|(owner, _)| *owner == ended) {
+            self.stop(wish);
+        }
     }
 
     /// Lets the task's program start. Normally called when the task's links are open.

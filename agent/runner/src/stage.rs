@@ -32,7 +32,7 @@ const NICE: i32 = 10;
 
 /// What the runner needs to start tasks.
 #[derive(Clone)]
-pub struct Means {
+pub(crate) struct Means {
     pub tasks: Tasks,
     pub cgroups: Option<Arc<Cgroups>>,
     pub users: Arc<Users>,
@@ -43,7 +43,7 @@ pub struct Means {
 
 /// The task to start, and how many times it was started before.
 #[derive(Debug)]
-pub struct Request {
+pub(crate) struct Request {
     pub order: TaskOrder,
     pub restarts: u32,
     /// The secrets that `order` refers to. Never write them to the disk.
@@ -56,7 +56,7 @@ pub struct Request {
 
 /// A task whose process has been forked and whose record has been written.
 #[derive(Debug)]
-pub struct Started {
+pub(crate) struct Started {
     pub task: TaskFile,
     pub process: ProcessHandle,
     /// The reading end of the pipe that the program writes to.
@@ -169,6 +169,7 @@ impl Stage {
             image,
             network: None,
             stopping: None,
+            switched: None,
         };
         Ok((task, process))
     }

@@ -6,7 +6,8 @@
 
 use super::{
     building::{Building, HeldProgram, words},
-    container, ports,
+    container::{self, switch::SharedSwitch},
+    ports,
     ports::Reserved,
     stage::{Means, Request, Stage, Started, link_variables, marks, unrecorded},
     sweep::end_last_run,
@@ -43,6 +44,7 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 pub(crate) fn start(
     node: &NodeInfo,
     means: &Means,
+    switch: &SharedSwitch,
     request: Request,
     taken: &BTreeSet<u16>,
 ) -> Result<(Started, Option<Building>), String> {
@@ -52,7 +54,7 @@ pub(crate) fn start(
     }
     means.lease.check(&request.order.spec)?;
     if request.order.spec.container.is_some() {
-        let (started, building) = container::start(node, means, request, before, taken)?;
+        let (started, building) = container::start(node, means, switch, request, before, taken)?;
         let binds_on_node = started.task.order.spec.container.as_ref().is_some_and(|container| container.host_network);
         let closing = if binds_on_node { ports::closing(&started.task, ports::own_address(&node.host)) } else { Vec::new() };
         return Ok((started, Some(Building::Container(building, closing))));

@@ -7,7 +7,10 @@
 use super::{
     building::Building,
     check::Checks,
-    container,
+    container::{
+        self,
+        switch::{SharedSwitch, Switch},
+    },
     exec::Beside,
     listening, message,
     message::{Message, Stopped},
@@ -81,12 +84,18 @@ pub(crate) struct Supervisor {
     /// ended, and the daemon starts a new runner.
     replaced: bool,
     starts: u64,
+    switch: SharedSwitch,
+    /// How many `discod links` need the switch.
+    holders: usize,
+    /// See `Message::Seated`.
+    seated: BTreeSet<TaskNumber>,
 }
 
 impl Supervisor {
     pub(crate) fn new(
         node: Option<NodeId>,
         means: Means,
+        switch: SharedSwitch,
         output: Arc<Output>,
         spawner: Arc<Executor<'static>>,
         messages: Sender<Message>,
@@ -106,6 +115,9 @@ impl Supervisor {
             ends_idle,
             replaced: false,
             starts: 0,
+            switch,
+            holders: 0,
+            seated: BTreeSet::new(),
         }
     }
 
@@ -176,23 +188,13 @@ impl Supervisor {
                             self.tell(number, up);
                         }
                         (Ok(()), None) => {}
-                        (Err(why), _) => {
-                            let forget = self.running.remove(&number).is_some_and(|running| running.forget);
-                            self.tell(number, TaskEvent::NotStarted { why });
-                            if forget {
-                                self.forget(number).await;
-                            }
-                        }
+                        (Err(why), _) => self.remove(number, TaskEvent::NotStarted { why }).await,
                     }
                     self.reply(Reply::Done(call));
                     self.when_idle();
                 }
                 Message::Over(number, event) => {
-                    let forget = self.running.remove(&number).is_some_and(|running| running.forget);
-                    self.tell(number, event);
-                    if forget {
-                        self.forget(number).await;
-                    }
+                    self.remove(number, event).await;
                     self.when_idle();
                 }
                 Message::Listening(number, ports) => {
@@ -202,6 +204,18 @@ impl Supervisor {
                     }
                 }
                 Message::Linked(number) => self.running.get(&number).iter().for_each(|running| running.let_run()),
+                Message::Seated(tasks) => {
+                    tasks.iter().filter_map(|task| self.running.get(task)).for_each(Running::let_run);
+                    self.seated = tasks;
+                }
+                Message::SwitchHeld(true) => self.holders += 1,
+                Message::SwitchHeld(false) => {
+                    self.holders -= 1;
+                    self.send_later(IDLE, Message::SwitchLeft);
+                    self.when_idle();
+                }
+                Message::SwitchLeft if self.holders == 0 => self.switch.with(Switch::remove_if_empty).await,
+                Message::SwitchLeft => {}
                 Message::Checked(number, failure) => {
                     if let Some(checks) = self.running.get_mut(&number).and_then(|running| running.checks.as_mut()) {
                         checks.note(number, failure.is_none(), &self.means.tasks).await;
@@ -224,12 +238,27 @@ impl Supervisor {
         Stopped::Idle
     }
 
+    /// Reports the end of a task that has no process any more.
+    async fn remove(&mut self, number: TaskNumber, event: TaskEvent) {
+        let forget = self.running.remove(&number).is_some_and(|running| running.forget);
+        self.running.values_mut().for_each(|other| other.end_with(number));
+        match self.switch.with(move |switch| switch.unplug(number).map(|()| switch.exists())).await {
+            Ok(true) if self.holders == 0 => self.send_later(IDLE, Message::SwitchLeft),
+            Ok(_) => {}
+            Err(error) => log::warn!("cannot close the ports of task {}: {error}", number.0),
+        }
+        self.tell(number, event);
+        if forget {
+            self.forget(number).await;
+        }
+    }
+
     fn is_of(&self, connection: u64) -> bool {
         self.daemon.as_ref().is_some_and(|daemon| daemon.connection == connection)
     }
 
     fn is_idle(&self) -> bool {
-        self.running.is_empty() && self.beside == 0
+        self.running.is_empty() && self.beside == 0 && (self.holders == 0 || self.replaced)
     }
 
     fn when_idle(&self) {
@@ -257,6 +286,10 @@ impl Supervisor {
             });
             if process.is_some() {
                 log::info!("task {} still runs as process {}", task.id(), task.pid);
+                let adopted = task.clone();
+                if let Err(error) = self.switch.with(move |switch| container::adopt(switch, &adopted)).await {
+                    log::error!("cannot connect the network of task {}: {error}", task.id());
+                }
             }
             let (output, is_child) = (self.reopen(&task), task.process().is_child());
             let reserved = container::reserve(&task);
@@ -372,10 +405,10 @@ impl Supervisor {
         }
         let Some(node) = self.daemon.as_ref().map(|daemon| daemon.node.clone()) else { return true };
         let taken: BTreeSet<u16> = self.running.values().flat_map(|running| running.ports.values().copied()).collect();
-        let means = self.means.clone();
+        let (means, switch) = (self.means.clone(), self.switch.clone());
         self.starts += 1;
         let secrets = request.secrets.clone();
-        let started = helpers::unblock(move || start::start(&node, &means, request, &taken)).await;
+        let started = helpers::unblock(move || start::start(&node, &means, &switch, request, &taken)).await;
         match started {
             Ok((Started { task, process, output, reserved }, building)) => {
                 let (output, is_over) = (self.output.attend(&task.order, output), building.is_none());
@@ -383,6 +416,9 @@ impl Supervisor {
                 self.attend(task, Some(process), Some(output), reserved, true, building);
                 let running = self.running.get_mut(&number).expect("it was just inserted");
                 running.checks = checks;
+                if self.seated.contains(&number) {
+                    running.let_run();
+                }
                 if is_over {
                     running.go_on_checking();
                     let up = running.up(false);
@@ -393,7 +429,7 @@ impl Supervisor {
                 is_over
             }
             Err(why) => {
-                self.tell(number, TaskEvent::NotStarted { why });
+                self.remove(number, TaskEvent::NotStarted { why }).await;
                 self.when_idle();
                 true
             }
@@ -440,7 +476,8 @@ impl Supervisor {
             None
         };
         let call = task.call.unwrap_or_default();
-        let (pid, looks) = (task.pid, (task.network.is_some() || task.is_relayed()).then(|| self.messages.clone()));
+        let (pid, looks) = (task.pid, task.has_own_network().then(|| self.messages.clone()));
+        let first_pause = task.first_pause();
         let watched = Watched { task, tasks: self.means.tasks.clone(), cgroups: self.means.cgroups.clone(), wishes, is_child, output };
         let messages = self.messages.clone();
         let watch = async move {
@@ -460,7 +497,7 @@ impl Supervisor {
             };
             let look = async {
                 if let Some(messages) = looks {
-                    listening::watch(pid, |ports| drop(messages.try_send(Message::Listening(number, ports)))).await;
+                    listening::watch(pid, first_pause, |ports| drop(messages.try_send(Message::Listening(number, ports)))).await;
                 }
                 std::future::pending().await
             };

@@ -20,7 +20,10 @@ use disco_model::{
     io::{Effect, Input, Level},
     task::TaskCall,
 };
-use disco_net::{ingress::Ingress, links::Links};
+use disco_net::{
+    ingress::Ingress,
+    links::{Links, SleepTalk},
+};
 use disco_os::helpers;
 use disco_runner::lease;
 use std::{sync::Arc, time::Instant};
@@ -47,6 +50,7 @@ pub(crate) struct Pump {
     pub provider: Option<Provider>,
     pub runtime: Runtime,
     pub links: Links,
+    pub sleep: Option<SleepTalk>,
     pub ingress: Ingress,
     pub script: Script,
     pub api: Arc<Api>,
@@ -179,7 +183,16 @@ impl Pump {
                 self.api.activity.note(Work::Asked);
                 self.runtime.carry_out(call);
             }
-            Effect::Links(table) => self.links.set(table),
+            Effect::Links(table) => {
+                self.runtime.set_has_network(table.network.is_some());
+                self.links.set(table);
+            }
+            Effect::Supply(supply) if supply.tasks.is_empty() => self.sleep = None,
+            Effect::Supply(supply) => {
+                let replica = self.handle.clone();
+                let report = move |demand| replica.report(Input::Demand(demand));
+                self.sleep.get_or_insert_with(|| self.links.talk_about_sleep(report)).tell(supply);
+            }
             Effect::Ingress(table) => self.ingress.set(table),
             Effect::Images(images) => self.runtime.images.have(images),
             Effect::Notify { id, notice } => {

@@ -406,6 +406,10 @@ fn begin(
     let replica_handle = handle.clone();
     let report = move |old| replica_handle.report(Input::OldProcesses(old));
     spawner.0.spawn(api.renewals.clone().run(runtime.runner.clone(), program.store.clone(), report)).detach();
+    let replica_handle = handle.clone();
+    spawner.0.spawn(links.clone().watch_limits(move |limits| replica_handle.report(Input::NetworkLimits(limits)))).detach();
+    let replica_handle = handle.clone();
+    spawner.0.spawn(ingress.clone().watch_troubles(move |list| replica_handle.report(Input::VisitorTroubles(list)))).detach();
     handle.report(Input::CertificateStatus(keys.trust.certificate_status()));
     let lists = config.seeds.iter().filter(|seed| seeds::is_list(seed)).cloned().collect();
     let background = [
@@ -418,8 +422,24 @@ fn begin(
     log::info!("node {} ({}) of cluster {} listens on {}", identity.node, identity.name, identity.cluster, config.listen);
     let served = server.serve(spawner);
     let service_manager = ServiceManager::find(clock.now().mono);
-    let pump =
-        Pump { replica, clock, inbox, handle, peers, store, provider, runtime, links, ingress, script, api, saved, keys, service_manager };
+    let pump = Pump {
+        sleep: None,
+        replica,
+        clock,
+        inbox,
+        handle,
+        peers,
+        store,
+        provider,
+        runtime,
+        links,
+        ingress,
+        script,
+        api,
+        saved,
+        keys,
+        service_manager,
+    };
     let pumped = pump.run();
     // These futures hold values that must stay on one thread, so we combine them instead of spawning them on the executor.
     let ended = or(or(pumped.boxed_local(), served.boxed_local()), scripted.boxed_local()).boxed_local();

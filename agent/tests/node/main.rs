@@ -15,6 +15,7 @@ mod install;
 mod links;
 mod log_file;
 mod membership;
+mod network;
 mod one_node;
 mod process_runtime;
 mod providers;

@@ -104,10 +104,6 @@ impl Addition {
                 format!("import {name} from {} {};", serde_json::Value::from(format!("./{file}")), reading.attributes(&stack.name));
             return Ok(Addition { stack, name, import, module: None });
         }
-        for network in stack.networks.keys() {
-            let network = plain(network);
-            out.say(format!("warning: with --eject, the network `{network}` links no services of other stacks: name them in `links`"));
-        }
         let module = format!("{}.js", stack.name);
         let text = format!(
             "// The services of {}.\nexport function {name}(cluster) {{\n{}}}\n",

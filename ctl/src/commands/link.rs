@@ -41,11 +41,13 @@ async fn list(session: &mut ClusterSession) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-async fn why(session: &mut ClusterSession, service: &str, target: &str) -> Result<Exit, Failure> {
+async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<Exit, Failure> {
     let (project, usage) = (session.project()?, usage(session).await?);
-    let (service, target) = (project.full_name(service), project.full_name(target));
-    let found: Vec<_> = links(&usage).filter(|(_, link)| link.service == service && link.target == target).collect();
+    let (service, target) = (project.full_name(service), project.full_name(name));
+    let status = session.client.status(true).await;
+    let found = find(status.as_ref().map_or(&[], |status| &status.services), &usage, &service, name, &target);
     if found.is_empty() {
+        status.map_err(|error| error.failure("cannot ask for the services"))?;
         let (service, target) = (plain(&service), plain(&target));
         let failure = Failure::negative(format!("no running task of `{service}` has a link to `{target}`"));
         return Err(failure.hint(format!("declare it in cluster.js with `links: [\"{target}\"]`, and look at `disco status`")));
@@ -57,6 +59,39 @@ async fn why(session: &mut ClusterSession, service: &str, target: &str) -> Resul
     }
     let works = found.iter().all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
     Ok(if works { Exit::Done } else { Exit::No })
+}
+
+/// What each node of `service` knows about its calls to `target`. If it may not call such a service, about its calls to the host `name`.
+fn find<'a>(
+    services: &[v1::Service],
+    usage: &'a v1::UsageReply,
+    service: &str,
+    name: &str,
+    target: &str,
+) -> Vec<(&'a v1::NodeUsage, v1::LinkUsage)> {
+    let declared = |name: &str| services.iter().find(|one| one.name == name).and_then(|one| Some((one, one.network.as_ref()?)));
+    let owner =
+        |name: &str| declared(name).map(|(_, network)| network.owner.as_str()).filter(|owner| !owner.is_empty()).unwrap_or(name).to_owned();
+    let service = owner(service);
+    let caller = declared(&service);
+    let is_common =
+        |theirs: &v1::Membership| caller.is_some_and(|(_, own)| own.memberships.iter().any(|ours| ours.network == theirs.network));
+    let rows = |target: &str| -> Vec<_> {
+        let target = owner(target);
+        // A node lists two members of a network only once one has called the other.
+        let unused = |node: &v1::NodeUsage| {
+            let (called, network) = declared(&target).filter(|(_, network)| network.memberships.iter().any(is_common))?;
+            caller?.0.tasks.iter().find(|task| node.answered && task.node == node.node && task.wanted && !task.ip.is_empty())?;
+            let (service, target, ports) = (service.clone(), target.clone(), network.listening.clone());
+            Some(v1::LinkUsage { service, target, tasks: called.running + called.asleep, ports, ..Default::default() })
+        };
+        let listed = |node: &v1::NodeUsage| node.links.iter().find(|link| link.service == service && link.target == target).cloned();
+        usage.nodes.iter().filter_map(|node| Some((node, listed(node).or_else(|| unused(node))?))).collect()
+    };
+    let linked = caller.and_then(|(_, own)| own.links.get(name)).map(|target| rows(target)).unwrap_or_default();
+    let has_name = |theirs: &v1::Membership| is_common(theirs) && theirs.names.iter().any(|other| other.eq_ignore_ascii_case(name));
+    let named = services.iter().filter(|one| one.network.iter().flat_map(|network| &network.memberships).any(has_name));
+    [rows(target), linked, named.flat_map(|one| rows(&one.name)).collect()].into_iter().find(|rows| !rows.is_empty()).unwrap_or_default()
 }
 
 async fn change(session: &mut ClusterSession, service: &str, mut links: Vec<v1::LinkChange>, wait: bool) -> Result<Exit, Failure> {
@@ -116,6 +151,25 @@ pub(super) fn to_json(node: &v1::NodeUsage, link: &v1::LinkUsage) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_target_is_found_by_its_own_name_by_a_link_and_in_a_network() {
+        let service = |(name, network): (&str, &str)| v1::Service {
+            name: format!("s-{name}"),
+            tasks: vec![v1::Task { wanted: true, ip: "10.77.4.2".into(), ..Default::default() }],
+            network: Some(v1::ServiceNetwork {
+                links: [("smtp".into(), "s-mail".into())].into(),
+                memberships: vec![v1::Membership { network: network.into(), names: vec![name.into()] }],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let services = [("web", "back"), ("db", "back"), ("mail", "out"), ("ads", "out")].map(service);
+        let links = vec![v1::LinkUsage { service: "s-web".into(), target: "s-mail".into(), ..Default::default() }];
+        let usage = v1::UsageReply { nodes: vec![v1::NodeUsage { answered: true, links, ..Default::default() }] };
+        let found = |name| String::from_iter(find(&services, &usage, "s-web", name, name).into_iter().map(|(_, link)| link.target));
+        assert_eq!(["s-mail", "smtp", "s-db", "db", "s-ads", "ads", "mail"].map(found), ["s-mail", "s-mail", "s-db", "s-db", "", "", ""]);
+    }
 
     #[test]
     fn the_reason_says_what_a_person_can_do() {

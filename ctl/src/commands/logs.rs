@@ -242,11 +242,13 @@ impl Printer {
     }
 }
 
-/// `GET /page 200 12ms`
+/// `GET /page 200 12ms 512B example.org 203.0.113.7`
 fn request_text(request: &v1::VisitorRequest) -> String {
-    let v1::VisitorRequest { method, path, status, took_ms, .. } = request;
+    let v1::VisitorRequest { method, path, status, took_ms, bytes, host, address, .. } = request;
     let status = if *status == 0 { "left".to_owned() } else { status.to_string() };
-    format!("{method} {path} {status} {took_ms}ms")
+    let size = bytes.map(|bytes| format!("{bytes}B"));
+    let more = [&size, host, address].map(|part| part.as_deref().filter(|part| !part.is_empty()).unwrap_or("-")).join(" ");
+    format!("{method} {path} {status} {took_ms}ms {more}")
 }
 
 /// The beginning of a printed line: the task and its node, like `web.3@n2`.
@@ -335,9 +337,10 @@ mod tests {
 
     #[test]
     fn requests_are_skipped_by_node_because_a_node_counts_those_of_all_tasks() {
-        let request = v1::VisitorRequest { method: "GET".into(), path: "/a".into(), status: 200, took_ms: 12, missed: 0 };
-        assert_eq!(request_text(&request), "GET /a 200 12ms");
-        assert_eq!(request_text(&v1::VisitorRequest { status: 0, ..request.clone() }), "GET /a left 12ms");
+        let request = v1::VisitorRequest { method: "GET".into(), path: "/a".into(), status: 200, took_ms: 12, ..Default::default() };
+        let (address, host) = (Some("::1".into()), Some("a.org".into()));
+        assert_eq!(request_text(&v1::VisitorRequest { address, host, bytes: Some(5), ..request.clone() }), "GET /a 200 12ms 5B a.org ::1");
+        assert_eq!(request_text(&v1::VisitorRequest { status: 0, ..request.clone() }), "GET /a left 12ms - - -");
         let line = |task: &str, end| v1::LogLine { request: Some(request.clone()), ..line(task, end) };
         let mut seen = Seen::default();
         assert!(seen.is_new(&line("web.1", 8)));

@@ -25,8 +25,6 @@ impl Budget {
             return Ok(());
         }
         let mib = BYTES_MAX >> 20;
-        Err(format!(
-            "the stack grows to more than {mib} MiB with its aliases, variables, files, ports and links; make several stacks of it"
-        ))
+        Err(format!("the stack grows to more than {mib} MiB with its aliases, variables, files and ports; make several stacks of it"))
     }
 }

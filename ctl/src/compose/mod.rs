@@ -9,7 +9,6 @@ mod env_file;
 mod fields;
 mod files;
 mod indent;
-mod links;
 mod load;
 mod merge;
 mod names;
@@ -28,14 +27,14 @@ mod yaml;
 mod tests;
 
 use budget::{Budget, VALUE_BYTES};
-use disco_model::limits::{LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX, SERVICES_MAX};
+use disco_model::limits::{NAME_BYTES_MAX, SERVICES_MAX};
 use files::{Files, ReadFile};
 use load::{Loader, PROJECT_NAME, plain_path};
 use names::Names;
 use notes::Notes;
 use reading::Reading;
 use secrets::Secrets;
-use serde_json::{Map as Options, Value as Json, json};
+use serde_json::{Map as Options, Value as Json};
 use service::{Service, Shared, full_name};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,8 +52,6 @@ pub struct Stack {
     pub file: String,
     /// Each service's name in the project, and its declaration in the form that `cluster.service` expects.
     pub services: Vec<(String, Options<String, Json>)>,
-    /// The networks that other stacks can join.
-    pub networks: links::SharedNetworks,
     /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
     pub secrets: BTreeMap<String, String>,
     /// The private values that builds need, by the names that `{ env: NAME }` has in the declarations. They stay on this machine.
@@ -122,7 +119,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let started: Vec<&Entry> =
         services.0.iter().filter_map(|entry| is_active(entry, &variables, &notes).transpose()).collect::<Result<_, _>>()?;
     let (started, left_out) = sides::split(&started, &budget, &notes)?;
-    let (secrets, traefik) = (Secrets::new(&name), Traefik::of(&started, &left_out, reading.traefik));
+    let (secrets, traefik) = (Secrets::new(&name), Traefik::of(&started, &left_out, reading.traefik, &|service| full_name(&name, service)));
     let [active, left_out] = [&started, &left_out].map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
     let shared = Shared {
         project,
@@ -136,7 +133,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
         notes: &notes,
         secrets: &secrets,
     };
-    let (declared, networks) = declare(&shared, &started)?;
+    let declared = declare(&shared, &started)?;
     let full = |service: &Service| full_name(&name, service.name);
     let unprotected = declared.iter().flat_map(|service| service.unprotected.iter().map(|why| (full(service), why.clone()))).collect();
     let build_values = declared.iter().flat_map(|service| service.build_values.clone()).collect();
@@ -144,14 +141,12 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
     let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
     let (file, secrets, warnings) = (file.to_owned(), secrets.into_values(), notes.into_texts());
-    let mut stack =
-        Stack { name, file, services, networks, secrets, build_values, mounts, warnings, unprotected, shell_variables, outside_files };
+    let mut stack = Stack { name, file, services, secrets, build_values, mounts, warnings, unprotected, shell_variables, outside_files };
     stack.drop_unused_secrets();
     Ok(stack)
 }
 
-/// Declares the services, and links them.
-fn declare<'a>(shared: &'a Shared<'a>, entries: &[&'a Entry]) -> Result<(Vec<Service<'a>>, links::SharedNetworks), String> {
+fn declare<'a>(shared: &'a Shared<'a>, entries: &[&'a Entry]) -> Result<Vec<Service<'a>>, String> {
     let full = |service: &str| full_name(shared.stack, service);
     let mut taken = BTreeMap::new();
     for entry in entries {
@@ -166,24 +161,9 @@ fn declare<'a>(shared: &'a Shared<'a>, entries: &[&'a Entry]) -> Result<(Vec<Ser
             return Err(entry.place.error(format!("`{other}` and `{}` would both be called `{name}`: rename one", entry.name)));
         }
     }
-    let mut declared = entries.iter().map(|entry| service::declare(shared, entry)).collect::<Result<Vec<Service>, _>>()?;
-    let members: Vec<_> = declared.iter_mut().map(|service| (service.name, std::mem::take(&mut service.member))).collect();
-    let members: Vec<_> = members.iter().map(|(name, member)| (*name, member)).collect();
-    let weight = links::weight(&members);
-    for (service, (name, member)) in declared.iter_mut().zip(&members) {
-        service.spend(weight)?;
-        let links = links::of(name, member, &members, &full);
-        if links.len() > LINKS_PER_SERVICE_MAX {
-            let why = format!("`{name}` reaches {} names in its networks, but at most {LINKS_PER_SERVICE_MAX} are allowed", links.len());
-            return Err(service.place.error(format!("{why}: put the services into smaller `networks`")));
-        }
-        if !links.is_empty() {
-            service.options.insert("links".to_owned(), json!(links));
-        }
-        service::finish(service)?;
-    }
+    let declared = entries.iter().map(|entry| service::declare(shared, entry)).collect::<Result<Vec<Service>, _>>()?;
     service::check_order(&declared)?;
-    Ok((declared, links::shared(&members, &full)))
+    Ok(declared)
 }
 
 fn check_sections(top: &Map, file: &str) -> Result<(), String> {

@@ -8,14 +8,18 @@ use std::fmt::Write as _;
 const WIDTH: usize = 120;
 
 /// The order in which the options of a service are printed, chosen for readability. Options that are not listed here come last.
-const ORDER: [&str; 12] =
-    ["image", "build", "entrypoint", "command", "env", "files", "volumes", "ports", "links", "after", "health", "replicas"];
+const ORDER: [&str; 13] =
+    ["image", "build", "entrypoint", "command", "env", "files", "volumes", "ports", "networks", "links", "after", "health", "replicas"];
 
 /// The module that cluster.js gets when it imports the Compose file. cluster.js passes the module's default export to `cluster.stack()`.
 pub fn module(stack: &Stack) -> String {
-    let services: Map<String, Value> =
-        stack.services.iter().map(|(name, options)| (name.clone(), Value::Object(options.clone()))).collect();
-    let value = json!({ "stack": stack.name, "file": stack.file, "services": services, "networks": stack.networks });
+    let mut services = Map::new();
+    for (name, mut options) in stack.services.iter().cloned() {
+        // With f15b0fb3, each service with a neighbour had `links`, and scripts add to them.
+        options.entry("links").or_insert(json!({}));
+        services.insert(name, options.into());
+    }
+    let value = json!({ "stack": stack.name, "file": stack.file, "services": services });
     format!("// Made by `disco` from {}.\nexport default {};\n", stack.file.escape_debug(), object(&value, 0, 0))
 }
 

@@ -40,8 +40,10 @@ pub fn log_line(line: &v1::LogLine) -> Value {
     match &line.request {
         Some(request) => {
             let status = (request.status != 0).then_some(request.status);
-            let v1::VisitorRequest { method, path, took_ms, .. } = request;
-            document["request"] = json!({ "method": method, "path": path, "status": status, "took_ms": took_ms });
+            let v1::VisitorRequest { method, path, took_ms, address, host, bytes, .. } = request;
+            document["request"] = json!({
+                "method": method, "path": path, "status": status, "took_ms": took_ms, "address": address, "host": host, "bytes": bytes,
+            });
         }
         None => document["text"] = String::from_utf8_lossy(&line.text).into(),
     }
@@ -99,6 +101,12 @@ mod tests {
 
     #[test]
     fn status_has_these_fields_and_no_others() {
+        let tasks = json!([
+            { "id": "web.1", "service": "web", "node": "0000000000000001", "state": "running", "exit": null, "last_error": null, "note": null,
+              "address": "127.80.3.1", "ports": { "80": 41001 }, "version": 2, "restarts": 0, "pid": 4001, "wanted": true, "fetched": null, "ip": null },
+            { "id": "web.2", "service": "web", "node": "0000000000000001", "state": "failed", "exit": { "code": 3, "signal": null },
+              "last_error": "no luck", "note": { "code": "other", "fields": {} }, "address": "127.80.3.1", "ports": { "80": 41002 }, "version": 2, "restarts": 0, "pid": 4002, "wanted": true, "fetched": null, "ip": null },
+        ]);
         let expected = json!({
             "cluster": { "id": "00000000000000ff", "name": "lab", "nodes": 3, "managers": 3, "voters": 2 },
             "leader": "0000000000000001",
@@ -113,13 +121,8 @@ mod tests {
                   "node": "0000000000000002", "problem": "no\u{1b}[31m space" },
             ],
             "services": [
-                { "name": "web", "project": "/", "desired": 2, "running": 1, "healthy": 1, "version": 2, "command": ["serve", "--port", "80"], "image": null, "roll": "going",
-                  "roll_problem": null, "unplaced": [], "scaled_by_hand": false, "public": [], "schedule": null, "next_run_ms": null, "runs": [], "tasks": [
-                    { "id": "web.1", "service": "web", "node": "0000000000000001", "state": "running", "exit": null, "last_error": null, "note": null,
-                      "address": "127.80.3.1", "ports": { "80": 41001 }, "version": 2, "restarts": 0, "pid": 4001, "wanted": true, "fetched": null },
-                    { "id": "web.2", "service": "web", "node": "0000000000000001", "state": "failed", "exit": { "code": 3, "signal": null },
-                      "last_error": "no luck", "note": { "code": "other", "fields": {} }, "address": "127.80.3.1", "ports": { "80": 41002 }, "version": 2, "restarts": 0, "pid": 4002, "wanted": true, "fetched": null },
-                ] },
+                { "name": "web", "project": "/", "desired": 2, "running": 1, "asleep": 0, "healthy": 1, "version": 2, "command": ["serve", "--port", "80"], "image": null, "roll": "going",
+                  "roll_problem": null, "unplaced": [], "scaled_by_hand": false, "public": [], "schedule": null, "next_run_ms": null, "runs": [], "tasks": tasks },
             ],
             "projects": [
                 { "name": "/", "version": 7, "applied": 6, "error": "cluster.js:3: no luck", "keys": 2 },

@@ -57,7 +57,8 @@ fn of_services(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
     let each = |value: fn(&v1::Service) -> u32| status.services.iter().map(move |service| (of_service(&service.name), value(service)));
     page.family("disco_service_tasks_desired", "Tasks that the service should have.", each(|service| service.desired));
     page.family("disco_service_tasks_running", "Tasks that run.", each(|service| service.running));
-    page.family("disco_service_tasks_healthy", "Tasks that run and are healthy.", each(|service| service.healthy));
+    page.family("disco_service_tasks_asleep", "Tasks that sleep until they are called.", each(|service| service.asleep));
+    page.family("disco_service_tasks_healthy", "Tasks that are healthy or asleep.", each(|service| service.healthy));
     let stopped = status.services.iter().map(|service| (of_service(&service.name), u8::from(service.roll == "stopped")));
     page.family("disco_service_update_stopped", "Whether the service's update has stopped because of a failure.", stopped);
     let tasks = status.services.iter().flat_map(|service| service.tasks.iter().filter(|task| task.wanted));
@@ -91,6 +92,14 @@ fn of_visitors(page: &mut Page, usage: &v1::UsageReply) {
     };
     page.family("disco_requests_total", "Requests from external visitors.", each(|count| count.requests));
     page.family("disco_request_errors_total", "Requests answered with a status of 500 or above.", each(|count| count.errors));
+    let loads = || usage.nodes.iter().filter_map(|node| Some((&*node.name, node.visitor_load.as_ref()?)));
+    let each = |value: fn(&v1::VisitorLoad) -> u64| loads().map(move |(node, load)| ([("node", node)], value(load)));
+    page.family("disco_visitor_connections", "Open connections of visitors.", each(|load| load.connections));
+    page.family("disco_visitor_memory_bytes", "Memory that their connections and requests are charged.", each(|load| load.bytes));
+    page.family("disco_visitor_memory_max_bytes", "Memory that visitors may take.", each(|load| load.bytes_max));
+    let refused =
+        loads().flat_map(|(node, load)| load.refused.iter().map(move |(limit, count)| ([("node", node), ("limit", &**limit)], *count)));
+    page.family("disco_visitor_refusals_total", "Connections and requests that were refused at a limit.", refused);
 }
 
 fn of_certificates(page: &mut Page, status: &v1::Status) {

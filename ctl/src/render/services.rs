@@ -47,6 +47,7 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
         let running = match service.desired {
             0 if !service.schedule.is_empty() => "scheduled".to_owned(),
             _ if is_done(service) => "done".to_owned(),
+            desired if desired > 0 && service.asleep == desired => "asleep".to_owned(),
             desired => format!("{}/{desired}", service.running),
         };
         table.row(&[&name, &running, &service.version.to_string(), &addresses(service, nodes), &note(service)]);
@@ -123,6 +124,9 @@ fn note(service: &v1::Service) -> String {
     if ended > 0 && !is_done(service) && service.schedule.is_empty() {
         notes.push(format!("{ended} ended successfully"));
     }
+    if (1..service.desired).contains(&service.asleep) {
+        notes.push(format!("{} asleep", service.asleep));
+    }
     notes.extend(service.unplaced.first().cloned());
     notes.join("; ")
 }
@@ -143,6 +147,9 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
     let by_hand = if service.scaled_by_hand { " (scaled by hand)" } else { "" };
     let done = if is_done(service) { ", done" } else { "" };
     field("running", format!("{} of {}{done}{by_hand}", service.running, service.desired));
+    if service.sleep_ms > 0 {
+        field("sleep", format!("after {} without a connection; {} asleep", units::duration(service.sleep_ms), service.asleep));
+    }
     field("version", service.version.to_string());
     let problem = match service.roll.as_str() {
         _ if service.roll_problem.is_empty() => String::new(),
@@ -159,6 +166,11 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
         for run in service.runs.iter().rev() {
             field("run", format!("{} {} ({})", units::utc(run.due_ms), result(run), plain(&run.task)));
         }
+    }
+    let addressed = service.tasks.iter().filter(|task| task.wanted && !task.ip.is_empty());
+    let addresses: Vec<String> = addressed.map(|task| format!("{} ({})", plain(&task.ip), plain(&task.id))).collect();
+    if !addresses.is_empty() {
+        field("ip", addresses.join(", "));
     }
     if !service.tasks.is_empty() {
         text.push('\n');
@@ -295,5 +307,8 @@ web.2  n1    failed    2        -     80=127.80.3.1:41002  0         exit 3
 web.3  n1    stopping  1        4003  80=127.80.3.1:41003  0         no longer wanted
 ";
         assert_eq!(detail(&service(), &samples::status().nodes, Paint::off()), expected);
+        let mut addressed = service();
+        addressed.tasks[0].ip = "10.77.4.2".into();
+        assert!(detail(&addressed, &[], Paint::off()).contains("\nip        10.77.4.2 (web.1)\n"));
     }
 }

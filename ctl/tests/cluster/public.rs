@@ -161,11 +161,22 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     let is_right = |line: &serde_json::Value| {
         let request = &line["request"];
         let is_task = line["task"].as_str().is_some_and(|task| task.starts_with("hello."));
-        is_task && request["method"] == "GET" && request["path"] == "/" && request["status"] == 200 && request["took_ms"].is_u64()
+        let is_whole = request["host"] == "example.org" && request["address"].is_string() && request["bytes"].as_u64() > Some(0);
+        is_task
+            && is_whole
+            && request["method"] == "GET"
+            && request["path"] == "/"
+            && request["status"] == 200
+            && request["took_ms"].is_u64()
     };
     assert!(lines.len() == 15 && lines.iter().all(is_right), "{printed}");
     let metrics = project.ok(&["metrics"]);
     assert!(metrics.lines().any(|line| line.starts_with("disco_requests_total{service=\"hello\"") && !line.ends_with(" 0")), "{metrics}");
+    assert_eq!(
+        metrics.lines().filter(|line| line.starts_with("disco_visitor_refusals_total{") && line.ends_with(" 0")).count(),
+        12,
+        "{metrics}"
+    );
 
     // During an update, the old task keeps running for at least 3 s. If a request takes longer than that, the update must wait for it.
     thread::scope(|scope| {
@@ -177,21 +188,23 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     });
 
     // If the process that serves visitors is killed, the node starts another one.
+    let restarts = || project.ok(&["events", "--all"]).matches("ingress.restarted").count();
+    assert_eq!(restarts(), 0);
     let all = processes(project.path());
     assert_eq!(all.len(), 3, "each node must run `discod ingress`");
     for pid in &all {
-        let about = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process runs");
-        let (status, limits) = (about("status"), about("limits"));
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
         assert!(
             status.contains("NoNewPrivs:\t1") && status.contains("CapEff:\t0000000000000000") && !status.contains("Uid:\t0\t"),
             "{status}"
         );
-        assert!(limits.lines().any(|line| line.starts_with("Max data size") && !line.contains("unlimited")), "{limits}");
+        assert!(status.contains("Seccomp:\t2"), "{status}");
         kill(*pid);
     }
     // The nodes may choose other ports now, because other clusters on this machine also open and close ports.
     let shows_page = || self::ingresses(&project).iter().filter(|ingress| is_page(&get(ingress, "example.org"))).count() == 3;
     wait_until(SOON, "each node to show the page again", || !all.iter().any(|pid| is_running(*pid)) && shows_page(), || project.tell());
+    wait_until(SOON, "an event for each restart", || restarts() == 3, || project.tell());
     declare(&project, "replicas: 1");
     project.ok(&["apply", "--yes"]);
     let all = processes(project.path());

@@ -80,13 +80,15 @@ fn a_compose_file_runs_without_changes() {
 }
 
 #[test]
-fn an_ejected_stack_is_plain_javascript_and_a_warning_names_its_shared_network() {
+fn an_ejected_stack_is_plain_javascript_and_stays_in_its_shared_network() {
     let project = Project::new();
     project.write("shop.yaml", "services:\n  web: { image: app, networks: [front] }\nnetworks:\n  front: { external: true }\n");
     let added = project.disco(&["add", "shop.yaml", "--eject"]);
     let words = text(&added.stderr);
-    assert!(added.status.success() && words.contains("the network `front` links no services of other stacks"), "{words}");
+    assert!(added.status.success(), "{words}");
     let read = |name: &str| fs::read_to_string(project.path().join(name)).expect("the command wrote it");
-    assert!(read("shop.js").contains("cluster.service(\"shop-web\", { image: \"app\""), "{}", read("shop.js"));
+    for part in ["cluster.service(\"shop-web\", {", "image: \"app\"", "networks: { front: [\"web\"] }"] {
+        assert!(read("shop.js").contains(part), "{}", read("shop.js"));
+    }
     assert!(read("cluster.js").contains("  shop(cluster);\n") && !read("cluster.js").contains("shop.yaml"), "{}", read("cluster.js"));
 }

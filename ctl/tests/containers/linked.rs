@@ -142,11 +142,15 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     let in_page = |script: &str| text(&project.disco(&["exec", "page", "--", "sh", "-c", script]).stdout);
     assert!(text(&project.disco(&["link", "-t", "nothing", "page"]).stderr).contains("no service `nothing`"));
     project.ok(&["link", "-t", "STORE=db:5432", "-t", "own=page:81", "-t", "web", "page"]);
-    project.ok(&["link", "rm", "page", "web"]);
     let ask = "printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 $STORE_HOST $STORE_PORT; echo $OWN_PORT $WEB_HOST";
-    wait_until(SOON, "page to reach db", || in_page(ask).ends_with("data\n81\n"), || in_page(ask));
+    wait_until(SOON, "page to reach db", || in_page(ask).ends_with("data\n81 web\n"), || in_page(ask));
+    // Losing a link restarts nothing, so its variables stay.
+    let call = |host: &str| in_page(&format!("nc -w 5 {host} 5432 </dev/null || echo no {host}"));
+    project.ok(&["link", "rm", "page", "web"]);
+    wait_until(SOON, "one link to be gone", || call("$WEB_HOST") == "no web\n", || project.tell());
+    assert!(in_page(ask).ends_with("data\n81 web\n"));
     project.ok(&["apply", "--yes"]);
-    wait_until(SOON, "the link to be gone", || in_page("echo $STORE_HOST.") == ".\n", || project.tell());
+    wait_until(SOON, "the link to be gone", || call("$STORE_HOST").eq_ignore_ascii_case("no store\n"), || project.tell());
 
     // Freeze all daemons. New connections must still reach a task on another node.
     let all_show_page = || project.addresses().iter().all(|address| get(address, 8099).ends_with("page\n"));

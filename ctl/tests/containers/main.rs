@@ -1,5 +1,6 @@
 //! Tests of `disco` with real clusters that run containers. They need root.
 
+mod asleep;
 mod compose;
 mod copied;
 mod first_call;

@@ -56,7 +56,7 @@ class Docker(Engine):
         start(stack, "dockerd", "-H", os.environ["DOCKER_HOST"], "--config-file", work / "daemon.json", log=work / "dockerd.log")
         if not eventually(lambda: run("docker", "version")):
             raise Failed((work / "dockerd.log").read_text()[-2000:])
-        print("Docker", run("docker", "version", "-f", "{{.Server.Version}}").strip(), "with", run("docker-compose", "version").strip())
+        print("Docker", run("docker", "version", "-f", "{{.Server.Version}}").strip())
 
     def open(self, project: Path, images: dict[str, bytes]) -> None:
         for archive in images.values():

@@ -24,6 +24,8 @@ const LINKS: u64 = 200;
 
 /// The most processes that a node may have: the daemon and its helpers. This limit detects a node that starts one helper per task.
 const PROCESSES_MAX: usize = 5;
+/// A node with containers has the daemon, the runner, its mover, and `discod links`, which answers their DNS questions.
+const PROCESSES_WITH_CONTAINERS_MIN: usize = 4;
 
 const SLEEPERS_JS: &str = r#"
 export function configure(cluster) {
@@ -63,6 +65,9 @@ pub(super) fn run_containers(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioErr
     // Measure again with the service made public, so that each node also runs the process that serves visitors.
     let public = LINKED_JS.replace("replicas: \"every-node\"", "replicas: \"every-node\", ports: [9000], public: \"example.org\"");
     outcomes.extend(measure_links(&cluster, &public, PUBLIC)?);
+    if let Some(outcome) = outcomes.iter().find(|outcome| outcome.measured.processes < PROCESSES_WITH_CONTAINERS_MIN) {
+        return Err(ScenarioError::WrongState(format!("only {} processes of {} were measured", outcome.measured.processes, outcome.who)));
+    }
     Ok(outcomes)
 }
 

@@ -15,8 +15,10 @@ use disco_model::{
     command::Command,
     container::Image,
     ids::{MemberId, NodeId, RequestId},
+    ingress::{VisitorLimit, VisitorTrouble},
     instance::InstanceDesired,
     limits,
+    network::NetworkLimit,
     node::{Role, TaskUsers},
     query::{Op, Peer, Principal, Query, Report},
     rights::Rights,
@@ -149,6 +151,25 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         doubled: request.doubled,
         state: records("state", &request.state)?,
         old_processes: request.old_processes.iter().take(OLD_PROCESSES_MAX).filter_map(old_process).collect(),
+        network_limits: request.network_limits.iter().take(NETWORK_LIMITS_MAX).filter_map(|bytes| network_limit(bytes)).collect(),
+    })
+}
+
+const NETWORK_LIMITS_MAX: usize = 32;
+
+/// The leader keeps it, so its texts are cut. `None`: only a later release knows this limit.
+fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
+    let cut = |text: String| text.chars().filter(|c| !c.is_control()).take(limits::EVENT_TEXT_BYTES_MAX).collect();
+    Some(match codec::decode(bytes).ok()? {
+        NetworkLimit::Link { service, target, max } => NetworkLimit::Link { service: cut(service), target: cut(target), max },
+        NetworkLimit::NoSwitch { why } => NetworkLimit::NoSwitch { why: cut(why) },
+        NetworkLimit::NoAddress { at } => NetworkLimit::NoAddress { at: cut(at) },
+        NetworkLimit::Visitors(VisitorTrouble::Limit(limit)) => NetworkLimit::Visitors(VisitorTrouble::Limit(match limit {
+            VisitorLimit::Share(service) => VisitorLimit::Share(cut(service)),
+            VisitorLimit::Address(address) => VisitorLimit::Address(cut(address)),
+            VisitorLimit::Memory | VisitorLimit::Files => limit,
+        })),
+        limit @ (NetworkLimit::Visitors(VisitorTrouble::Restart) | NetworkLimit::Table { .. } | NetworkLimit::Proxy { .. }) => limit,
     })
 }
 
@@ -229,6 +250,8 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         notify: change.notify,
         // client.js cannot set `dns`, because only cluster.js can define the functions that manage DNS records.
         dns: None,
+        network_range: None,
+        trusted_proxies: None,
         launch: (!change.launch.is_empty()).then(|| launch(change.launch)).transpose()?,
         certificates: change.certificates.map(|authority| CertificateAuthority::new(&authority.url, authority.root)),
     })

@@ -22,7 +22,8 @@ use disco_model::{
     query::{Peer, Plan, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
     runner::{OldProcess, WhyOld},
     schedule::{Run, Schedule},
-    service::{Rollout, single_of},
+    service::{Rollout, ServiceSpec, single_of},
+    sleep::ASLEEP,
     task::{Exit, Orders, TaskRecord, TaskState},
     volume::{GivenUpVolume, LeftCopies, VolumeRecord, VolumeView},
 };
@@ -116,6 +117,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         doubled: report.doubled,
         state: report.state.as_ref().map(codec::encode).unwrap_or_default(),
         old_processes: old_processes(&report.old_processes),
+        network_limits: report.network_limits.iter().map(codec::encode).collect(),
         tasks: codec::encode(&report.tasks),
         round_trip_ms: report.round_trip_ms,
         believes: report.certificate_status.newest_trusted_ca,
@@ -288,10 +290,22 @@ fn image(view: ImageView) -> v1::PushedImage {
     v1::PushedImage { name, digest: record.digest.to_string(), bytes: record.bytes, pushed_ms: record.pushed_ms, used_by }
 }
 
+fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwork {
+    let running = tasks.iter().filter(|task| task.wanted && task.seen.state == TaskState::Running);
+    let ports = running.flat_map(|task| task.seen.listening.clone().unwrap_or_else(|| task.seen.ports.keys().copied().collect()));
+    v1::ServiceNetwork {
+        links: spec.links.clone().into_iter().flatten().collect(),
+        memberships: spec.networks.clone().into_iter().flatten().map(|(network, names)| v1::Membership { network, names }).collect(),
+        listening: ports.collect::<BTreeSet<_>>().into_iter().map(u32::from).collect(),
+        owner: spec.network_owner().unwrap_or_default().to_owned(),
+    }
+}
+
 fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
     let ServiceView { record, desired, tasks, unplaced } = view;
-    let running = tasks.iter().filter(|task| task.wanted && task.seen.state == TaskState::Running).count() as u32;
-    let tasks: Vec<v1::Task> = tasks.into_iter().map(|task| self::task(task, places)).collect();
+    let network = Some(service_network(record.spec(), &tasks));
+    let tasks: Vec<v1::Task> = tasks.into_iter().map(|task| self::task(task, &record.specs, places)).collect();
+    let count = |state| tasks.iter().filter(|task| task.wanted && task.state == state).count() as u32;
     let (roll, roll_problem) = match &record.roll {
         Rollout::InProgress => ("going", record.went_back.clone().unwrap_or_default()),
         Rollout::Done => ("done", record.went_back.clone().unwrap_or_default()),
@@ -305,10 +319,13 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         public: record.spec().public.iter().flat_map(|public| &public.names).map(PublicName::to_string).collect(),
         runs: runs.map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect()).unwrap_or_default(),
         held_files: record.held_files.iter().flatten().map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() }).collect(),
+        network,
         copy_notes: record.copies().notes(),
         restart_with: record.spec().restart_with.clone().unwrap_or_default(),
         desired,
-        running,
+        running: count(TaskState::Running.as_str()),
+        asleep: count(ASLEEP),
+        sleep_ms: record.spec().sleep_ms.unwrap_or_default(),
         healthy: tasks.iter().filter(|task| task.wanted && task.healthy()).count() as u32,
         version: record.version,
         tasks,
@@ -329,7 +346,8 @@ fn run(service: &str, run: &Run) -> v1::Run {
     v1::Run { task: format!("{service}.{}", run.task.0), due_ms: run.due_ms, ended_ms, failure: failure.unwrap_or_default() }
 }
 
-fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Task {
+fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Task {
+    let is_asleep = specs.get(&record.version).is_some_and(|spec| record.seen.is_asleep(spec));
     let place = places.get(&record.node);
     let host = place.and_then(|(_, address)| address.rsplit_once(':'));
     let (exit_code, exit_signal) = match record.seen.exit {
@@ -340,8 +358,9 @@ fn task(record: TaskRecord, places: &BTreeMap<NodeId, (NodeState, String)>) -> v
     v1::Task {
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
         id: format!("{}.{}", record.service, record.number.0),
+        ip: record.address.map(|address| address.to_string()).unwrap_or_default(),
         node: record.node.to_string(),
-        state: record.seen.state.as_str().into(),
+        state: if is_asleep { ASLEEP } else { record.seen.state.as_str() }.into(),
         exit_code,
         exit_signal,
         note: record.seen.note.map(|note| note.coded().into()),

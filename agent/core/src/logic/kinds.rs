@@ -67,3 +67,7 @@ pub const HISTORY: u32 = 8;
 pub(crate) const UPDATE_COPIES: u32 = 8;
 /// A volume with `on_loss` has a standby.
 pub(crate) const STANDBYS: u32 = 8;
+/// Nodes, services and containers have addresses, and a change of links leaves containers running.
+pub const NETWORK: u32 = 8;
+/// What costs a node visitors is an event.
+pub(crate) const VISITOR_EVENTS: u32 = 8;

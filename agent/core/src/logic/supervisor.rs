@@ -23,6 +23,7 @@ use disco_model::{
     project::Project,
     secret,
     secret::{NodeSecrets, TaskSecrets},
+    sleep::{ASLEEP, Demand, Supply},
     task::{Exit, Hold, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
     task_note::TaskNote,
 };
@@ -40,6 +41,7 @@ pub struct TaskSupervisor {
     entries: BTreeMap<TaskNumber, Entry>,
     next_images: NextImages,
     lease: HeldLease,
+    demand: Demand,
     /// Events that arrived before the runtime finished reporting the tasks on disk.
     early: Vec<(TaskNumber, TaskEvent)>,
     found: bool,
@@ -86,6 +88,16 @@ impl TaskSupervisor {
     /// order.
     pub fn set_trusted(&mut self, trusted: bool) {
         self.trusted = trusted;
+    }
+
+    pub fn set_demand(&mut self, demand: Demand) {
+        self.demand = demand;
+    }
+
+    /// How the tasks with `sleep` stand. Call `poll` first, which acts on the demand.
+    pub fn supply(&self) -> Supply {
+        let sleepers = self.entries.iter().filter(|(_, entry)| entry.spec().sleep_ms.is_some());
+        Supply { follows: self.demand.number, tasks: sleepers.map(|(number, entry)| (*number, entry.wakefulness())).collect() }
     }
 
     /// Records that the leader has granted a lease. `since` is the time at which this node requested it.
@@ -152,11 +164,11 @@ impl TaskSupervisor {
         }
         let Some(entry) = self.entries.get_mut(&number) else { return };
         match event {
-            TaskEvent::Up { pid, ports, ready, limits } => {
-                (entry.pid, entry.ports) = (pid, ports);
+            TaskEvent::Up { pid, ports, ready, limits, attachment } => {
+                (entry.pid, entry.ports, entry.attachment) = (pid, ports, attachment);
                 entry.health.begin(limits);
                 entry.paused = if ready { None } else { Some(false) };
-                if !matches!(entry.phase, Phase::Stopping { .. }) {
+                if !matches!(entry.phase, Phase::Stopping { .. } | Phase::FallingAsleep) {
                     entry.phase = Phase::Up { since: now, ready };
                 }
                 if ready {
@@ -168,6 +180,7 @@ impl TaskSupervisor {
                 self.lease.doubt();
                 entry.handle_lapse(now);
             }
+            TaskEvent::Failed { why, .. } if why == ASLEEP => entry.handle_asleep(),
             TaskEvent::Failed { exit, why } => {
                 let note = if entry.phase == (Phase::Stopping { failed: true }) { TaskNote::Unhealthy } else { TaskNote::Failed };
                 entry.handle_end(Some(exit), Noted::new(note, &why), true, now);
@@ -198,6 +211,7 @@ impl TaskSupervisor {
                     entry.error = Some(Noted::new(TaskNote::ImageNotFetched, &why));
                     entry.phase = Phase::Waiting { until: now + doubled(FETCH_AGAIN_MS, entry.failed_fetches), has_image: false };
                     entry.failed_fetches += 1;
+                    entry.has_slept = false;
                 }
             }
             TaskEvent::Next { version, image } => {
@@ -233,6 +247,7 @@ impl TaskSupervisor {
         if self.trusted {
             self.send_secrets(&mut calls);
             self.stop_unhealthy(now, &mut calls);
+            self.follow_demand(now, &mut calls);
         }
         // Tasks that were moved to another node must end here before any other task starts.
         if self.trusted && !self.has_moved_tasks() {
@@ -246,7 +261,7 @@ impl TaskSupervisor {
             let project = Project::of(&self.orders.get(&next.task)?.service);
             secret::login(&self.secrets, &project, next.image.registry()).map(|(_, login)| login.clone())
         };
-        calls.extend(self.next_images.poll(now, |task| is_up(&self.entries, task), login));
+        calls.extend(self.next_images.poll(now, |task| serves(&self.entries, task), login));
         calls
     }
 
@@ -280,9 +295,11 @@ impl TaskSupervisor {
                     entry.held = false;
                     entry.stop(*number, None, calls);
                 }
-                Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Held => entry.phase = Phase::Ended { failed: false },
+                Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Held | Phase::Asleep { .. } => {
+                    entry.phase = Phase::Ended { failed: false }
+                }
                 // A task that is starting is stopped once the runtime has answered the `Start` call.
-                Phase::Starting | Phase::Stopping { .. } | Phase::Ended { .. } => {}
+                Phase::Starting | Phase::Stopping { .. } | Phase::FallingAsleep | Phase::Ended { .. } => {}
             }
         }
     }
@@ -291,6 +308,20 @@ impl TaskSupervisor {
         for (number, entry) in &mut self.entries {
             if matches!(entry.phase, Phase::Up { .. }) && self.lease.end_of(entry.spec()).is_some_and(|end| end <= now) {
                 entry.stop(*number, Some(LAPSED.into()), calls);
+            }
+        }
+    }
+
+    fn follow_demand(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
+        for (number, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.order.wanted && entry.spec().sleep_ms.is_some()) {
+            match entry.phase {
+                Phase::Up { ready: true, .. } if self.demand.idle.contains(number) && entry.order.hold.is_none() => {
+                    entry.fall_asleep(calls)
+                }
+                Phase::Asleep { has_image } if self.demand.called.contains(number) => {
+                    entry.phase = Phase::Waiting { until: now, has_image }
+                }
+                _ => {}
             }
         }
     }
@@ -355,11 +386,12 @@ impl TaskSupervisor {
 
     fn start(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, order) in &self.orders {
+            let lacks_network = lacks_network(&self.entries, order);
             let entry = self.entries.entry(*number).or_insert_with(|| Entry::new(order.clone(), now));
             match entry.phase {
                 Phase::Waiting { .. } if !order.wanted => entry.phase = Phase::Ended { failed: false },
                 Phase::Waiting { .. } if order.hold.is_some() => entry.phase = Phase::Held,
-                Phase::Waiting { has_image: true, .. } if !self.lease.lets_start(&order.spec, now) => {}
+                Phase::Waiting { has_image: true, .. } if lacks_network || !self.lease.lets_start(&order.spec, now) => {}
                 Phase::Waiting { until, has_image } if until <= now => match &order.spec.container {
                     Some(container) if !has_image => {
                         entry.phase = Phase::Fetching { percent: 0 };
@@ -385,7 +417,7 @@ impl TaskSupervisor {
     pub fn seen(&self) -> Vec<TaskSeen> {
         let seen = |entry: &Entry| {
             let mut seen = entry.seen();
-            if let Phase::Up { .. } = entry.phase {
+            if serves(&self.entries, seen.number) {
                 self.next_images.complete(&mut seen);
             }
             seen
@@ -397,16 +429,28 @@ impl TaskSupervisor {
     pub fn deadline(&self) -> Option<u64> {
         let may_start = self.found && self.trusted && !self.has_moved_tasks();
         let due = |entry: &Entry| match entry.phase {
-            // The task has its image, so it waits only for the lease.
-            Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() => None,
+            // The task has its image, so it waits only for the lease, or for the owner of its network.
+            Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() || lacks_network(&self.entries, &entry.order) => {
+                None
+            }
             Phase::Waiting { until, .. } if may_start => Some(until),
             Phase::Up { .. } if entry.drained_at.is_some() => entry.drained_at,
             _ => entry.ready_at().or_else(|| entry.unhealthy_at().filter(|_| self.trusted)),
         };
         let up = self.entries.values().filter(|entry| matches!(entry.phase, Phase::Up { .. }));
         let lapses = up.filter_map(|entry| self.lease.end_of(entry.spec()));
-        self.entries.values().filter_map(due).chain(lapses).chain(self.next_images.deadline(|task| is_up(&self.entries, task))).min()
+        self.entries.values().filter_map(due).chain(lapses).chain(self.next_images.deadline(|task| serves(&self.entries, task))).min()
     }
+}
+
+/// Whether the task shares the network of one that does not run. A start would fail, and count against its restart policy.
+fn lacks_network(entries: &BTreeMap<TaskNumber, Entry>, order: &TaskOrder) -> bool {
+    order.joins.is_some_and(|owner| !is_up(entries, owner))
+}
+
+/// Whether the task is up or asleep. An update then waits for the next image.
+fn serves(entries: &BTreeMap<TaskNumber, Entry>, task: TaskNumber) -> bool {
+    entries.get(&task).is_some_and(|entry| matches!(entry.phase, Phase::Up { .. } | Phase::FallingAsleep | Phase::Asleep { .. }))
 }
 
 fn is_up(entries: &BTreeMap<TaskNumber, Entry>, task: TaskNumber) -> bool {

@@ -2,7 +2,9 @@
 
 use super::{health::TaskHealth, noted::Noted};
 use disco_model::{
+    network::Attachment,
     service::{RestartPolicy, ServiceSpec},
+    sleep::{ASLEEP, Wakefulness},
     task::{Exit, HeldFiles, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
     task_note::TaskNote,
 };
@@ -35,6 +37,9 @@ pub(super) struct Entry {
     /// The time at which a draining task must be stopped.
     pub drained_at: Option<u64>,
     pub held_files: Option<Vec<HeldFiles>>,
+    pub attachment: Option<Attachment>,
+    /// The task has fallen asleep, and nothing has gone wrong since. It counts as running all that time.
+    pub has_slept: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,6 +57,10 @@ pub(super) enum Phase {
     Stopping { failed: bool },
     /// No process runs, because too few nodes are alive.
     Held,
+    /// `Stop` was called because the task is idle, and the end is not reported yet.
+    FallingAsleep,
+    /// No process runs until the task is called. `has_image` is false under a new daemon, because a crash may have damaged the image.
+    Asleep { has_image: bool },
     /// No process runs, and none will be started.
     Ended { failed: bool },
 }
@@ -76,6 +85,8 @@ impl Entry {
             lacks_secrets: false,
             drained_at: None,
             held_files: None,
+            attachment: None,
+            has_slept: false,
         }
     }
 
@@ -84,13 +95,15 @@ impl Entry {
     }
 
     pub(super) fn runs(&self) -> bool {
-        matches!(self.phase, Phase::Starting | Phase::Up { .. } | Phase::Stopping { .. })
+        matches!(self.phase, Phase::Starting | Phase::Up { .. } | Phase::Stopping { .. } | Phase::FallingAsleep)
     }
 
     pub(super) fn seen(&self) -> TaskSeen {
         let state = match self.phase {
             Phase::Up { .. } if self.paused == Some(true) => TaskState::Paused,
             Phase::Held => TaskState::Held,
+            Phase::FallingAsleep | Phase::Asleep { .. } => TaskState::Running,
+            Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting | Phase::Up { .. } if self.has_slept => TaskState::Running,
             Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting => TaskState::Starting,
             Phase::Up { ready: false, .. } => TaskState::Starting,
             Phase::Up { ready: true, .. } => TaskState::Running,
@@ -98,14 +111,29 @@ impl Entry {
             Phase::Ended { failed: false } => TaskState::Exited,
             Phase::Ended { failed: true } => TaskState::Failed,
         };
-        let fetched = if let Phase::Fetching { percent } = self.phase { Some(percent) } else { None };
+        let fetched = if let Phase::Fetching { percent } = self.phase { Some(percent).filter(|_| !self.has_slept) } else { None };
         let (exit, ports) = (self.exit, self.ports.clone());
         let health = self.health.note(state == TaskState::Running);
         let note = self.error.as_ref().or(health).map(|noted| noted.note);
         let (error, unhealthy) = (self.error.as_ref().map(Noted::sentence).unwrap_or_default(), health.map(Noted::sentence));
         let (number, restarts, pid, listening) = (self.order.number, self.restarts, self.pid, self.listening.clone());
         let held_files = self.held_files.clone();
-        TaskSeen { number, state, exit, error, ports, restarts, pid, fetched, ready_for: None, listening, unhealthy, held_files, note }
+        TaskSeen {
+            number,
+            state,
+            exit,
+            error,
+            ports,
+            restarts,
+            pid,
+            fetched,
+            ready_for: None,
+            listening,
+            unhealthy,
+            held_files,
+            note,
+            attachment: self.attachment,
+        }
     }
 
     /// Stops the task. If its processes are paused, resumes them first, because paused processes would not react to the signal. `failure`:
@@ -115,6 +143,31 @@ impl Entry {
         self.phase = Phase::Stopping { failed: failure.is_some() };
         let (signal, timeout_ms) = (self.spec().stop_signal, self.spec().stop_timeout_ms);
         calls.push(TaskCall::Stop { number, signal, timeout_ms, failure, drains: self.drained_at.is_some() });
+    }
+
+    pub(super) fn fall_asleep(&mut self, calls: &mut Vec<TaskCall>) {
+        self.stop(self.order.number, Some(ASLEEP.into()), calls);
+        self.phase = Phase::FallingAsleep;
+    }
+
+    /// Handles the end of a task that was stopped for sleep. That is no failure, however the program has ended.
+    pub(super) fn handle_asleep(&mut self) {
+        (self.phase, self.has_slept, self.paused) = (Phase::Asleep { has_image: self.runs() }, true, Some(false));
+        (self.exit, self.error, self.pid, self.recent_restarts, self.listening) = (None, None, 0, 0, None);
+        self.ports.clear();
+    }
+
+    pub(super) fn wakefulness(&self) -> Wakefulness {
+        match self.phase {
+            Phase::FallingAsleep | Phase::Asleep { .. } => Wakefulness::Asleep,
+            Phase::Held | Phase::Ended { .. } | Phase::Stopping { failed: false } => Wakefulness::Down,
+            Phase::Up { ready: false, .. } if self.has_slept && self.health.is_checked() => Wakefulness::Waking,
+            Phase::Up { .. } => {
+                let listening = self.spec().has_own_network().then(|| self.listening.clone().unwrap_or_default());
+                Wakefulness::Awake { ports: self.ports.clone(), listening }
+            }
+            Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting | Phase::Stopping { failed: true } => Wakefulness::Waking,
+        }
     }
 
     pub(super) fn pause(&mut self, number: TaskNumber, on: bool, calls: &mut Vec<TaskCall>) {
@@ -172,6 +225,10 @@ impl Entry {
 
     /// Decides what happens next to a task that ended or could not be started.
     pub(crate) fn handle_end(&mut self, exit: Option<Exit>, why: Noted, failed: bool, now: u64) {
+        if self.phase == Phase::FallingAsleep {
+            return self.handle_asleep();
+        }
+        self.has_slept = false;
         let steady = matches!(self.phase, Phase::Up { since, .. } if now.saturating_sub(since) >= STEADY_AFTER_MS);
         let was_stopped = self.phase == Phase::Stopping { failed: false } || !self.order.wanted;
         (self.exit, self.error, self.pid) = (exit, Some(why), 0);

@@ -7,6 +7,7 @@ use disco_model::{
     lease::LAPSED,
     limits::DRAIN_MS,
     service::{Restart, RestartPolicy, ServiceSpec},
+    sleep::{ASLEEP, Demand, Wakefulness},
     task::{Exit, Hold, ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskState},
 };
 use std::collections::BTreeMap;
@@ -23,7 +24,7 @@ fn restarting(policy: RestartPolicy, max: Option<u32>) -> TaskOrder {
 }
 
 fn up(ready: bool) -> TaskEvent {
-    TaskEvent::Up { pid: 9, ports: BTreeMap::from([(80, 4000)]), ready, limits: None }
+    TaskEvent::Up { pid: 9, ports: BTreeMap::from([(80, 4000)]), ready, limits: None, attachment: None }
 }
 
 /// A supervisor that has found no tasks on the disk and has received these orders from a leader.
@@ -333,7 +334,7 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
 
 /// The `Up` event of a process that has a health check.
 fn checked(ready: bool) -> TaskEvent {
-    TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready, limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }) }
+    TaskEvent::Up { attachment: None, pid: 9, ports: BTreeMap::new(), ready, limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }) }
 }
 
 fn fails(why: &str) -> TaskEvent {
@@ -468,4 +469,59 @@ fn a_task_with_a_lease_runs_only_while_the_node_has_one_whatever_its_restart_pol
         supervisor.handle(TaskNumber(1), TaskEvent::Failed { exit: Exit::Code(0), why: LAPSED.into() }, since + 21_000);
         assert_eq!(supervisor.seen()[0].error, LAPSED);
     }
+}
+
+#[test]
+fn a_task_in_the_network_of_another_waits_for_it_without_a_timer() {
+    let mut guest = TaskOrder { joins: Some(TaskNumber(1)), ..order(2, true) };
+    guest.spec.container = Some(ContainerSpec::new(Image { name: "box".into(), digest: None }).into());
+    let mut supervisor = supervisor(vec![order(1, true), guest]);
+    supervisor.poll(0);
+    supervisor.handle(TaskNumber(2), TaskEvent::Fetched, 1);
+    assert_eq!((supervisor.poll(1), supervisor.deadline()), (vec![], None));
+    supervisor.handle(TaskNumber(1), up(false), 2);
+    assert!(matches!(&supervisor.poll(2)[..], [TaskCall::Start { order, .. }] if order.number.0 == 2));
+}
+
+fn sleepy() -> TaskOrder {
+    let mut order = restarting(RestartPolicy::Never, None);
+    order.spec.sleep_ms = Some(1_000);
+    order
+}
+
+fn fell_asleep() -> TaskEvent {
+    TaskEvent::Failed { exit: Exit::Signal(9), why: ASLEEP.into() }
+}
+
+#[test]
+fn a_task_that_is_called_while_it_falls_asleep_starts_once_and_has_not_crashed() {
+    let mut supervisor = supervisor(vec![sleepy()]);
+    calls(&mut supervisor, 0);
+    supervisor.handle(FIRST, up(false), 0);
+    supervisor.set_demand(Demand { idle: [FIRST].into(), ..Demand::default() });
+    assert!(calls(&mut supervisor, 1).is_empty(), "it must prove itself first");
+    assert_eq!(calls(&mut supervisor, 1_000), ["stop 1"]);
+    supervisor.set_demand(Demand { called: [FIRST].into(), ..Demand::default() });
+    assert!(calls(&mut supervisor, 1_001).is_empty() && supervisor.supply().tasks[&FIRST] == Wakefulness::Asleep);
+    supervisor.handle(FIRST, fell_asleep(), 1_002);
+    assert_eq!([calls(&mut supervisor, 1_002), calls(&mut supervisor, 1_003)].concat(), ["start 1"]);
+    let limits = Some(HealthLimits { failures: 3, grace_ms: 9_000 });
+    supervisor.handle(FIRST, TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready: false, limits, attachment: None }, 1_004);
+    assert_eq!((state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]), (TaskState::Running, &Wakefulness::Waking));
+    supervisor.handle(FIRST, TaskEvent::Checked { failure: None }, 1_005);
+    assert!(matches!(supervisor.supply().tasks[&FIRST], Wakefulness::Awake { .. }) && supervisor.seen()[0].restarts == 0);
+}
+
+#[test]
+fn a_task_sleeps_on_under_the_next_daemon_and_a_failed_wake_shows() {
+    let mut supervisor = TaskSupervisor::new();
+    supervisor.handle(FIRST, fell_asleep(), 0);
+    supervisor.handle_found(vec![sleepy()], 0);
+    supervisor.set_orders([sleepy()]);
+    supervisor.set_trusted(true);
+    assert!(calls(&mut supervisor, 0).is_empty() && supervisor.deadline().is_none() && supervisor.seen()[0].is_asleep(&sleepy().spec));
+    supervisor.set_demand(Demand { called: [FIRST].into(), ..Demand::default() });
+    assert_eq!(calls(&mut supervisor, 1), ["start 1"]);
+    supervisor.handle(FIRST, TaskEvent::NotStarted { why: "no such file".into() }, 2);
+    assert_eq!((state(&supervisor, 1), &supervisor.supply().tasks[&FIRST]), (TaskState::Failed, &Wakefulness::Down));
 }

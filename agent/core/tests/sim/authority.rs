@@ -73,7 +73,7 @@ pub fn declare(declaration: &mut Declaration) {
     for (service, host) in NAMES {
         if let Some(spec) = declaration.services.get_mut(service) {
             let names = vec![PublicName { host: host.into(), path: "/".into() }];
-            spec.public = Some(Box::new(Public { names, password: None, timeout_ms: None, certificate: None }));
+            spec.public = Some(Box::new(Public { names, ..Public::default() }));
         }
     }
 }

@@ -72,6 +72,7 @@ impl World {
             | Effect::Task(_)
             | Effect::Assignment(_)
             | Effect::Links(_)
+            | Effect::Supply(_)
             | Effect::CopyVolume(_)
             | Effect::DeleteVolume { .. }
                 if self.old_disks.outcasts.contains(&host) => {}
@@ -158,6 +159,7 @@ impl World {
             Effect::SetDns { .. } => panic!("no simulated cluster sets DNS records"),
             // The simulated nodes have no files, and no visitors.
             Effect::Images(_) | Effect::Ingress(_) => {}
+            Effect::Supply(supply) => self.supplied(host, life, supply),
             Effect::Links(table) => self.links_ordered(host, table),
             Effect::Task(call) => self.task_called(host, life, call),
             Effect::Notify { id, notice } => self.notified(host, life, id, notice),

@@ -74,7 +74,10 @@ impl Machines {
         }
         let before = Before::of(state, &entry, &self.ailing);
         let volumes = state.volumes().map(|(_, volume)| volume.number).collect();
+        let relinked = crate::addresses::relinked(state, &entry.command);
         state.apply(index, proposal.term, proposal);
+        let kept = crate::addresses::relinked(state, &entry.command);
+        assert!(relinked.iter().all(|task| kept.contains(task)), "violation: a change of links keeps only {kept:?} of {relinked:?}");
         self.volumes.changed(&volumes, state, &entry.command, entry.asked);
         self.filled.changed(&volumes, state, &entry.command);
         self.own_files.changed(state, &entry.command);

@@ -8,6 +8,7 @@
 //!
 //! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
+mod addresses;
 mod applies;
 mod authority;
 mod calls;
@@ -57,6 +58,7 @@ mod scripts;
 mod secrets;
 mod service_links;
 mod services;
+mod sleep;
 mod tasks;
 mod time;
 mod trace;

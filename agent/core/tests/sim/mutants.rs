@@ -145,6 +145,14 @@ mutants! {
     LinksToEndedTasks "links-to-ended-tasks" |o| links(o),
     // The process `discod links` keeps the callers from its earlier tables, so a service can still call another after the link was removed.
     CallersOfRemovedLinks "callers-of-removed-links" |o| links(o),
+    // A new task gets the address of its predecessor on a lost node, which may still run.
+    AddressOfLostTask "address-of-lost-task" |o| {
+        links(o);
+        containers(o);
+        workers(o);
+        (o.safety_ms, o.partition_every_ms, o.partition_ms, o.whim_every_ms) = (200_000, 20_000, (20_000, 40_000), 10_000);
+        (o.on_loss, o.ebs, o.secrets, o.health, o.registry_every_ms, o.replace_after_ms) = (false, false, false, false, 0, 60_000)
+    },
     // The state forgets the scheduled time of a service's newest run, so the run is started again.
     RunForgotten "run-forgotten" |o| { script(o); (o.ending_is_schedule, o.older_build, o.upgrade_every_ms) = (true, false, 0) },
     // The authority issues a certificate as soon as it is ordered, before the log contains the order.

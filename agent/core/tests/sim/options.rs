@@ -135,6 +135,8 @@ pub struct Options {
     pub authority_trouble: u64,
     /// Whether some services call others.
     pub links: bool,
+    /// Whether some services have `sleep`.
+    pub sleep: bool,
     pub task_trouble: u64,
     pub whim_every_ms: u64,
     /// Whether machines begin with a program that lacks the newest kind of command, and are then upgraded one after the other.
@@ -194,6 +196,7 @@ impl Options {
         // unpredictably.
         options.public &= options.services && !options.older_build && options.leap == 0;
         options.links &= !options.older_build;
+        options.sleep = options.services && !options.older_build && origin.mix.is_none() && origin.seed % 4 == 3;
         options
     }
 
@@ -287,6 +290,7 @@ impl Options {
             public: false,
             authority_trouble: 0,
             links: false,
+            sleep: false,
             task_trouble: 0,
             whim_every_ms: 0,
             older_build: false,

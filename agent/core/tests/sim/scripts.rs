@@ -107,7 +107,7 @@ fn declaration(text: &str) -> Declaration {
         let number = |word: &str| word.parse::<u64>().expect("it was written as a number");
         let replicas = copies.parse().map_or(Replicas::EveryNode, Replicas::Count);
         // Only the service `all` has a fixed port, because it never has two copies on one node.
-        let ports = if name == "all" { vec![PortSpec { port: 80, public: Some(80), udp: false }] } else { Vec::new() };
+        let ports = if name == "all" { vec![PortSpec { port: 80, public: Some(80), udp: false, at: None }] } else { Vec::new() };
         let update = Update {
             start_first: order == "1",
             parallel: number(parallel) as u32,
@@ -166,6 +166,9 @@ impl World {
                     }
                     if self.options.health {
                         crate::health::declare(&mut declared, self.options.waits, self.mutant);
+                    }
+                    if self.options.sleep {
+                        crate::sleep::declare(&mut declared);
                     }
                     ScriptReport { declared: Some(declared), registrations: registrations(), ..ScriptReport::default() }
                 }

@@ -10,8 +10,12 @@
 use crate::{counts::Count, mutants::Mutant, world::World};
 use disco_core::logic::state::State;
 use disco_model::{
+    change::{LinkTarget, ProjectChange},
+    command::Command,
     ids::NodeId,
     link::{Caller, LinkTable},
+    project::Project,
+    query::Op,
     script::Declaration,
     service::single_of,
     task::{TaskNumber, TaskOrder},
@@ -23,8 +27,11 @@ const LINKS: [(&str, &str); 2] = [("web", "db"), ("all", "web")];
 /// A service has no links while it runs this program. This way, updates add and remove links.
 const CALLS_NOTHING: &str = "b";
 
-/// Adds links between some of the declared services.
+/// Adds links between some of the declared services, and puts some containers into a network.
 pub fn declare(declaration: &mut Declaration) {
+    for (name, spec) in declaration.services.iter_mut().filter(|(_, spec)| spec.has_address() && spec.update.parallel > 1) {
+        spec.networks = Some([("back".into(), vec![name.clone()])].into());
+    }
     for (service, target) in LINKS {
         if let Some(spec) = declaration.services.get_mut(service).filter(|spec| spec.command[0] != CALLS_NOTHING) {
             spec.links = Some(BTreeMap::from([(target.to_owned(), target.to_owned())]));
@@ -42,6 +49,15 @@ fn is_ever_declared(caller: &Caller) -> bool {
 }
 
 impl World {
+    /// `disco link add` or `rm`.
+    pub fn change_link(&mut self) {
+        self.counts.add(Count::LinksChanged);
+        let (service, target) = LINKS[0];
+        let links = [(target.into(), self.rng.chance(500).then(|| LinkTarget { service: target.into(), port: None }))].into();
+        let change = ProjectChange::Links { service: service.into(), links };
+        self.workload.admin.todo.push_back(Op::Command(Command::Project { project: Project::FIRST, change }));
+    }
+
     /// Checks and stores a new table that the daemon sends to the process `discod links`.
     pub fn links_ordered(&mut self, host: usize, mut table: LinkTable) {
         self.counts.add(Count::LinkTables);
@@ -87,11 +103,12 @@ impl World {
         for (node, host) in &hosts {
             let table = &self.machines[*host].runtime.links;
             let links: BTreeSet<_> = table.links.iter().map(|link| (link.task, link.target.as_str())).collect();
-            let wanted: BTreeSet<_> = running(*host).flat_map(|task| targets(task).map(|target| (task.number, target))).collect();
+            let fixed = || running(*host).filter(|task| task.address.is_none());
+            let wanted: BTreeSet<_> = fixed().flat_map(|task| targets(task, state).map(|target| (task.number, target))).collect();
             if links != wanted {
                 return Some(format!("n{host} has the links {links:?}, not {wanted:?}"));
             }
-            for (_, target) in wanted {
+            for target in running(*host).flat_map(|task| targets(task, state)) {
                 let endpoints = table.targets.get(target).into_iter().flat_map(|target| &target.endpoints);
                 let leads_to: BTreeSet<_> = endpoints.map(|endpoint| (endpoint.task, endpoint.node)).collect();
                 let there: BTreeSet<_> = all().filter(|(_, task)| task.service == target).map(|(node, task)| (task.number, node)).collect();
@@ -104,7 +121,10 @@ impl World {
                 .flat_map(|caller| caller.nodes.iter().map(|node| (caller.service.as_str(), caller.target.as_str(), *node)))
                 .collect();
             let here: BTreeSet<&str> = running(*host).map(|task| task.service.as_str()).collect();
-            let calls = all().flat_map(|(node, task)| targets(task).map(move |target| (task.service.as_str(), target, node)));
+            let calls = all().flat_map(|(node, task)| {
+                let is_needed = move |target: &&str| task.address.is_none() || fixed().any(|called| called.service == *target);
+                targets(task, state).filter(is_needed).map(move |target| (task.service.as_str(), target, node))
+            });
             let declared: BTreeSet<_> = calls.filter(|(_, target, _)| here.contains(target)).collect();
             if accepted != declared {
                 return Some(format!("n{host} ({node}) accepts the callers {accepted:?}, not {declared:?}"));
@@ -114,7 +134,8 @@ impl World {
     }
 }
 
-/// The services that a task calls, by full name.
-fn targets(task: &TaskOrder) -> impl Iterator<Item = &str> {
-    task.spec.links.iter().flatten().map(|(_, target)| target.as_str())
+/// The services that a task calls, by full name. Without an address, it has the links that it was started with.
+fn targets<'a>(task: &'a TaskOrder, state: &'a State) -> impl Iterator<Item = &'a str> {
+    let changed = task.address.and_then(|_| state.spec_of(state.tasks.get(&task.number)?));
+    changed.unwrap_or(&task.spec).linked()
 }

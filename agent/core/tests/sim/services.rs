@@ -34,6 +34,9 @@ impl World {
         let host = self.rng.pick(&hosts).copied().unwrap_or_default();
         let node = self.machines[host].identity.node.to_string();
         let name = self.rng.pick(&NAMES).expect("not empty").to_string();
+        if self.options.links && self.options.containers {
+            self.change_link();
+        }
         let changes = self.change_volumes();
         if !changes.is_empty() {
             return self.workload.admin.todo.extend(changes.into_iter().map(|change| Op::Command(Command::Volume(change))));
@@ -122,7 +125,9 @@ impl World {
                 return Some(format!("n{host} runs {there:?}, not {wanted:?}"));
             }
         }
-        self.missing_links(state).or_else(|| self.leader().and_then(|leader| self.missing_secrets(state, leader)))
+        self.missing_links(state)
+            .or_else(|| self.missing_network(state))
+            .or_else(|| self.leader().and_then(|leader| self.missing_secrets(state, leader)))
     }
 }
 
@@ -188,7 +193,7 @@ fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) ->
 
 /// Whether this is a random change that the cluster is allowed to refuse, for example because the service does not exist.
 pub fn is_whim(op: &Op) -> bool {
-    use ProjectChange::{ModulesRollback, Remove};
+    use ProjectChange::{Links, ModulesRollback, Remove};
     matches!(
         op,
         Op::NodeDrain { .. }
@@ -198,7 +203,7 @@ pub fn is_whim(op: &Op) -> bool {
             | Op::Command(Command::ServiceRun(_))
             | Op::Command(Command::ModulesRollback)
             | Op::Command(Command::Volume(_))
-    ) || matches!(op, Op::Command(Command::Project { change: ModulesRollback | Remove, .. }))
+    ) || matches!(op, Op::Command(Command::Project { change: ModulesRollback | Remove | Links { .. }, .. }))
 }
 
 /// A random number of copies.

@@ -6,11 +6,13 @@
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
+    addresses::attachment,
     containers::Stock,
     counts::Count,
     health::Patient,
     leases::RunnersLease,
     mutants::Mutant,
+    sleep::Sleepers,
     world::{Event, World},
 };
 use disco_core::logic::replica::Replica;
@@ -20,6 +22,7 @@ use disco_model::{
     query::Peer,
     secret::TaskSecrets,
     service::single_of,
+    sleep::ASLEEP,
     task::{Exit, Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -59,6 +62,7 @@ pub struct Runtime {
     /// The tasks that are being stopped because they have failed, each with the reason.
     pub failures: BTreeMap<TaskNumber, String>,
     pub lease: RunnersLease,
+    pub sleepers: Sleepers,
 }
 
 impl Runtime {
@@ -71,6 +75,8 @@ impl Runtime {
 }
 
 pub enum TaskStep {
+    /// `discod links` names idle and called tasks.
+    Demands,
     /// A child process is about to start the program. The number identifies the daemon process that created the child (`Machine::life`).
     Execs(u64, Box<TaskOrder>),
     /// The process with this pid ends.
@@ -103,8 +109,15 @@ impl World {
                     if limits.is_some() && ready {
                         passed.push(*number);
                     }
-                    TaskEvent::Up { pid: *pid, ports: BTreeMap::new(), ready, limits }
+                    TaskEvent::Up {
+                        pid: *pid,
+                        ports: BTreeMap::new(),
+                        ready,
+                        limits,
+                        attachment: attachment(host, &runtime.records[number]),
+                    }
                 }
+                None if runtime.sleepers.asleep.contains(number) => TaskEvent::Failed { exit: Exit::Unknown, why: ASLEEP.into() },
                 None => TaskEvent::Ended(Exit::Unknown),
             };
             inputs.push(Input::Task { number: *number, event });
@@ -147,6 +160,7 @@ impl World {
                 let is_out = self.machines[host].given_up && !is_known;
                 assert!(!is_out, "violation: n{host} starts task {}, although a person gave up its machine", number.0);
                 self.check_image(host, &order);
+                self.check_wake(host, number);
                 let has_lease = self.lease_end(host, &order).is_none_or(|end| end > self.now);
                 assert!(has_lease, "violation: n{host} starts task {} without a lease", number.0);
                 assert!(order.hold.is_none(), "violation: n{host} starts task {} while too few nodes are alive", number.0);
@@ -184,7 +198,9 @@ impl World {
                     "violation: task {} gets a stop signal while it is paused",
                     number.0
                 );
-                if failure.is_some() {
+                if failure.as_deref() == Some(ASLEEP) {
+                    self.machines[host].runtime.sleepers.called.remove(&number);
+                } else if failure.is_some() {
                     self.counts.add(Count::TasksUnhealthy);
                 } else if self.replica(host).is_some_and(|r| r.state().tasks.get(&number).is_some_and(|t| t.wanted)) {
                     self.counts.add(Count::TasksHeld);
@@ -247,6 +263,7 @@ impl World {
                 }
                 self.counts.add(Count::TasksStarted);
                 self.check_one_writer(&order);
+                self.check_address(host, &order);
                 self.checkers.machines.filled.check_start(&order);
                 self.open_volumes(host, &order);
                 let runtime = &mut self.machines[host].runtime;
@@ -268,13 +285,14 @@ impl World {
                 }
                 self.enforce_lease(host, order.number, pid);
                 let limits = self.begins_to_check(host, order.number, pid, &order.spec);
-                (order.number, TaskEvent::Up { pid, ports: BTreeMap::new(), ready: false, limits })
+                (order.number, TaskEvent::Up { pid, ports: BTreeMap::new(), ready: false, limits, attachment: attachment(host, &order) })
             }
             TaskStep::Fetched(life, number, image, version) => match self.fetched(host, life, number, image, version) {
                 Some(event) => (number, event),
                 None => return,
             },
             TaskStep::Lapses(number, pid) => return self.enforce_lease(host, number, pid),
+            TaskStep::Demands => return self.demand(host),
             TaskStep::Checks(number, pid) => return self.check_health(host, number, pid),
             TaskStep::Fails(..) if self.workload.patient => return,
             TaskStep::Ends(number, pid, exit) | TaskStep::Fails(number, pid, exit) => {
@@ -284,7 +302,10 @@ impl World {
                 self.counts.add(Count::TasksEnded);
                 self.machines[host].runtime.end(number);
                 match self.machines[host].runtime.failures.remove(&number) {
-                    Some(why) => (number, TaskEvent::Failed { exit, why }),
+                    Some(why) => {
+                        self.machines[host].runtime.sleepers.asleep.extend((why == ASLEEP).then_some(number));
+                        (number, TaskEvent::Failed { exit, why })
+                    }
                     None => (number, TaskEvent::Ended(exit)),
                 }
             }

@@ -5,6 +5,7 @@ use super::{
     messages::{Message, Seen},
     ports,
     requests::{Batch, Count, Wanted},
+    watch::Watch,
 };
 use crate::{
     life::{
@@ -13,7 +14,11 @@ use crate::{
     },
     links::{self, Links},
 };
-use disco_model::{ingress::IngressTable, runner::Resident};
+use disco_model::{
+    ingress::{IngressTable, Route, VisitorLoad, VisitorTrouble},
+    runner::Resident,
+    secret::SecretValue,
+};
 use disco_os::{descriptor, frame};
 use minicbor::Decode;
 use proto::Spawner;
@@ -69,17 +74,30 @@ impl Ingress {
         self.ask(Message::Counts).await.unwrap_or_default()
     }
 
+    /// `None`: no process runs, or it is of an earlier release.
+    pub async fn load(&self) -> Option<VisitorLoad> {
+        self.ask(Message::Load { follow: false }).await
+    }
+
+    /// Runs for ever. `report` gets each new list.
+    pub async fn watch_troubles(self, report: impl Fn(Vec<VisitorTrouble>)) {
+        self.keeper.charge.watch.run(&self.keeper.place, report).await;
+    }
+
     async fn ask<T: for<'b> Decode<'b, ()>>(&self, question: Message) -> Option<T> {
         life::ask(&self.keeper.place.connect(Resident::Ingress).await.ok()?, &question).await.ok()
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Supplies(Mutex<Facts>);
+pub(crate) struct Supplies {
+    facts: Mutex<Facts>,
+    watch: Watch,
+}
 
 impl Supplies {
     fn facts(&self) -> MutexGuard<'_, Facts> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.facts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stores the facts, so that they can be shown to users. Logs each problem once, when it begins.
@@ -100,20 +118,29 @@ impl Charge for Supplies {
         table.routes.is_empty()
     }
 
+    fn has_started(&self) {
+        self.watch.handle_start();
+    }
+
     fn lacks_process(&self, error: Option<io::Error>) {
+        if error.is_none() {
+            self.watch.set_serving(false);
+        }
         self.learn(Facts { problem: error.map(|error| format!("cannot run the process for visitors: {error}")), ..Facts::default() });
     }
 
     /// Also sends the sockets that the process does not have yet. It closes the connection when it has lost the one to `discod links`, and so
     /// gets a new one.
     async fn feed(&self, place: &Place, table: &IngressTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
-        frame::send(&mut &*to, &Message::Table(table.clone())).await?;
+        let is_whole = give_table(to, table.clone()).await?;
+        self.watch.set_serving(!table.routes.is_empty());
         if table.routes.is_empty() {
             self.learn(Facts::default());
             return Ok(None);
         }
         let seen: Seen = life::ask(to, &Message::Look).await?;
-        let (mut again, mut facts) = (None, Facts { http: seen.http, https: seen.https, problem: None });
+        let problem = (!is_whole).then(|| "protected routes are closed until the upgrade has replaced `discod ingress`".into());
+        let (mut again, mut facts) = (None, Facts { http: seen.http, https: seen.https, problem });
         // Open the HTTPS port only if there is a certificate. Without one, every handshake would fail.
         for (secure, is_wanted) in [(false, true), (true, !table.certificates.is_empty())] {
             let known = if secure { &mut facts.https } else { &mut facts.http };
@@ -139,6 +166,18 @@ impl Charge for Supplies {
     }
 }
 
+/// Returns false if routes were closed, because the process would ignore what protects them. Leaving them out would not do: a route with
+/// a shorter path would get their requests.
+pub(crate) async fn give_table(to: &Async<UnixStream>, mut table: IngressTable) -> io::Result<bool> {
+    let is_protected = |route: &Route| route.options.as_ref().is_some_and(|options| options.protects());
+    let is_whole = !table.routes.iter().any(is_protected) || life::ask::<Seen>(to, &Message::Look).await?.knows_options == Some(true);
+    for route in table.routes.iter_mut().filter(|route| !is_whole && is_protected(route)) {
+        (route.logins, route.redirect) = (Some(SecretValue::new(Vec::new())), None);
+    }
+    frame::send(&mut &*to, &Message::Table(table)).await?;
+    Ok(is_whole)
+}
+
 pub(crate) async fn give_listener(to: &Async<UnixStream>, secure: bool, socket: impl AsFd) -> io::Result<()> {
     frame::send(&mut &*to, &Message::Listener { secure }).await?;
     descriptor::send(to, socket).await
@@ -147,4 +186,37 @@ pub(crate) async fn give_listener(to: &Async<UnixStream>, secure: bool, socket: 
 pub(crate) async fn give_links(to: &Async<UnixStream>, links: UnixStream) -> io::Result<()> {
     frame::send(&mut &*to, &Message::Links).await?;
     descriptor::send(to, links).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use disco_model::{address_range::AddressRange, public::PublicName, route_options::RouteOptions};
+
+    #[test]
+    fn a_process_that_would_ignore_a_protection_gets_the_route_closed() -> io::Result<()> {
+        let route = |allowed: &str| Route {
+            name: PublicName::of_nodes(),
+            service: "web".into(),
+            port: 80,
+            redirect: None,
+            logins: None,
+            timeout_ms: 1,
+            tasks: Vec::new(),
+            options: Some(RouteOptions { allow: AddressRange::parse(allowed).into_iter().collect(), ..RouteOptions::default() }.into()),
+            auth_tasks: None,
+        };
+        let table = |logins| IngressTable { routes: vec![route(""), Route { logins, ..route("::1") }], ..IngressTable::default() };
+        smol::block_on(async {
+            for (knows_options, logins) in [(None, Some(SecretValue::new(Vec::new()))), (Some(true), None)] {
+                let (daemon, process) = Async::<UnixStream>::pair()?;
+                frame::send(&mut &process, &Seen { knows_options, ..Seen::default() }).await?;
+                assert_eq!(give_table(&daemon, table(None)).await?, logins.is_none());
+                for expected in [Message::Look, Message::Table(table(logins))] {
+                    assert_eq!(frame::receive(&mut &process).await?, Some(expected));
+                }
+            }
+            Ok(())
+        })
+    }
 }

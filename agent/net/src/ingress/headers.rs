@@ -1,162 +1,128 @@
-//! Checks and rewrites the HTTP headers of requests and responses that pass between a visitor and a task.
+//! What the headers of a request say about its host and its visitor, and what a task is told about them.
 
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Version,
-    header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, TRANSFER_ENCODING},
-    request::Parts,
-    uri::Authority,
-};
-use std::net::IpAddr;
+use super::protocol::fields::{Fields, is_alike};
+use std::net::{IpAddr, SocketAddr};
 
-/// These headers describe one connection, not the request (RFC 9110, 7.6.1). `clean` removes them, along with any headers that are listed
-/// in `Connection`.
-const OF_ONE_CONNECTION: [&str; 8] =
-    ["connection", "keep-alive", "proxy-connection", "proxy-authorization", "te", "transfer-encoding", "upgrade", "expect"];
-/// Only this process may set these headers, so any values sent by a visitor are removed. As an exception, `proxy` accepts
-/// `X-Forwarded-Proto: https` from visitors. Many frameworks read `X_Real_IP` as `X-Real-IP`, so both forms are removed.
-const OURS: [&str; 6] = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-port", "x-real-ip", "forwarded"];
+/// Only this process may set these headers, so any values sent by a visitor are removed.
+const OURS: [&str; 7] = ["host", "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-port", "x-real-ip", "forwarded"];
+/// A name of DNS, and a port.
+const HOST_BYTES_MAX: usize = 260;
 
-/// The host that a request names.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The host that a request names, in lower case.
 pub(super) struct Host {
-    /// In lower-case letters.
-    pub name: String,
-    pub port: Option<u16>,
+    pub with_port: String,
+    name_bytes: usize,
 }
 
 impl Host {
     /// Returns `None` if the request names no host, several hosts, or an invalid host.
-    pub(super) fn of(parts: &Parts) -> Option<Host> {
-        let mut named = parts.headers.get_all(HOST).iter();
-        let authority = match (parts.uri.authority(), named.next(), named.next()) {
-            (_, _, Some(_)) => return None,
-            (Some(authority), None, _) => authority.clone(),
-            (Some(authority), Some(host), _) if host.as_bytes().eq_ignore_ascii_case(authority.as_str().as_bytes()) => authority.clone(),
-            (None, Some(host), _) => Authority::try_from(host.as_bytes()).ok()?,
-            _ => return None,
+    pub(super) fn of(fields: &Fields) -> Option<Host> {
+        let mut named = fields.all("host");
+        let text = str::from_utf8(named.next().filter(|text| text.len() <= HOST_BYTES_MAX && named.next().is_none())?).ok()?;
+        let (name, port) = text.rsplit_once(':').filter(|_| !text.ends_with(']')).unwrap_or((text, ""));
+        let name = name.trim_end_matches('.');
+        let is_plain = match name.strip_prefix('[') {
+            Some(address) => address.strip_suffix(']')?.parse::<IpAddr>().is_ok(),
+            None => !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_')),
         };
-        let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
-        let is_plain = !name.is_empty() && !authority.as_str().contains('@');
-        is_plain.then(|| Host { name, port: authority.port_u16() })
+        let mut with_port = [name, if port.is_empty() { "" } else { ":" }, port].concat();
+        with_port.make_ascii_lowercase();
+        (is_plain && port.bytes().all(|byte| byte.is_ascii_digit())).then_some(Host { with_port, name_bytes: name.len() })
     }
 
-    pub(super) fn with_port(&self) -> String {
-        match self.port {
-            Some(port) => format!("{}:{port}", self.name),
-            None => self.name.clone(),
-        }
+    pub(super) fn name(&self) -> &str {
+        &self.with_port[..self.name_bytes]
+    }
+
+    /// Empty, or like `:8080`.
+    pub(super) fn port(&self) -> &str {
+        &self.with_port[self.name_bytes..]
     }
 }
 
-/// Whether another program could disagree with this process about where the request ends. Attackers exploit such disagreements to smuggle
-/// requests (RFC 9112, 6.1 and 11.2).
-pub(crate) fn has_two_lengths(parts: &Parts) -> bool {
-    let has = |name| parts.headers.contains_key(name);
-    has(TRANSFER_ENCODING) && (has(CONTENT_LENGTH) || parts.version != Version::HTTP_11)
-}
-
-/// Removes the headers that describe only the connection on which the message arrived.
-pub(super) fn clean(headers: &mut HeaderMap) {
-    let values = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok());
-    let named: Vec<HeaderName> = values.flat_map(|value| value.split(',')).filter_map(|name| name.trim().parse().ok()).collect();
-    for name in named {
-        // `Connection: cookie` must not remove a header on which the task relies.
-        if ![HOST, COOKIE, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE].contains(&name) {
-            headers.remove(name);
-        }
+/// The visitor's address. Each proxy appends the address that it has seen, so the list is true from its end up to the first stranger.
+pub(super) fn visitor(fields: &Fields, peer: IpAddr, is_trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
+    if !is_trusted(peer) {
+        return peer;
     }
-    for name in OF_ONE_CONNECTION {
-        headers.remove(name);
-    }
-}
-
-/// Converts the request to HTTP/1.1, and adds headers that tell the task about the visitor.
-pub(crate) fn for_task(parts: &mut Parts, host: &Host, visitor: IpAddr, is_secure: bool) {
-    clean(&mut parts.headers);
-    let is_ours = |name: &&HeaderName| OURS.contains(&name.as_str().replace('_', "-").as_str());
-    let foreign: Vec<HeaderName> = parts.headers.keys().filter(is_ours).cloned().collect();
-    for name in foreign {
-        parts.headers.remove(name);
-    }
-    // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them (RFC 9113, 8.2.3).
-    let cookies: Vec<&[u8]> = parts.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
-    if cookies.len() > 1
-        && let Ok(whole) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
-    {
-        parts.headers.insert(COOKIE, whole);
-    }
-    parts.version = Version::HTTP_11;
-    let mut say = |name: HeaderName, value: &str| {
-        // This never fails: hosts, addresses and protocols consist of visible ASCII characters.
-        if let Ok(value) = HeaderValue::from_str(value) {
-            parts.headers.insert(name, value);
-        }
+    let read = |item: &[u8]| {
+        let item = str::from_utf8(item).ok()?;
+        item.parse().or_else(|_| item.parse().map(|with_port: SocketAddr| with_port.ip())).ok().map(|it| it.to_canonical())
     };
-    say(HOST, &host.with_port());
-    say(HeaderName::from_static("x-forwarded-host"), &host.with_port());
-    say(HeaderName::from_static("x-forwarded-for"), &visitor.to_string());
-    say(HeaderName::from_static("x-forwarded-proto"), if is_secure { "https" } else { "http" });
+    let found =
+        fields.items("x-forwarded-for").fold(None, |before, item| read(item).map(|it| before.filter(|_| is_trusted(it)).unwrap_or(it)));
+    found.unwrap_or(peer)
+}
+
+/// Replaces the headers that tell the task about the visitor.
+pub(super) fn for_task(fields: &mut Fields, host: &Host, visitor: &str, is_secure: bool) {
+    fields.leave_connection();
+    // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them (RFC 9113, 8.2.3).
+    if fields.all("cookie").nth(1).is_some() {
+        let whole = fields.all("cookie").collect::<Vec<_>>().join(&b"; "[..]);
+        fields.set("cookie", whole);
+    }
+    fields.retain(|name| !OURS.iter().any(|ours| is_alike(name, ours)));
+    fields.add("host", &host.with_port);
+    fields.add("x-forwarded-host", &host.with_port);
+    fields.add("x-forwarded-for", visitor);
+    fields.add("x-forwarded-proto", if is_secure { "https" } else { "http" });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use http::Request;
+    use crate::ingress::{protocol::head::Arrival, wire::buffer::Buffer};
 
-    fn parts(uri: &str, headers: &[(&str, &str)]) -> Parts {
-        let request = headers.iter().fold(Request::builder().uri(uri), |request, (name, value)| request.header(*name, *value));
-        request.body(()).expect("the request is valid").into_parts().0
+    fn fields(target: &str, lines: &str) -> Fields {
+        let mut text = Buffer::of(format!("GET {target} HTTP/1.1\n{lines}\n\n").as_bytes());
+        Arrival::default().request(&mut text).ok().flatten().expect("the request is valid").fields
     }
 
     #[test]
     fn a_request_names_one_host() {
-        let host = |uri, headers: &[(&str, &str)]| Host::of(&parts(uri, headers)).map(|host| host.with_port());
-        assert_eq!(host("/", &[("host", "Example.org.:8080")]).as_deref(), Some("example.org:8080"));
-        assert_eq!(host("http://a.org/", &[]).as_deref(), Some("a.org"));
-        assert_eq!(host("http://a.org/", &[("host", "A.org")]).as_deref(), Some("a.org"));
-        assert_eq!(host("/", &[("host", "[::1]:80")]).as_deref(), Some("[::1]:80"));
-        let refused: [(&str, &[(&str, &str)]); 6] = [
-            ("/", &[]),
-            ("/", &[("host", "a.org"), ("host", "b.org")]),
-            ("http://a.org/", &[("host", "b.org")]),
-            ("/", &[("host", "a.org/x")]),
-            ("/", &[("host", "a@b.org")]),
-            ("/", &[("host", "")]),
-        ];
-        for (uri, headers) in refused {
-            assert_eq!(host(uri, headers), None, "{uri} {headers:?}");
+        for (target, lines, expected) in [
+            ("/", "Host: Example.org.:8080", Some("example.org:8080")),
+            ("http://a.org/", "", Some("a.org")),
+            ("http://a.org/", "host: A.org", Some("a.org")),
+            ("/", "host: [::1]:80", Some("[::1]:80")),
+            ("/", "host: [::1]", Some("[::1]")),
+            ("/", "", None),
+            ("/", "host: a.org\nhost: b.org", None),
+            ("http://a.org/", "host: b.org", None),
+            ("/", "host: a.org/x", None),
+            ("/", "host: a@b.org", None),
+            ("/", "host: a.org:1@b.org", None),
+            ("/", "host:", None),
+        ] {
+            assert_eq!(Host::of(&fields(target, lines)).map(|host| host.with_port).as_deref(), expected, "{target} {lines}");
+        }
+    }
+
+    #[test]
+    fn only_trusted_proxies_say_who_the_visitor_is() {
+        for (peer, list, expected) in [
+            ("1.1.1.1", "6.6.6.6", "1.1.1.1"),
+            ("10.0.0.1", "6.6.6.6, 2.2.2.2, 10.0.0.2", "2.2.2.2"),
+            ("10.0.0.1", "6.6.6.6\nx-forwarded-for: [2001:db8::1]:5000", "2001:db8::1"),
+            ("10.0.0.1", "10.0.0.3, 10.0.0.2", "10.0.0.3"),
+            ("10.0.0.1", "6.6.6.6, unknown, 10.0.0.2", "10.0.0.2"),
+            ("10.0.0.1", "6.6.6.6, unknown", "10.0.0.1"),
+        ] {
+            let fields = fields("/", &format!("x-forwarded-for: {list}"));
+            let found = visitor(&fields, peer.parse().expect("an address"), |address| address.to_string().starts_with("10."));
+            assert_eq!(found.to_string(), expected, "{peer}: {list}");
         }
     }
 
     #[test]
     fn a_task_hears_about_the_visitor_only_from_this_process() {
-        let mut parts = parts(
-            "/",
-            &[
-                ("x-forwarded-for", "6.6.6.6"),
-                ("x_real_ip", "6.6.6.6"),
-                ("forwarded", "for=6.6.6.6"),
-                ("connection", "host, x-own, cookie"),
-                ("x-own", "1"),
-                ("cookie", "a=1"),
-                ("cookie", "b=2"),
-                ("te", "trailers"),
-                ("accept", "*/*"),
-            ],
-        );
-        let host = Host { name: "a.org".into(), port: None };
-        for_task(&mut parts, &host, IpAddr::from([10, 0, 0, 1]), true);
-        let mut lines: Vec<String> =
-            parts.headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap_or("?"))).collect();
-        lines.sort();
-        let expected = [
-            "accept: */*",
-            "cookie: a=1; b=2",
-            "host: a.org",
-            "x-forwarded-for: 10.0.0.1",
-            "x-forwarded-host: a.org",
-            "x-forwarded-proto: https",
-        ];
-        assert_eq!(lines, expected);
+        let lies = "x-forwarded-for: 6.6.6.6\nx_real_ip: 6.6.6.6\nforwarded: for=6.6.6.6\nconnection: host, X-Own, cookie\nx-own: 1";
+        let mut fields = fields("/", &format!("host: a.org\n{lies}\ncookie: a=1\ncookie: b=2\nte: trailers\naccept: */*"));
+        let host = Host::of(&fields).expect("it has one");
+        for_task(&mut fields, &host, "10.0.0.1", true);
+        let lines: Vec<_> = fields.iter().map(|(name, value)| format!("{}: {}", name.escape_ascii(), value.escape_ascii())).collect();
+        let ours = "host: a.org|x-forwarded-host: a.org|x-forwarded-for: 10.0.0.1|x-forwarded-proto: https";
+        assert_eq!(lines.join("|"), format!("accept: */*|cookie: a=1; b=2|{ours}"));
     }
 }

@@ -30,6 +30,12 @@ pub enum Message {
     /// A successor has the listening sockets. The process closes them, and exits when its last visitor has left.
     #[n(6)]
     Retire,
+    /// Asks for the `VisitorLoad`. With `follow`, the process sends it again whenever its list of limits changes.
+    #[n(7)]
+    Load {
+        #[n(0)]
+        follow: bool,
+    },
     /// The answer is [`crate::life::About`].
     #[n(16)]
     About,
@@ -48,4 +54,7 @@ pub struct Seen {
     pub http: Option<String>,
     #[n(2)]
     pub https: Option<String>,
+    /// `Some(true)`: it obeys `Route::options`. An earlier release skips them.
+    #[n(3)]
+    pub knows_options: Option<bool>,
 }

@@ -7,10 +7,14 @@
 //! which can connect to tasks on all nodes. Requests never pass through the daemon, so visitors are not affected if the daemon restarts or
 //! hangs.
 //!
-//! The module `accept` accepts connections, within the limits that `visitors` enforces. `proxy` checks and routes each request, and `tasks`
-//! sends the request to a task. `requests` remembers the most recent requests. `handle` is the code that runs in the daemon.
+//! A request passes `accept`, `connection` and `proxy`. That asks `routing` where it leads and `room` whether it fits, and `call` sends it
+//! over a connection from `tasks`. Below them, `protocol` has HTTP, and `wire` has sockets and TLS. One thread does all of this. `control`
+//! listens to the daemon, whose side is `handle`.
 
 mod accept;
+mod call;
+mod connection;
+mod control;
 mod handle;
 mod headers;
 mod links;
@@ -18,18 +22,21 @@ mod logins;
 mod messages;
 mod ports;
 pub mod process;
+mod protocol;
 mod proxy;
 mod reply;
 mod requests;
+mod room;
+mod routing;
 mod shared;
 mod table;
 mod tasks;
-mod tunnel;
-mod upload;
-mod visitors;
+mod tls;
+mod watch;
+mod wire;
 
 pub use handle::{Facts, Ingress};
-pub(crate) use handle::{give_links, give_listener};
+pub(crate) use handle::{give_links, give_listener, give_table};
 pub use messages::{Message, Seen};
 pub(crate) use ports::listen;
 pub use requests::{Answered, Batch, Count, Wanted};

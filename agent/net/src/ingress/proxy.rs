@@ -1,221 +1,236 @@
-//! Handles one HTTP request: finds its service, checks whether the request is allowed, and builds the response for the visitor.
+//! Handles one request from its head to the end of its answer: route, room, login, task.
 
 use super::{
-    headers::{self, Host},
+    call::{Call, Failure},
+    headers,
     logins::{self, Verdict},
+    protocol::{
+        body::Stage,
+        fields::{Fields, is_alike},
+        gzip::{self, Gzip},
+        head::{Answer, Length, Request},
+        responder::Responder,
+    },
     reply::Reply,
     requests::Running,
+    room::{Comfort, Price, Ticket},
+    routing::{Peer, Routed},
     shared::Shared,
-    table::{Called, Table},
-    tasks::Failure,
-    tunnel,
-    upload::{Outgoing, Progress},
-    visitors::Visitor,
+    tasks::{Door, Goal},
+    wire::events::now_ms,
 };
-use bytes::Bytes;
-use disco_model::{ingress::Route, public::is_wildcard};
-use http::{
-    HeaderValue, Method, Request, Response, StatusCode, Uri, Version,
-    header::{AUTHORIZATION, CONNECTION, LOCATION, RETRY_AFTER, UPGRADE, WWW_AUTHENTICATE},
-    request::Parts,
+use disco_model::{
+    ingress::VisitorLimit,
+    route_options::{ForwardAuth, TaskProtocol},
 };
-use http_body::Body;
-use hyper::body::Incoming;
-use std::{convert::Infallible, sync::Arc};
+use http::{Method, StatusCode, Version};
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+};
 
-/// The path at which an ACME certificate authority fetches the response to its HTTP challenge (RFC 8555, 8.3).
-const CHALLENGE: &str = "/.well-known/acme-challenge/";
-const TOKEN_BYTES_MAX: usize = 128;
-
-/// The context that all requests on one connection share.
-#[derive(Clone)]
-pub(crate) struct Front {
-    pub shared: Arc<Shared>,
-    pub visitor: Arc<Visitor>,
-    /// The host name that the visitor sent in the TLS handshake (SNI). `None`: the connection is not encrypted.
-    pub secure: Option<Arc<str>>,
+/// What all requests on one connection share.
+pub(super) struct Front {
+    pub shared: Rc<Shared>,
+    pub peer: Peer,
+    /// The peer's address, written once for all requests.
+    pub address: Box<str>,
+    pub ticket: RefCell<Ticket>,
+    /// A request found no room, so the connection should not take any either.
+    pub must_leave: Cell<bool>,
 }
 
-type Refusal = Box<Response<Reply>>;
-
-fn text(status: StatusCode, text: &str) -> Response<Reply> {
-    let text = if text.is_empty() { String::new() } else { format!("{text}\n") };
-    let mut response = Response::new(Reply::Text(Some(Bytes::from(text))));
-    *response.status_mut() = status;
-    response
-}
-
-fn refuse(status: StatusCode, why: &str) -> Refusal {
-    Box::new(text(status, why))
+/// A request that has a route.
+struct Passage<'a> {
+    front: &'a Front,
+    visitor: &'a mut Responder,
+    routed: Routed,
+    record: Running<'a>,
+    ticket: Option<Ticket>,
+    /// What the answer gets besides its own.
+    added: Fields,
+    is_abandoned: bool,
 }
 
 impl Front {
-    /// # Errors
-    /// This function never fails. Errors become HTTP responses.
-    pub(super) async fn answer(self, request: Request<Incoming>) -> Result<Response<Reply>, Infallible> {
-        let mut running = None;
-        let is_http1 = request.version() < Version::HTTP_2;
-        let mut answer = self.pass(request, &mut running).await.unwrap_or_else(|refusal| *refusal);
-        // Send the visitor to the successor. Closing an idle connection instead would break a request that is on its way.
-        if is_http1 && self.shared.is_retired() && answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        if let Some(running) = running {
-            running.answer(answer.status());
-        }
-        Ok(answer)
-    }
-
-    /// Sets `running` as soon as the request's service is known.
-    async fn pass(&self, mut request: Request<Incoming>, running: &mut Option<Running>) -> Result<Response<Reply>, Refusal> {
-        let counted = self.visitor.begin();
-        // Never allow an upgrade to HTTP/2 (`h2c`). After an upgrade, this proxy only copies bytes, so later requests would reach the
-        // service unchecked.
-        let may_change = |to: &HeaderValue| request.version() == Version::HTTP_11 && !to.as_bytes().eq_ignore_ascii_case(b"h2c");
-        let upgrade = request.headers().get(UPGRADE).cloned().filter(may_change);
-        let visitor = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
-        let (mut parts, body) = request.into_parts();
-        if parts.method == Method::CONNECT {
-            return Err(refuse(StatusCode::BAD_REQUEST, "the method CONNECT is not supported"));
-        }
-        if headers::has_two_lengths(&parts) {
-            return Err(refuse(StatusCode::BAD_REQUEST, "the end of this request is ambiguous"));
-        }
-        let host = Host::of(&parts).ok_or_else(|| refuse(StatusCode::BAD_REQUEST, "the request must name one host"))?;
-        let table = self.shared.live.now();
-        if let Some(answer) = self.challenge(&table, parts.uri.path()) {
-            return Ok(answer);
-        }
-        // A browser may reuse a connection that it opened for another host name. Status 421 makes the browser open a new connection (RFC
-        // 9110, 15.5.20).
-        if self.secure.as_ref().is_some_and(|name| **name != *host.name) {
-            return Err(refuse(StatusCode::MISDIRECTED_REQUEST, ""));
-        }
-        let found = table.find(&host.name, parts.uri.path(), self.visitor.address.is_loopback());
-        let (route, called) = found.ok_or_else(|| refuse(StatusCode::NOT_FOUND, "nothing is public here"))?;
-        let running = running.insert(Running::new(self.shared.requests.clone(), route.clone(), &parts));
-        if route.name.path != "/" && leads_up(parts.uri.path()) {
-            return Err(refuse(StatusCode::BAD_REQUEST, "the path must not contain `..`"));
-        }
-        // A proxy in front of this one may have terminated TLS. Treat such a request as secure, because a redirect to HTTPS would loop for
-        // ever.
-        let was_secure = self.secure.is_some() || parts.headers.get("x-forwarded-proto").is_some_and(|proto| proto == "https");
-        if let Some(to) = self.elsewhere(&table, &route, &called, &host, &parts.uri, was_secure) {
-            let mut response = text(StatusCode::PERMANENT_REDIRECT, "");
-            let to = HeaderValue::try_from(to).map_err(|_| refuse(StatusCode::BAD_REQUEST, ""))?;
-            response.headers_mut().insert(LOCATION, to);
-            return Ok(response);
-        }
-        self.admit(&route, &parts)?;
-        headers::for_task(&mut parts, &host, self.visitor.address, was_secure);
-        let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-        parts.uri = Uri::try_from(path).map_err(|_| refuse(StatusCode::BAD_REQUEST, ""))?;
-        if let Some(protocol) = &upgrade {
-            parts.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-            parts.headers.insert(UPGRADE, protocol.clone());
-        }
-        let body = if body.is_end_stream() { Outgoing::Nothing } else { Outgoing::Upload(body, Progress::new()) };
-        let sent = self.shared.tasks.send(&route, Request::from_parts(parts, body)).await;
-        running.sent_to(sent.as_ref().map_or_else(Failure::task, |(_, lease)| lease.task()));
-        let (mut response, lease) = sent.map_err(|failure| explain(&failure))?;
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let visitor = visitor.ok_or_else(|| refuse(StatusCode::BAD_GATEWAY, "the service changed the protocol without being asked"))?;
-            let task = hyper::upgrade::on(&mut response);
-            let joined = async move {
-                tunnel::join(visitor, task).await;
-                drop((lease, counted));
-            };
-            self.shared.spawner.0.spawn(joined).detach();
-            return Ok(response.map(|_| Reply::Text(None)));
-        }
-        headers::clean(response.headers_mut());
-        Ok(response.map(|body| Reply::Answer { body, held: Some((lease, counted)) }))
-    }
-
-    /// Answers the challenge of a certificate authority. Any node can do this, not only the node that ordered the certificate.
-    fn challenge(&self, table: &Table, path: &str) -> Option<Response<Reply>> {
-        let token = path.strip_prefix(CHALLENGE).filter(|_| self.secure.is_none() && !table.thumbprint.is_empty())?;
-        let is_token = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-        if token.is_empty() || token.len() > TOKEN_BYTES_MAX || !token.bytes().all(is_token) {
-            return Some(text(StatusCode::NOT_FOUND, ""));
-        }
-        Some(Response::new(Reply::Text(Some(Bytes::from(format!("{token}.{}", table.thumbprint))))))
-    }
-
-    /// Returns the URL to redirect the visitor to, if a redirect is needed. A redirect leads from an alias to the service's first public
-    /// name, or from HTTP to HTTPS.
-    fn elsewhere(&self, table: &Table, route: &Route, called: &Called, host: &Host, uri: &Uri, was_secure: bool) -> Option<String> {
-        let name = route.redirect.as_ref().unwrap_or(&route.name);
-        let has_certificate = table.certificate(&name.host).is_some() && *called != Called::Local;
-        if route.redirect.is_none() && (was_secure || !has_certificate) {
-            return None;
-        }
-        let rest = route.name.rest(uri.path()).unwrap_or_default();
-        let path = format!("{}{rest}", name.path.trim_end_matches('/'));
-        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let start = match (has_certificate, called) {
-            (true, _) => self.shared.secure_address(if is_wildcard(&name.host) { &host.name } else { &name.host }),
-            (false, called) => {
-                let local = if *called == Called::Local { ".localhost" } else { "" };
-                let port = host.port.map(|port| format!(":{port}")).unwrap_or_default();
-                format!("{}://{}{local}{port}", if was_secure { "https" } else { "http" }, name.host)
+    pub(super) async fn answer(&self, mut request: Request, visitor: &mut Responder) {
+        let found = Routed::find(&self.shared.live.now(), &self.peer, &request);
+        let mut passage = match found {
+            Ok(routed) => {
+                let record = self.shared.requests.begin(routed.route.clone(), routed.visitor, routed.host.name(), &request);
+                Passage { front: self, visitor, routed, record, ticket: None, added: Fields::default(), is_abandoned: false }
+            }
+            Err(reply) => {
+                visitor.stays &= !self.is_leaving();
+                return reply.send(visitor).await;
             }
         };
-        Some(format!("{start}{}{query}", if path.is_empty() { "/" } else { &path }))
+        let may_compress = passage.routed.options().compress && request.method != Method::HEAD && gzip::is_accepted(&request.fields);
+        let begun = passage.begin(&mut request).await;
+        drop(request);
+        passage.visitor.stays &= !self.is_leaving();
+        match begun {
+            Ok((answer, call)) => passage.pass_on(answer, call, may_compress).await,
+            Err(_) if passage.is_abandoned => passage.record.answer(0),
+            Err(mut reply) => {
+                passage.complete(&mut reply.head);
+                passage.record.bytes = reply.body.len() as u64;
+                reply.send(passage.visitor).await;
+            }
+        }
     }
 
-    fn admit(&self, route: &Route, parts: &Parts) -> Result<(), Refusal> {
-        let Some(known) = &route.logins else { return Ok(()) };
+    /// After an upgrade, each answer sends its visitor to the successor. Closing an idle connection would break a request on its way.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.shared.is_retired.get() || self.must_leave.get()
+    }
+}
+
+impl Passage<'_> {
+    async fn begin(&mut self, request: &mut Request) -> Result<(Answer, Call), Box<Reply>> {
+        self.admit(request)?;
+        self.check_password(&request.fields)?;
+        // After an upgrade this process only copies bytes. So with `h2c`, later requests would reach the service unchecked.
+        let may_change = |_: &&[u8]| request.version == Version::HTTP_11 && !request.has_body() && !request.fields.lists("upgrade", "h2c");
+        let upgrade = request.fields.get("upgrade").filter(may_change).map(<[u8]>::to_vec);
+        let forwarded = (self.routed.visitor != self.front.peer.address).then(|| self.routed.visitor.to_string());
+        headers::for_task(
+            &mut request.fields,
+            &self.routed.host,
+            forwarded.as_deref().unwrap_or(&self.front.address),
+            self.routed.is_secure,
+        );
+        let route = self.routed.route.clone();
+        if let Some(auth) = route.options.as_ref().and_then(|options| options.auth.as_ref())
+            && let Some(denial) = Box::pin(self.ask(auth, request)).await?
+        {
+            return Ok(denial);
+        }
+        let (wanted, remembered) = (self.routed.sticky_task(&request.fields), self.routed.remembered_task(&request.fields));
+        self.routed.rewrite(request);
+        if let Some(protocol) = &upgrade {
+            request.fields.add("connection", "upgrade");
+            request.fields.add("upgrade", protocol);
+        }
+        let (door, host) = (self.routed.door(&request.fields, upgrade.is_some()), self.routed.host.name());
+        let goal = Goal { service: &route.service, door, tasks: &route.tasks, wanted, host, timeout_ms: route.timeout_ms };
+        let begun = Call::begin(&self.front.shared, &goal, request, self.visitor, &mut self.record.task).await;
+        let (answer, call) = begun.map_err(|failure| self.explain(failure, "the service"))?;
+        if answer.status == StatusCode::SWITCHING_PROTOCOLS && upgrade.is_none() {
+            return Err(Reply::text(StatusCode::BAD_GATEWAY, "the service changed the protocol without being asked"));
+        }
+        if let (Some(name), Some(task)) = (&self.routed.options().sticky, self.record.task.filter(|task| remembered != Some(*task))) {
+            self.added.add("set-cookie", self.routed.cookie(name, task.0));
+        }
+        Ok((answer, call))
+    }
+
+    fn admit(&mut self, request: &Request) -> Result<(), Box<Reply>> {
+        let (shared, table) = (&self.front.shared, self.front.shared.live.now());
+        // Behind a proxy, visitors use its ports, not those of this node.
+        self.routed.check(&table, request, if self.front.peer.is_proxy { 0 } else { shared.secure_port.get() })?;
+        let mut price = Price::REQUEST.plus(Price::of(request.target.len() + request.fields.bytes()));
+        if request.version == Version::HTTP_2 && request.has_body() {
+            price = price.plus(Price::WINDOW);
+        }
+        if self.routed.options().protocol != TaskProtocol::Http {
+            price = price.plus(Price::TASK_PROTOCOL);
+        }
+        let ticket = shared.room().admit(price, &self.routed.route.service, table.limited(self.routed.visitor)).map_err(|limit| {
+            shared.room().note_refusal(&limit, now_ms());
+            self.front.must_leave.set(true);
+            Reply::of_limit(&limit)
+        })?;
+        self.front.ticket.borrow_mut().follow(self.ticket.insert(ticket));
+        Ok(())
+    }
+
+    fn check_password(&mut self, fields: &Fields) -> Result<(), Box<Reply>> {
+        let Some(known) = &self.routed.route.logins else { return Ok(()) };
         if known.as_bytes().is_empty() {
-            return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, "the password of this page is not set yet"));
+            return Err(Reply::text(StatusCode::SERVICE_UNAVAILABLE, "the password of this page is not set yet"));
         }
-        let shown = parts.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-        match self.shared.logins.check(self.visitor.address, shown, known) {
-            Verdict::Welcome => Ok(()),
-            Verdict::Ask => {
-                let mut refusal = refuse(StatusCode::UNAUTHORIZED, "this page needs a password");
-                refusal.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"password\", charset=\"UTF-8\""));
-                Err(refusal)
+        let cookie = fields.cookie(logins::COOKIE);
+        match self.front.shared.logins.check(self.routed.visitor, self.routed.host.name(), fields.get("authorization"), cookie, known) {
+            Verdict::Welcome { proof } => {
+                if cookie != Some(proof.as_bytes()) {
+                    self.added.add("set-cookie", self.routed.cookie(logins::COOKIE, proof));
+                    // A shared cache must not hand this cookie to others.
+                    self.added.add("cache-control", "private");
+                }
+                Ok(())
             }
+            Verdict::Ask => Err(Reply::text(StatusCode::UNAUTHORIZED, "this page needs a password")
+                .with("www-authenticate", "Basic realm=\"password\", charset=\"UTF-8\"")),
             Verdict::TooManyTries => {
-                let mut refusal = refuse(StatusCode::TOO_MANY_REQUESTS, "there were too many wrong passwords: try again in a minute");
-                refusal.headers_mut().insert(RETRY_AFTER, HeaderValue::from(logins::PERIOD.as_secs()));
-                Err(refusal)
+                Err(Reply::text(StatusCode::TOO_MANY_REQUESTS, "there were too many wrong passwords: try again in a minute")
+                    .with("retry-after", &logins::PERIOD.as_secs().to_string()))
             }
         }
     }
-}
 
-/// Whether a server could find a `..` segment in the path, and so serve something outside the public path prefix. Some servers decode the
-/// path first, and some ignore what follows `;`.
-fn leads_up(path: &str) -> bool {
-    let path = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/").replace('\\', "/");
-    path.split('/').any(|part| part.split(';').next() == Some(".."))
-}
-
-fn explain(failure: &Failure) -> Refusal {
-    match failure {
-        Failure::NoTask => {
-            let mut refusal = refuse(StatusCode::SERVICE_UNAVAILABLE, "the service is not running");
-            refusal.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("2"));
-            refusal
+    /// Asks the service for logins, with the headers that Traefik and Caddy send. Returns its answer, unless that lets the visitor in.
+    async fn ask(&mut self, auth: &ForwardAuth, request: &mut Request) -> Result<Option<(Answer, Call)>, Box<Reply>> {
+        let is_granted = |name: &[u8]| auth.headers.iter().any(|granted| is_alike(name, granted));
+        let mut question = Request { method: Method::GET, target: auth.path.clone(), length: Length::Unsaid, ..request.clone() };
+        // Some of these services also read the names that nginx uses, and prefer them.
+        question.fields.retain(|name| !["x-original-url", "x-original-uri", "x-original-method"].iter().any(|it| is_alike(name, it)));
+        question.fields.set("x-forwarded-method", request.method.as_str());
+        question.fields.set("x-forwarded-uri", &request.target);
+        let (route, door) = (&self.routed.route, Door { port: auth.port, is_secure: false, is_http2: false });
+        let tasks = route.auth_tasks.as_deref().unwrap_or_default();
+        let goal = Goal { service: &auth.service, door, tasks, wanted: None, host: "", timeout_ms: route.timeout_ms };
+        let begun = Call::begin(&self.front.shared, &goal, &question, self.visitor, &mut None).await;
+        let (mut answer, mut call) = begun.map_err(|failure| self.explain(failure, "the service for logins"))?;
+        if answer.status.is_informational() {
+            return Err(Reply::text(StatusCode::BAD_GATEWAY, "the service for logins changed the protocol"));
         }
-        Failure::Late(_) => refuse(StatusCode::GATEWAY_TIMEOUT, "the service does not answer in time"),
-        Failure::Broken(_) => refuse(StatusCode::BAD_GATEWAY, "the service has closed the connection"),
+        if !answer.status.is_success() {
+            return Ok(Some((answer, call)));
+        }
+        answer.fields.leave_connection();
+        request.fields.retain(|name| !is_granted(name));
+        answer.fields.iter().filter(|(name, _)| is_granted(name)).for_each(|(name, value)| request.fields.add(name, value));
+        // It may have renewed the session.
+        answer.fields.all("set-cookie").for_each(|cookie| self.added.add("set-cookie", cookie));
+        call.body.discard();
+        call.end();
+        Ok(None)
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::leads_up;
+    fn explain(&mut self, failure: Failure, who: &str) -> Box<Reply> {
+        match failure {
+            Failure::NoFiles => self.front.shared.room().note_refusal(&VisitorLimit::Files, now_ms()),
+            Failure::VisitorGone => (self.is_abandoned, self.visitor.stays) = (true, false),
+            _ => {}
+        }
+        Reply::of_failure(failure, who, self.routed.options().down_page.as_deref())
+    }
 
-    #[test]
-    fn a_path_that_leads_up_is_recognized_in_all_its_forms() {
-        for path in ["/api/../admin", "/api/%2e%2E/admin", "/api/..%2fadmin", "/api/..;a=1/admin", "/api/..\\admin", "/api/.."] {
-            assert!(leads_up(path), "{path}");
+    /// Adds what each answer of the route gets, and records it.
+    fn complete(&mut self, answer: &mut Answer) {
+        self.routed.options().response_headers.iter().for_each(|(name, value)| answer.fields.set(name, value));
+        std::mem::take(&mut self.added).iter().for_each(|(name, value)| answer.fields.add(name, value));
+        self.record.answer(answer.status.as_u16());
+    }
+
+    async fn pass_on(&mut self, mut answer: Answer, mut call: Call, may_compress: bool) {
+        if answer.status != StatusCode::SWITCHING_PROTOCOLS {
+            answer.fields.leave_connection();
         }
-        for path in ["/api", "/api/a..b", "/api/...", "/api/.well-known"] {
-            assert!(!leads_up(path), "{path}");
+        self.complete(&mut answer);
+        let is_text = self.routed.options().compress && gzip::is_worthwhile(&answer);
+        if is_text && !answer.fields.lists("vary", "accept-encoding") {
+            answer.fields.add("vary", "Accept-Encoding");
         }
+        let comfort =
+            (is_text && may_compress && !call.body.has_ended()).then(|| self.front.shared.room().comfort(Comfort::Gzip)).flatten();
+        let gzip = comfort.is_some().then(|| Gzip::begin(&mut answer));
+        let Some(mut download) = self.visitor.begin(answer, &call.body) else { return };
+        download.gzip = gzip;
+        call.finish(self.visitor, &mut download).await;
+        self.record.bytes = download.sent_bytes;
+        self.visitor.stays &= download.stage == Stage::Done;
+        call.end();
     }
 }

@@ -2,22 +2,24 @@
 //!
 //! The requests are kept only in memory, because this process cannot open files. The memory is allocated only when requests arrive.
 
+use super::{protocol::head::Request, wire::events::now_ms};
 use disco_model::{
     ingress::Route,
     limits::{REQUEST_PATH_CHARS_MAX, REQUESTS_KEPT},
     task::TaskNumber,
 };
 use disco_os::wall_clock::wall_ms;
-use http::{StatusCode, request::Parts};
 use minicbor::{Decode, Encode};
 use std::{
+    cell::{RefCell, RefMut},
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
+    net::IpAddr,
+    sync::Arc,
 };
 
 /// The maximum number of requests in one message to the daemon.
 const BATCH: usize = 64;
+const SPARE_TEXTS_MAX: usize = 256;
 /// Longer method names are cut off. All standard methods fit.
 const METHOD_CHARS_MAX: usize = 16;
 
@@ -43,6 +45,14 @@ pub struct Answered {
     /// `None`: no task of the cluster has answered.
     #[n(5)]
     pub task: Option<TaskNumber>,
+    /// The visitor's address. This and the next two are missing if the process is of an earlier release.
+    #[n(6)]
+    pub address: Option<String>,
+    #[n(7)]
+    pub host: Option<String>,
+    /// The size of the answer's body. Also missing for an answer that is still open, such as a WebSocket.
+    #[n(8)]
+    pub bytes: Option<u64>,
 }
 
 /// A filter that selects the requests to return to the daemon.
@@ -90,13 +100,15 @@ pub struct Count {
 }
 
 #[derive(Default)]
-pub(super) struct Requests(Mutex<Known>);
+pub(super) struct Requests(RefCell<Known>);
 
 #[derive(Default)]
 struct Known {
     services: BTreeMap<String, OfService>,
     /// The total number of requests in the `newest` lists of all services.
     kept: usize,
+    /// The texts of evicted records, which the next ones use again.
+    spare: Vec<String>,
 }
 
 struct OfService {
@@ -105,7 +117,29 @@ struct OfService {
     begin: u64,
     requests: u64,
     errors: u64,
-    newest: VecDeque<Answered>,
+    newest: VecDeque<Record>,
+}
+
+/// An [`Answered`] in the form that costs least to make.
+#[derive(Default)]
+struct Record {
+    number: u64,
+    at_ms: u64,
+    /// The host, the method and the path, with spaces between them.
+    text: String,
+    status: u16,
+    took_ms: u32,
+    task: Option<TaskNumber>,
+    address: Option<IpAddr>,
+    bytes: Option<u64>,
+}
+
+impl Record {
+    fn answered(&self) -> Answered {
+        let (&Record { number, at_ms, status, task, bytes, .. }, (host, asked)) = (self, self.text.split_once(' ').unwrap_or_default());
+        let (address, host) = (self.address.map(|address| address.to_string()), Some(host.to_owned()));
+        Answered { number, at_ms, asked: asked.to_owned(), status, took_ms: self.took_ms.into(), task, address, host, bytes }
+    }
 }
 
 impl Requests {
@@ -125,12 +159,12 @@ impl Requests {
     pub(super) fn find(&self, wanted: &Wanted) -> Batch {
         let known = self.known();
         let Some(service) = known.services.get(&wanted.service) else { return Batch::default() };
-        let is_wanted = |request: &&Answered| {
+        let is_wanted = |request: &&Record| {
             request.number > wanted.after && request.at_ms >= wanted.since_ms && wanted.task.is_none_or(|task| request.task == Some(task))
         };
         let count = service.newest.iter().filter(is_wanted).count();
         let skipped = if wanted.newest == 0 { 0 } else { count.saturating_sub(wanted.newest as usize) };
-        let requests = service.newest.iter().filter(is_wanted).skip(skipped).take(BATCH).cloned().collect();
+        let requests = service.newest.iter().filter(is_wanted).skip(skipped).take(BATCH).map(Record::answered).collect();
         // Report no missed requests if `wanted.after` is a number from an earlier run of this process. Also report none if the daemon asks
         // about a single task, because we do not know which task the evicted requests belonged to.
         let oldest = service.newest.front().filter(|_| wanted.after > service.begin && wanted.task.is_none());
@@ -138,61 +172,78 @@ impl Requests {
         Batch { requests, missed, has_more: count - skipped > BATCH }
     }
 
-    fn note(&self, service: &str, mut request: Answered) {
-        let mut known = self.known();
-        if known.kept >= REQUESTS_KEPT {
-            // Evict from the service with the most stored requests, so that a busy service does not push out the requests of other
-            // services.
-            let most = known.services.values_mut().max_by_key(|service| service.newest.len());
-            most.and_then(|service| service.newest.pop_front());
-        } else {
-            known.kept += 1;
-        }
+    pub(super) fn begin(&self, route: Arc<Route>, address: IpAddr, host: &str, request: &Request) -> Running<'_> {
+        let (mut text, method, path) = (self.known().spare.pop().unwrap_or_default(), request.method.as_str(), request.path());
+        let path = if path.len() > REQUEST_PATH_CHARS_MAX { &path.chars().take(REQUEST_PATH_CHARS_MAX).collect::<String>() } else { path };
+        let parts = [host, " ", &method[..method.len().min(METHOD_CHARS_MAX)], " ", path];
+        text.clear();
+        text.reserve_exact(parts.iter().map(|part| part.len()).sum());
+        text.extend(parts);
+        Running { requests: self, route, begun_ms: now_ms(), text, address, number: None, task: None, bytes: 0 }
+    }
+
+    /// Returns the record's number.
+    fn note(&self, service: &str, record: Record) -> u64 {
+        let Known { services, kept, spare } = &mut *self.known();
+        let (at_ms, average) = (wall_ms(), *kept / services.len().max(1));
         // `begin` is the current time in microseconds. So it is higher than all earlier numbers, because no service gets more than one
         // request per microsecond.
-        let new = || OfService { begin: wall_ms() * 1_000, requests: 0, errors: 0, newest: VecDeque::new() };
-        let of_service = known.services.entry(service.to_owned()).or_insert_with(new);
-        of_service.requests += 1;
-        of_service.errors += u64::from(request.status >= StatusCode::INTERNAL_SERVER_ERROR.as_u16());
-        (request.number, request.at_ms) = (of_service.begin + of_service.requests, wall_ms());
-        of_service.newest.push_back(request);
+        let own = match services.get_mut(service) {
+            Some(own) => own,
+            None => {
+                services.entry(service.to_owned()).or_insert(OfService { begin: at_ms * 1_000, requests: 0, errors: 0, newest: [].into() })
+            }
+        };
+        own.requests += 1;
+        own.errors += u64::from(record.status >= 500);
+        let number = own.begin + own.requests;
+        own.newest.push_back(Record { number, at_ms, ..record });
+        if *kept < REQUESTS_KEPT {
+            *kept += 1;
+            return number;
+        }
+        // A busy service must not push out the requests of the others.
+        let most = if own.newest.len() > average.max(1) { Some(own) } else { services.values_mut().max_by_key(|it| it.newest.len()) };
+        let evicted = most.and_then(|service| service.newest.pop_front()).filter(|_| spare.len() < SPARE_TEXTS_MAX);
+        spare.extend(evicted.map(|record| record.text));
+        number
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn known(&self) -> RefMut<'_, Known> {
+        self.0.borrow_mut()
     }
 }
 
-/// A request in progress. Dropping this value records the request, so it is recorded even if the visitor leaves before the answer.
-pub(super) struct Running {
-    requests: Arc<Requests>,
+/// A request in progress. It is recorded when its answer begins, and gets its size when this value is dropped.
+pub(super) struct Running<'a> {
+    pub task: Option<TaskNumber>,
+    pub bytes: u64,
+    requests: &'a Requests,
     route: Arc<Route>,
-    begun: Instant,
-    request: Answered,
+    begun_ms: u64,
+    text: String,
+    address: IpAddr,
+    number: Option<u64>,
 }
 
-impl Running {
-    pub(super) fn new(requests: Arc<Requests>, route: Arc<Route>, parts: &Parts) -> Running {
-        let method = parts.method.as_str().chars().take(METHOD_CHARS_MAX);
-        let asked: String = method.chain([' ']).chain(parts.uri.path().chars().take(REQUEST_PATH_CHARS_MAX)).collect();
-        Running { requests, route, begun: Instant::now(), request: Answered { asked, ..Answered::default() } }
-    }
-
-    pub(crate) fn sent_to(&mut self, task: Option<TaskNumber>) {
-        self.request.task = task;
-    }
-
-    pub(super) fn answer(mut self, status: StatusCode) {
-        self.request.status = status.as_u16();
+impl Running<'_> {
+    pub(super) fn answer(&mut self, status: u16) {
+        let (text, took_ms) = (std::mem::take(&mut self.text), (now_ms() - self.begun_ms) as u32);
+        let record = Record { text, status, took_ms, task: self.task, address: Some(self.address), ..Record::default() };
+        self.number = Some(self.requests.note(&self.route.service, record));
     }
 }
 
-impl Drop for Running {
+impl Drop for Running<'_> {
     fn drop(&mut self) {
-        let mut request = std::mem::take(&mut self.request);
-        request.took_ms = self.begun.elapsed().as_millis() as u64;
-        request.asked.shrink_to_fit();
-        self.requests.note(&self.route.service, request);
+        let mut known = self.requests.known();
+        let record = known.services.get_mut(&self.route.service).and_then(|service| {
+            let place = self.number?.checked_sub(service.newest.front()?.number)?;
+            service.newest.get_mut(place as usize)
+        });
+        if let Some(record) = record {
+            record.bytes = Some(self.bytes);
+        }
     }
 }
 
@@ -201,7 +252,7 @@ mod tests {
     use super::*;
 
     fn note(requests: &Requests, service: &str, status: u16, task: u64) {
-        requests.note(service, Answered { status, task: Some(TaskNumber(task)), ..Answered::default() });
+        requests.note(service, Record { status, task: Some(TaskNumber(task)), ..Record::default() });
     }
 
     fn begin(requests: &Requests, service: &str) -> u64 {

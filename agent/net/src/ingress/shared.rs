@@ -1,65 +1,90 @@
 //! What all connections of the process `discod ingress` share.
 
-use super::{links::Links, logins::Logins, requests::Requests, table::Live, tasks::Tasks, visitors::Visitors};
-use async_channel::{Receiver, Sender};
-use proto::Spawner;
-use std::sync::{
-    Arc,
-    atomic::{AtomicU16, Ordering::Relaxed},
+use super::{
+    logins::Logins,
+    requests::Requests,
+    room::{Price, Room, Ticket},
+    table::Live,
+    tasks::Tasks,
+    tls,
+    wire::{
+        buffer,
+        events::{now_ms, within},
+    },
+};
+use crate::share;
+use disco_model::ingress::VisitorLoad;
+use rustls::ServerConfig;
+use smol::LocalExecutor;
+use std::{
+    cell::Cell,
+    io,
+    net::IpAddr,
+    sync::Arc,
+    task::{Poll, Waker},
 };
 
 pub(super) struct Shared {
     pub live: Arc<Live>,
-    pub visitors: Arc<Visitors>,
-    pub links: Arc<Links>,
-    pub tasks: Arc<Tasks>,
+    pub tls: Arc<ServerConfig>,
+    pub tasks: Tasks,
     pub logins: Logins,
-    pub requests: Arc<Requests>,
-    pub spawner: Spawner,
+    pub requests: Requests,
+    pub executor: LocalExecutor<'static>,
+    pub connections: Cell<u64>,
     /// The port for HTTPS. 0: none is open yet.
-    pub secure_port: AtomicU16,
-    /// The SHA-256 of this process's program.
-    pub program: String,
-    /// Carries no message. It is closed when a successor has taken over.
-    serving: (Sender<()>, Receiver<()>),
+    pub secure_port: Cell<u16>,
+    /// A successor has taken over.
+    pub is_retired: Cell<bool>,
+    room: Room,
+    /// Ends the wait of `until_visitor`.
+    watcher: Cell<Option<Waker>>,
 }
 
 impl Shared {
-    pub(super) fn new(spawner: Spawner, program: String) -> Shared {
-        let links = Arc::new(Links::default());
-        let tasks = Tasks::new(links.clone(), spawner.clone());
-        let (live, visitors, logins) = (Arc::default(), Visitors::new(), Logins::default());
-        Shared {
+    /// # Errors
+    /// The system's random number generator has failed.
+    pub(super) fn new() -> io::Result<Shared> {
+        let (live, room) = (Arc::<Live>::default(), Room::new(share::memory_bytes() as usize, share::files() as usize));
+        buffer::allow(room.extra_bytes());
+        let (tasks, logins, requests, executor, connections, secure_port, is_retired, watcher) = Default::default();
+        Ok(Shared {
+            tls: tls::for_visitors(live.clone())?,
             live,
-            visitors,
-            links,
             tasks,
             logins,
-            requests: Arc::default(),
-            spawner,
-            secure_port: AtomicU16::new(0),
-            program,
-            serving: async_channel::bounded(1),
-        }
+            requests,
+            executor,
+            connections,
+            secure_port,
+            is_retired,
+            room,
+            watcher,
+        })
     }
 
-    pub(super) fn retire(&self) {
-        self.serving.0.close();
+    pub(super) fn room(&self) -> &Room {
+        self.room.excess_bytes.set(buffer::excess_bytes());
+        &self.room
     }
 
-    pub(crate) fn is_retired(&self) -> bool {
-        self.serving.0.is_closed()
+    /// Takes room for a connection from this address, or notes that there is none.
+    pub(super) fn connect(&self, price: Price, from: IpAddr) -> Option<Ticket> {
+        self.watcher.take().into_iter().for_each(Waker::wake);
+        self.room().connect(price, self.live.now().limited(from)).inspect_err(|limit| self.room.note_refusal(limit, now_ms())).ok()
     }
 
-    pub(crate) async fn until_retired(&self) {
-        let _ = self.serving.1.recv().await;
+    /// Whether somebody connects within this time.
+    pub(super) async fn until_visitor(&self, ms: u64) -> bool {
+        let mut is_watching = false;
+        let came = within(ms, |cx| {
+            let was_woken = self.watcher.replace(Some(cx.waker().clone())).is_none();
+            if std::mem::replace(&mut is_watching, true) && was_woken { Poll::Ready(()) } else { Poll::Pending }
+        });
+        came.await.is_some()
     }
 
-    /// The base URL at which visitors reach `host` over HTTPS.
-    pub(crate) fn secure_address(&self, host: &str) -> String {
-        match self.secure_port.load(Relaxed) {
-            0 | 443 => format!("https://{host}"),
-            port => format!("https://{host}:{port}"),
-        }
+    pub(super) fn load(&self) -> VisitorLoad {
+        self.room().load(self.connections.get())
     }
 }

@@ -2,6 +2,7 @@
 //! connections.
 
 use disco_model::{
+    address_range::AddressRange,
     ingress::{IngressTable, Route, ServedCertificate},
     public::PublicName,
 };
@@ -15,7 +16,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::{IpAddr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr},
     sync::{Arc, PoisonError, RwLock},
 };
 
@@ -31,6 +32,9 @@ pub(super) struct Table {
     of_addresses: Option<String>,
     certificates: BTreeMap<String, Arc<CertifiedKey>>,
     pub thumbprint: String,
+    pub trusted_proxies: Option<Vec<AddressRange>>,
+    /// For each service, its routes that protect only a part of a host.
+    guards: BTreeMap<String, Vec<Arc<Route>>>,
 }
 
 /// How a request refers to the host.
@@ -46,7 +50,7 @@ pub(super) enum Called {
 
 impl Table {
     pub(super) fn new(told: IngressTable) -> Table {
-        let mut table = Table { thumbprint: told.thumbprint, ..Table::default() };
+        let mut table = Table { thumbprint: told.thumbprint, trusted_proxies: told.trusted_proxies, ..Table::default() };
         let services: BTreeSet<&str> = told.routes.iter().map(|route| route.service.as_str()).collect();
         let first = told.routes.iter().find(|route| route.redirect.is_none());
         let nodes = PublicName::of_nodes().host;
@@ -56,8 +60,12 @@ impl Table {
             (false, Some(first)) if services.len() == 1 => Some(first.name.host.clone()),
             _ => None,
         };
-        for route in told.routes {
-            table.routes.entry(route.name.host.clone()).or_default().push(Arc::new(route));
+        for route in told.routes.into_iter().map(Arc::new) {
+            let is_guarded = route.options.as_ref().is_some_and(|it| it.auth.is_some() || !it.allow.is_empty() || !it.deny.is_empty());
+            if route.name.path != "/" && (is_guarded || route.logins.is_some()) {
+                table.guards.entry(route.service.clone()).or_default().push(route.clone());
+            }
+            table.routes.entry(route.name.host.clone()).or_default().push(route);
         }
         for routes in table.routes.values_mut() {
             routes.sort_by_key(|route| Reverse(route.name.path.len()));
@@ -79,10 +87,23 @@ impl Table {
         self.routes.values().flatten().any(|route| route.service == service)
     }
 
+    pub(super) fn trusts(&self, address: IpAddr) -> bool {
+        self.trusted_proxies.iter().flatten().any(|range| range.contains(address))
+    }
+
+    /// The address, if the limits for one address apply to it.
+    pub(super) fn limited(&self, address: IpAddr) -> Option<IpAddr> {
+        Some(address).filter(|address| !address.is_loopback() && !self.trusts(*address))
+    }
+
+    pub(super) fn guards(&self, service: &str) -> &[Arc<Route>] {
+        self.guards.get(service).map_or(&[], Vec::as_slice)
+    }
+
     /// Finds the route for a request. `host` is the host that the request names, in lower case. `is_here` says whether the visitor is on
     /// this machine.
     pub(super) fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<Route>, Called)> {
-        let is_address = host.parse::<IpAddr>().is_ok() || host.trim_matches(['[', ']']).parse::<Ipv6Addr>().is_ok() || host == "localhost";
+        let is_address = host.starts_with('[') || host == "localhost" || host.parse::<Ipv4Addr>().is_ok();
         let (host, called) = match host.strip_suffix(LOCAL) {
             _ if is_address => (self.of_addresses.as_deref()?, Called::Address),
             Some(name) if is_here => (name, Called::Local),
@@ -151,6 +172,8 @@ mod tests {
             logins: None,
             timeout_ms: 1,
             tasks: Vec::new(),
+            options: None,
+            auth_tasks: None,
         };
         Table::new(IngressTable { routes: names.iter().map(route).collect(), ..IngressTable::default() })
     }

@@ -1,268 +1,219 @@
-//! Sends requests to the tasks of a service: chooses the task, and keeps a few open connections for the next requests.
+//! Chooses the task for a request, and keeps its connection open for the next one.
 //!
-//! An idle connection is kept for only 1.5 s, because servers close idle connections after 2 s (gunicorn) or 5 s (Node.js). Even so, a
-//! server may close a connection just as a request is sent on it. This process then retries the request on another connection, provided
-//! that the request was not sent yet or is safe to repeat.
+//! An idle connection is kept for only 1.5 s, because servers close idle connections after 2 s (gunicorn) or 5 s (Node.js). A connection
+//! carries one request at a time, also with HTTP/2: so no slow visitor holds up the window of another.
 
 use super::{
-    links::{Links, Stream},
-    upload::{Outgoing, Progress},
+    links::Links,
+    protocol::http2::{Frames, SMALL_FRAMES_BYTES, UNSENT_BYTES},
+    tls,
+    wire::{
+        Wire,
+        buffer::Buffer,
+        events::{now_ms, pause},
+    },
 };
-use crate::links::{Visit, Visited};
-use disco_model::{
-    ingress::Route,
-    limits::{ANSWER_PIECE_BYTES, TASK_CONNECTIONS_KEPT},
-    task::TaskNumber,
-};
+use crate::links::Visit;
+use disco_model::{limits::HEAD_BYTES_MAX, task::TaskNumber};
 use futures_lite::FutureExt;
-use http::{Method, Request, Response};
-use hyper::{
-    body::Incoming,
-    client::conn::http1::{Builder, SendRequest},
-};
-use proto::{HyperIo, Spawner, with_timeout};
+use h2::client::SendRequest;
+use rustls::{ClientConnection, pki_types::ServerName};
+use smol::{LocalExecutor, Task};
 use std::{
+    cell::RefCell,
     collections::BTreeMap,
-    io::{self, ErrorKind},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    future::poll_fn,
+    io,
+    net::Ipv4Addr,
+    os::fd::OwnedFd,
+    rc::Rc,
+    task::{Context, Poll, Waker},
 };
 
-const KEPT_FOR: Duration = Duration::from_millis(1_500);
+const KEPT_MS: u64 = 1_500;
 /// A connection gets no further request at this age. It may lead through another node's `discod links`, which after an upgrade waits for its
 /// end.
-const USED_FOR: Duration = Duration::from_secs(20);
-/// How long to wait for a kept connection to become ready for the next request.
-const SETTLE: Duration = Duration::from_millis(20);
+const USED_MS: u64 = 20_000;
 /// How long a request waits for a task to become available, for example while a service's only task restarts.
-const PATIENCE: Duration = Duration::from_secs(5);
-const AGAIN: Duration = Duration::from_millis(100);
-const TRIES: usize = 3;
+const PATIENCE_MS: u64 = 5_000;
+const AGAIN_MS: u64 = 100;
 
-/// The destination of a connection: a service, its port, and a task. There is no task if the service is outside the cluster.
-type Target = (String, u16, Option<TaskNumber>);
+/// Where a request should go.
+pub(super) struct Goal<'a> {
+    pub service: &'a str,
+    pub door: Door,
+    pub tasks: &'a [TaskNumber],
+    /// `None`: the least busy one.
+    pub wanted: Option<TaskNumber>,
+    /// For the handshake of TLS.
+    pub host: &'a str,
+    pub timeout_ms: u64,
+}
 
-pub(super) struct Tasks {
-    links: Arc<Links>,
-    spawner: Spawner,
-    known: Mutex<Known>,
+/// A port, and what is spoken there.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Door {
+    pub port: u16,
+    pub is_secure: bool,
+    pub is_http2: bool,
+}
+
+pub(super) enum Line {
+    Http1(Rc<Wire>),
+    /// With the async task that drives it.
+    Http2(SendRequest<Buffer>, Task<()>),
+}
+
+pub(super) enum NoLine {
+    Unreachable(io::Error),
+    /// A task took the connection, but the handshake failed.
+    WrongProtocol,
+}
+
+/// There is no task if the service is outside the cluster.
+type Pools = BTreeMap<(Option<TaskNumber>, Door), Rc<Pool>>;
+/// The idle connections to one task, each with the time since when. Each request in progress holds a reference, which counts them.
+type Pool = RefCell<Vec<(Open, u64)>>;
+
+struct Open {
+    line: Line,
+    opened_ms: u64,
+    /// Apache refuses a request for another host than that of the handshake. Empty without TLS.
+    host: Box<str>,
+}
+
+/// A connection with a request in progress.
+pub(super) struct Lease {
+    pub task: Option<TaskNumber>,
+    open: Open,
+    pool: Rc<Pool>,
+    /// If `discod links` chose another task, the next requests would not look for its connection.
+    is_wanted: bool,
 }
 
 #[derive(Default)]
-struct Known {
-    /// Where the search for the least busy task begins.
-    turn: usize,
-    /// The number of requests in progress at each task.
-    busy: BTreeMap<TaskNumber, usize>,
-    kept: BTreeMap<Target, Vec<Kept>>,
-    /// The last call of `forget_connections`.
-    forgotten: Option<Instant>,
-}
-
-/// A connection that waits for its next request.
-struct Kept {
-    opened: Instant,
-    idle_since: Instant,
-    sender: SendRequest<Outgoing>,
-}
-
-/// Represents a request in progress at a task. It is counted in `Known::busy`, and holds the connection to the task.
-pub(super) struct Lease {
-    tasks: Arc<Tasks>,
-    target: Target,
-    sender: Option<SendRequest<Outgoing>>,
-    /// A moment just before the connection was opened.
-    opened: Instant,
-}
-
-/// Why there is no answer.
-pub(super) enum Failure {
-    /// No task accepts a connection.
-    NoTask,
-    /// The task did not begin to answer in time.
-    Late(Option<TaskNumber>),
-    /// The task has closed the connection. It may or may not have carried out the request.
-    Broken(Option<TaskNumber>),
-}
-
-impl Failure {
-    /// The task to which the request was last sent, if any.
-    pub(super) fn task(&self) -> Option<TaskNumber> {
-        match self {
-            Failure::NoTask => None,
-            Failure::Late(task) | Failure::Broken(task) => *task,
-        }
-    }
+pub(super) struct Tasks {
+    pub links: Rc<Links>,
+    /// For each service, also where the search for its least busy task begins.
+    services: RefCell<BTreeMap<String, (usize, Pools)>>,
 }
 
 impl Tasks {
-    pub(super) fn new(links: Arc<Links>, spawner: Spawner) -> Arc<Tasks> {
-        Arc::new(Tasks { links, spawner, known: Mutex::default() })
+    /// Closes the connections that have been idle for too long. Returns whether any remain.
+    pub(super) fn close_unused(&self) -> bool {
+        let mut services = self.services.borrow_mut();
+        for (_, pools) in services.values_mut() {
+            pools.retain(|_, pool| {
+                pool.borrow_mut().retain(|(_, since_ms)| now_ms() < since_ms + KEPT_MS);
+                !pool.borrow().is_empty() || Rc::strong_count(pool) > 1
+            });
+        }
+        services.values().any(|(_, pools)| !pools.is_empty())
     }
 
-    /// Closes connections that have been idle for `KEPT_FOR`. Returns whether any kept connections remain.
-    pub(crate) fn close_unused(&self) -> bool {
-        let mut known = self.known();
-        known.kept.retain(|_, kept| {
-            kept.retain(|one| one.idle_since.elapsed() < KEPT_FOR && !one.sender.is_closed());
-            !kept.is_empty()
-        });
-        !known.kept.is_empty()
+    /// Uses no connection of the other services for a further request.
+    pub(super) fn keep(&self, stays: impl Fn(&str) -> bool) {
+        self.services.borrow_mut().retain(|service, _| stays(service));
     }
 
-    /// Uses none of today's connections for a further request. They may lead through a `discod links` that waits for their end.
-    pub(crate) fn forget_connections(&self) {
-        let mut known = self.known();
-        known.kept.clear();
-        known.forgotten = Some(Instant::now());
-    }
-
-    /// Sends the request to a task of the route's service.
+    /// `is_careful`: the request cannot be repeated, so ask the kernel whether a kept connection is still open.
     ///
     /// # Errors
-    /// There is no answer.
-    pub(super) async fn send(
-        self: &Arc<Tasks>,
-        route: &Route,
-        mut request: Request<Outgoing>,
-    ) -> Result<(Response<Incoming>, Lease), Failure> {
-        let (limit, mut last) = (Duration::from_millis(route.timeout_ms), None);
-        for _ in 0..TRIES {
-            let (mut sender, lease) = self.connect(route).await.map_err(|error| {
-                log::debug!("no task of {} can accept the request: {error}", route.service);
-                Failure::NoTask
-            })?;
-            last = lease.task();
-            let progress = match request.body() {
-                Outgoing::Upload(_, progress) => progress.clone(),
-                Outgoing::Nothing => Progress::new(),
-            };
-            let is_repeatable =
-                matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS) && matches!(request.body(), Outgoing::Nothing);
-            let again = is_repeatable.then(|| (request.method().clone(), request.uri().clone(), request.headers().clone()));
-            let answer = async { Some(sender.try_send_request(request).await) };
-            let stuck = async {
-                progress.until_stuck(limit).await;
-                None
-            };
-            match answer.or(stuck).await {
-                None => return Err(Failure::Late(last)),
-                Some(Ok(answer)) => return Ok((answer, lease.with(sender))),
-                Some(Err(mut error)) => {
-                    request = match (error.take_message(), again) {
-                        (Some(unsent), _) => unsent,
-                        (None, Some((method, uri, headers))) => {
-                            let mut request = Request::new(Outgoing::Nothing);
-                            (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method, uri, headers);
-                            request
-                        }
-                        (None, None) => {
-                            log::debug!("a request to a task of {} failed: {}", route.service, error.error());
-                            return Err(Failure::Broken(last));
-                        }
-                    }
-                }
+    /// No task can be reached.
+    pub(super) async fn lease(&self, goal: &Goal<'_>, is_careful: bool, executor: &LocalExecutor<'static>) -> Result<Lease, NoLine> {
+        let (task, pool) = self.choose(goal, goal.wanted);
+        loop {
+            let Some((mut open, since_ms)) = pool.borrow_mut().pop() else { break };
+            if now_ms() < since_ms + KEPT_MS && (!goal.door.is_secure || *open.host == *goal.host) && open.line.is_idle(is_careful) {
+                return Ok(Lease { task, open, pool, is_wanted: true });
             }
         }
-        Err(Failure::Broken(last))
+        // Boxed, because each connection's future would be as large otherwise.
+        Box::pin(async move {
+            let visit = Visit { target: goal.service.to_owned(), port: goal.door.port, wanted: task };
+            let (found, socket) = self.find(&visit).await.map_err(NoLine::Unreachable)?;
+            let line = Line::open(socket, goal, executor).await?;
+            let open = Open { line, opened_ms: now_ms(), host: if goal.door.is_secure { goal.host } else { "" }.into() };
+            Ok(Lease { task: found, open, pool: if found == task { pool } else { self.choose(goal, found).1 }, is_wanted: found == task })
+        })
+        .await
     }
 
-    async fn connect(self: &Arc<Tasks>, route: &Route) -> io::Result<(SendRequest<Outgoing>, Lease)> {
-        let wanted = self.choose(&route.tasks);
-        let target = (route.service.clone(), route.port, wanted);
-        while let Some(Kept { opened, idle_since, mut sender }) = self.take_kept(&target) {
-            if idle_since.elapsed() < KEPT_FOR && matches!(with_timeout(SETTLE, sender.ready()).await, Some(Ok(()))) {
-                return Ok((sender, Lease::new(self, target, opened)));
-            }
-        }
-        let opened = Instant::now();
-        let (visited, stream) = self.find(&Visit { target: route.service.clone(), port: route.port, wanted }).await?;
-        let task = match visited {
-            Visited::Direct { task } | Visited::Relayed { task } => task,
-            Visited::Refused(why) => return Err(io::Error::new(ErrorKind::ConnectionRefused, why)),
-        };
-        // The buffer size also limits the size of an answer's headers. This limit is acceptable, because Node.js does not accept larger
-        // headers either.
-        let (sender, connection) =
-            Builder::new().max_buf_size(ANSWER_PIECE_BYTES).handshake(HyperIo(stream)).await.map_err(io::Error::other)?;
-        let running = async move {
-            if let Err(error) = connection.with_upgrades().await {
-                log::debug!("a connection to a task ended: {error}");
-            }
-        };
-        self.spawner.0.spawn(running).detach();
-        Ok((sender, Lease::new(self, (route.service.clone(), route.port, task), opened)))
-    }
-
-    async fn find(&self, visit: &Visit) -> io::Result<(Visited, Box<dyn Stream>)> {
-        let begun = Instant::now();
+    async fn find(&self, visit: &Visit) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
+        let end_ms = now_ms() + PATIENCE_MS;
         loop {
             match self.links.connect(visit).await {
-                Err(_) if begun.elapsed() < PATIENCE => drop(async_io::Timer::after(AGAIN).await),
+                Err(_) if now_ms() < end_ms => pause(AGAIN_MS).await,
                 found => return found,
             }
         }
     }
 
     /// Chooses the task with the fewest requests in progress. Ties are broken by round robin.
-    fn choose(&self, tasks: &[TaskNumber]) -> Option<TaskNumber> {
-        let mut known = self.known();
-        known.turn = known.turn.wrapping_add(1);
-        let first = known.turn % tasks.len().max(1);
-        let (before, after) = tasks.split_at(first);
-        after.iter().chain(before).min_by_key(|task| known.busy.get(task).copied().unwrap_or(0)).copied()
-    }
-
-    fn take_kept(&self, target: &Target) -> Option<Kept> {
-        self.known().kept.get_mut(target)?.pop()
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn choose(&self, goal: &Goal<'_>, wanted: Option<TaskNumber>) -> (Option<TaskNumber>, Rc<Pool>) {
+        let mut services = self.services.borrow_mut();
+        let (turn, pools) = match services.get_mut(goal.service) {
+            Some(known) => known,
+            None => services.entry(goal.service.to_owned()).or_default(),
+        };
+        let task = wanted.or_else(|| {
+            *turn = (*turn + 1) % goal.tasks.len().max(1);
+            let (before, after) = goal.tasks.split_at(*turn);
+            after.iter().chain(before).copied().min_by_key(|task| pools.get(&(Some(*task), goal.door)).map_or(1, Rc::strong_count))
+        });
+        (task, pools.entry((task, goal.door)).or_default().clone())
     }
 }
 
 impl Lease {
-    fn new(tasks: &Arc<Tasks>, target: Target, opened: Instant) -> Lease {
-        if let Some(task) = target.2 {
-            *tasks.known().busy.entry(task).or_default() += 1;
-        }
-        Lease { tasks: tasks.clone(), target, sender: None, opened }
+    pub(super) fn line(&mut self) -> &mut Line {
+        &mut self.open.line
     }
 
-    fn with(mut self, sender: SendRequest<Outgoing>) -> Lease {
-        self.sender = Some(sender);
-        self
-    }
-
-    /// `None`: the service is outside the cluster.
-    pub(super) fn task(&self) -> Option<TaskNumber> {
-        self.target.2
-    }
-
-    /// Returns the connection to the pool for reuse. Call this when the response has been read completely.
-    pub(super) fn give_back(mut self) {
-        let Some(sender) = self.sender.take().filter(|sender| !sender.is_closed()) else { return };
-        let mut known = self.tasks.known();
-        if self.opened.elapsed() > USED_FOR || known.forgotten.is_some_and(|at| self.opened <= at) {
-            return;
-        }
-        let kept = known.kept.entry(self.target.clone()).or_default();
-        if kept.len() < TASK_CONNECTIONS_KEPT {
-            kept.push(Kept { opened: self.opened, idle_since: Instant::now(), sender });
+    /// Keeps the connection for another request. Both bodies must have ended.
+    pub(super) fn give_back(self) {
+        if self.is_wanted && now_ms() < self.open.opened_ms + USED_MS {
+            self.pool.borrow_mut().push((self.open, now_ms()));
         }
     }
 }
 
-impl Drop for Lease {
-    fn drop(&mut self) {
-        let Some(task) = self.target.2 else { return };
-        let mut known = self.tasks.known();
-        if let Some(count) = known.busy.get_mut(&task) {
-            *count -= 1;
-            if *count == 0 {
-                known.busy.remove(&task);
+impl Line {
+    async fn open(socket: OwnedFd, goal: &Goal<'_>, executor: &LocalExecutor<'static>) -> Result<Line, NoLine> {
+        let mut wire = Wire::new(socket).map_err(NoLine::Unreachable)?;
+        if goal.door.is_secure {
+            let name = ServerName::try_from(goal.host.to_owned()).unwrap_or(Ipv4Addr::LOCALHOST.into());
+            let session =
+                tls::for_tasks(if goal.door.is_http2 { b"h2" } else { b"http/1.1" }).and_then(|it| ClientConnection::new(it, name));
+            wire.secure(session.map_err(|_| NoLine::WrongProtocol)?.into()).map_err(|_| NoLine::WrongProtocol)?;
+            poll_fn(|cx| wire.poll_handshake(cx)).await.map_err(|_| NoLine::WrongProtocol)?;
+        }
+        let wire = Rc::new(wire);
+        if !goal.door.is_http2 {
+            return Ok(Line::Http1(wire));
+        }
+        let mut settings = h2::client::Builder::new();
+        settings.enable_push(false).max_header_list_size(HEAD_BYTES_MAX as u32);
+        settings.max_send_buffer_size(UNSENT_BYTES).data_frame_budget(SMALL_FRAMES_BYTES);
+        let (sender, mut connection) = settings.handshake(Frames(wire.clone())).await.map_err(|_| NoLine::WrongProtocol)?;
+        let drive = poll_fn(move |cx| {
+            let ended = connection.poll(cx).map(drop);
+            // If this fails, so does the next read.
+            let _ = wire.poll_flush(cx);
+            ended
+        });
+        Ok(Line::Http2(sender, executor.spawn(drive)))
+    }
+
+    /// A task that has sent anything since its last answer has closed the connection, or is out of step.
+    fn is_idle(&mut self, is_careful: bool) -> bool {
+        let cx = &mut Context::from_waker(Waker::noop());
+        match self {
+            Line::Http1(wire) => {
+                wire.socket.look_again(is_careful);
+                wire.poll_fill(cx).is_pending() && wire.input.borrow().is_empty()
             }
+            Line::Http2(sender, driver) => !driver.is_finished() && matches!(sender.poll_ready(cx), Poll::Ready(Ok(()))),
         }
     }
 }

@@ -33,6 +33,9 @@ pub(crate) trait Charge: Send + Sync + 'static {
     fn feed(&self, place: &Place, table: &Self::Table, to: &Async<UnixStream>)
     -> impl Future<Output = io::Result<Option<Duration>>> + Send;
 
+    /// A process was started, because none answered.
+    fn has_started(&self) {}
+
     /// No process runs. `error`: why, if one is needed.
     fn lacks_process(&self, error: Option<io::Error>);
 }
@@ -104,6 +107,7 @@ impl<C: Charge> Keeper<C> {
         let stream = match self.place.connect(C::ROLE).await {
             Err(_) if self.is_needed() => {
                 self.place.start(C::ROLE, Rank::Current).await?;
+                self.charge.has_started();
                 self.place.connect(C::ROLE).await?
             }
             connected => connected?,

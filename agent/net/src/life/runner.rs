@@ -22,11 +22,20 @@ pub(crate) async fn ask(runner: &Path, request: LinkRequest) -> io::Result<(Link
 /// # Errors
 /// As [`ask`].
 pub(crate) async fn begin(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>, Async<UnixStream>)> {
-    let stream = resident::connect(runner).await?;
-    frame::send(&mut &stream, &Request::Link(request)).await?;
-    match frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)? {
+    let (answer, stream) = send(runner, request).await?;
+    match answer {
         LinkAnswer::Refused(why) => Err(io::Error::other(why)),
         answer @ LinkAnswer::Socket { .. } => Ok((answer, Some(descriptor::receive(&stream).await?), stream)),
         answer => Ok((answer, None, stream)),
     }
+}
+
+/// Returns the answer, also if it is a refusal, and the connection.
+///
+/// # Errors
+/// The runner does not answer.
+pub(crate) async fn send(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Async<UnixStream>)> {
+    let stream = resident::connect(runner).await?;
+    frame::send(&mut &stream, &Request::Link(request)).await?;
+    Ok((frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)?, stream))
 }

@@ -32,9 +32,9 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    /// Moves one piece between two sockets inside the kernel, without waiting. Returns the bytes that `to` could not accept yet, or `None`
-    /// if `from` has reached its end.
-    pub(super) fn splice(&mut self, mut from: &TcpStream, to: &TcpStream) -> io::Result<Option<Vec<u8>>> {
+    /// Moves one piece between two sockets inside the kernel, without waiting. Returns its length, which is 0 at the end of `from`, and the
+    /// bytes that `to` could not accept yet.
+    pub(super) fn splice(&mut self, mut from: &TcpStream, to: &TcpStream) -> io::Result<(usize, Vec<u8>)> {
         // After an error, the pipe is dropped with its content, so that no other connection gets these bytes.
         let (mut reader, writer) = self.pipe.take().map_or_else(io::pipe, Ok)?;
         let unless_blocked = |moved| if moved == Err(Errno::AGAIN) { Ok(0) } else { moved };
@@ -44,12 +44,12 @@ impl Buffers {
             // Nothing was moved, for one of three reasons: the stream has ended, no data has arrived yet, or splice(2) has stopped at TCP
             // urgent data. So fall back to read(2), which distinguishes the first two cases and reads past urgent data.
             let count = from.read(&mut self.plain[..PIECE])?;
-            return (count > 0).then(|| write_now(to, &self.plain[..count])).transpose();
+            return Ok((count, write_now(to, &self.plain[..count])?));
         }
         let mut rest = vec![0; count - unless_blocked(splice(&reader, None, to, None, count, SpliceFlags::NONBLOCK))?];
         reader.read_exact(&mut rest)?;
         self.pipe = Some((reader, writer));
-        Ok(Some(rest))
+        Ok((count, rest))
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
         };
         broken.shutdown(Shutdown::Write).expect("it is connected");
         assert!(pass(b"secret", &broken).is_err());
-        assert_eq!(pass(b"public", &to).ok(), Some(Some(Vec::new())));
+        assert_eq!(pass(b"public", &to).ok(), Some((6, Vec::new())));
         let mut got = [0; 6];
         task.read_exact(&mut got).expect("the bytes arrive");
         assert_eq!(&got, b"public");

@@ -1,5 +1,6 @@
 //! A carrier is a TLS connection between the `discod links` processes of two nodes. These processes implement links: they forward the TCP
-//! connections that one service makes to another. A carrier forwards one such connection at a time, and is then reused.
+//! connections that one service makes to another. A carrier forwards one such connection at a time, and is then reused. Or it becomes
+//! one of the `lanes`.
 //!
 //! rustls encrypts and decrypts in buffers that all carriers share. So a carrier without traffic needs memory only for its keys. Each
 //! message is one TLS record, and its first byte is its [`Kind`].
@@ -22,7 +23,7 @@ use rustls::{
 };
 use smol::Async;
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, RefCell, RefMut},
     collections::VecDeque,
     io::{self, ErrorKind, Read},
     net::{SocketAddr, TcpStream, ToSocketAddrs},
@@ -54,6 +55,8 @@ pub(super) struct Carrier {
     /// True until the first call of `receive`. That call must not wait for the socket, because messages may have arrived together with the
     /// end of the handshake. Such messages are already in `begun` or inside rustls.
     is_unread: Cell<bool>,
+    /// The last read did not fill its buffer, so the next one would find nothing.
+    is_drained: Cell<bool>,
     /// Encrypted bytes that the socket did not take yet.
     unsent: RefCell<Vec<u8>>,
     /// Messages that arrived together with the last message of the previous connection.
@@ -145,7 +148,16 @@ impl Carrier {
         sockopt::set_tcp_keepidle(&socket, Duration::from_secs(5))?;
         sockopt::set_tcp_keepintvl(&socket, Duration::from_secs(5))?;
         let (tls, is_unread, begun) = (RefCell::new(tls), Cell::new(true), RefCell::new(begun));
-        Ok(Carrier { socket, node, tls, begun, is_unread, unsent: RefCell::default(), waiting: RefCell::default() })
+        Ok(Carrier {
+            socket,
+            node,
+            tls,
+            begun,
+            is_unread,
+            is_drained: Cell::new(false),
+            unsent: RefCell::default(),
+            waiting: RefCell::default(),
+        })
     }
 
     /// Ends TLS, and returns the connection for another use.
@@ -226,51 +238,70 @@ impl Carrier {
                 return Ok(true);
             }
         }
+        let pass = |message: &[u8]| {
+            if has_ended {
+                let mut waiting = self.waiting.borrow_mut();
+                if waiting.len() == WAITING_MAX {
+                    return Err(ErrorKind::InvalidData.into());
+                }
+                waiting.push_back(message.to_vec());
+            } else {
+                has_ended = handle(message, &mut take)?;
+            }
+            Ok(())
+        };
+        self.receive_records(|| RefMut::map(buffers.borrow_mut(), |buffers| &mut buffers.sealed[..RECORD_BYTES_MAX]), pass).await?;
+        Ok(has_ended)
+    }
+
+    /// Waits for data, reads as much as fits into `buffer`, and passes on the content of each TLS record.
+    ///
+    /// # Errors
+    /// As [`Carrier::receive`].
+    pub(super) async fn receive_records<'a>(
+        &self,
+        buffer: impl Fn() -> RefMut<'a, [u8]>,
+        mut pass: impl FnMut(&[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut answers = Vec::new();
         let step = |mut socket: &TcpStream| {
-            let Buffers { sealed, .. } = &mut *buffers.borrow_mut();
-            let mut begun = self.begun.borrow_mut();
-            let mut used = begun.len();
-            sealed[..used].copy_from_slice(&begun);
+            let (mut sealed, mut begun) = (buffer(), self.begun.borrow_mut());
+            let (mut start, mut end) = (0, begun.len());
             if !self.is_unread.take() {
-                match socket.read(&mut sealed[used..RECORD_BYTES_MAX])? {
+                match socket.read(&mut sealed[end..])? {
                     0 => return Err(ErrorKind::UnexpectedEof.into()),
-                    count => used += count,
+                    count => end += count,
                 }
+                self.is_drained.set(end < sealed.len());
             }
+            sealed[..begun.len()].copy_from_slice(&begun);
             begun.clear();
-            let mut pass = |message: &[u8]| {
-                if has_ended {
-                    let mut waiting = self.waiting.borrow_mut();
-                    if waiting.len() == WAITING_MAX {
-                        return Err(ErrorKind::InvalidData.into());
-                    }
-                    waiting.push_back(message.to_vec());
-                } else {
-                    has_ended = handle(message, &mut take)?;
-                }
-                Ok(())
-            };
             loop {
                 let (discard, more) = match &mut *self.tls.borrow_mut() {
-                    Tls::Client(tls) => open(tls.process_tls_records(&mut sealed[..used]), &mut answers, &mut pass)?,
-                    Tls::Server(tls) => open(tls.process_tls_records(&mut sealed[..used]), &mut answers, &mut pass)?,
+                    Tls::Client(tls) => open(tls.process_tls_records(&mut sealed[start..end]), &mut answers, &mut pass)?,
+                    Tls::Server(tls) => open(tls.process_tls_records(&mut sealed[start..end]), &mut answers, &mut pass)?,
                 };
-                sealed.copy_within(discard..used, 0);
-                used -= discard;
+                start += discard;
                 if !more {
                     break;
                 }
             }
-            *begun = sealed[..used].to_vec();
+            *begun = sealed[start..end].to_vec();
             Ok(())
         };
+        if self.is_drained.get() {
+            self.socket.readable().await?;
+        }
         self.socket.read_with(step).await?;
         if !answers.is_empty() {
             self.push(&answers)?;
             self.flush().await?;
         }
-        Ok(has_ended)
+        Ok(())
+    }
+
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.unsent.borrow().len()
     }
 
     fn next_waiting(&self) -> Option<Vec<u8>> {
@@ -457,4 +488,15 @@ fn open<Data>(
         _ => return Err(ErrorKind::UnexpectedEof.into()),
     };
     Ok((discard, call_again))
+}
+
+/// The kernel applies `UNCONFIRMED_MS` also to a closed window, which would cut off a reader who pauses. This lifts the limit meanwhile. It
+/// ends only with an error.
+pub(super) async fn bear_with_pauses(socket: &Async<TcpStream>) -> io::Result<()> {
+    const LOOK_MS: u64 = UNCONFIRMED_MS as u64 / 3;
+    loop {
+        // All connections look at the same moment, so that an idle process wakes only once.
+        async_io::Timer::after(Duration::from_millis(LOOK_MS - disco_os::wall_clock::wall_ms() % LOOK_MS)).await;
+        sockopt::set_tcp_user_timeout(socket, if disco_os::syscall::waits_for_reader(socket)? { 0 } else { UNCONFIRMED_MS })?;
+    }
 }

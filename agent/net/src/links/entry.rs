@@ -3,16 +3,19 @@
 //! connection. For a task on another node, it uses a carrier, which is a reusable TLS connection to that node.
 
 use super::{
-    carrier::{Carrier, OPENED, dial, within},
+    carrier::{CONNECT, Carrier, OPENED, dial, within},
     exit, join,
     messages::{Kind, Open},
-    relay,
-    shared::{Counted, Shared},
+    places::Place,
+    relay, routing,
+    shared::{Shared, TABLES_DIFFER},
+    sleepers::Use,
 };
 use disco_model::{
     codec,
     ids::NodeId,
     link::{Endpoint, Target},
+    network::{Address, Seat},
     task::TaskNumber,
 };
 use rustix::net::sockopt;
@@ -26,50 +29,84 @@ use std::{
 
 /// How long to look for a task that answers.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How much later than this node another node may learn about a new task. The delay arises because a worker asks the leader for updates
-/// only once per second.
-const TABLES_DIFFER: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_millis(100);
 /// Send keepalive packets after this idle time. Without them, the kernel would forget a redirected connection after five idle days
 /// (`nf_conntrack_tcp_timeout_established`).
 const ALIVE: Duration = Duration::from_secs(3600);
+/// A visit to another node is probed after this idle time, and then at this interval. A visitor who only reads would otherwise never learn
+/// that the node is gone.
+const PROBED: Duration = Duration::from_secs(15);
 
 /// The connection to a task.
 pub(crate) enum Upstream {
     Socket(Async<TcpStream>),
     Carrier(Rc<Carrier>),
+    /// To a task of this node that sleeps without connections. This process must relay it, to see its end.
+    Sleeper(Async<TcpStream>, Use),
+}
+
+/// Connects the task of a seat to the service that has the address `to`, if it may call that.
+pub(super) fn serve_member(shared: &Rc<Shared>, caller: Async<TcpStream>, is_caller: impl Fn(&Seat) -> bool, to: Address, port: u16) {
+    let setting = shared.setting();
+    let found = setting.table.network.as_ref().and_then(|network| {
+        let (service, _) =
+            network.members.iter().find(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node && is_caller(seat)))?;
+        let (target, member) = network.members.iter().find(|(_, member)| member.blocks.contains(&to.block()))?;
+        let wanted = member.seats.iter().find(|seat| seat.address == to).map(|seat| seat.task);
+        network.allows(service, target).then(|| (service.clone(), target.clone(), wanted))
+    });
+    let Some((service, target, wanted)) = found else { return reset(&caller) };
+    let serving = shared.clone();
+    shared.executor.spawn(async move { serve(serving, caller, &service, &target, port, wanted).await }).detach();
 }
 
 /// Connects the caller to a task of the service `target`. `service`: the full name of the calling service, or empty for a visitor.
-pub(super) async fn serve(shared: Rc<Shared>, caller: Async<TcpStream>, service: &str, target: &str, port: u16) {
-    let served = match Counted::new(&shared, service.is_empty()) {
-        Some(_counted) => connect(&shared, &caller, service, target, port).await,
-        None => {
-            shared.facts.borrow_mut().failed(service, target, "this node carries as many connections as it can", true);
-            Err(ErrorKind::ConnectionRefused.into())
-        }
-    };
-    if served.is_err() {
-        // Close with a TCP reset, so that the caller does not mistake a broken connection for a complete answer.
-        let _ = sockopt::set_socket_linger(&caller, Some(Duration::ZERO));
+pub(super) async fn serve(
+    shared: Rc<Shared>,
+    caller: Async<TcpStream>,
+    service: &str,
+    target: &str,
+    port: u16,
+    wanted: Option<TaskNumber>,
+) {
+    let place = shared
+        .places
+        .take(service, target)
+        .inspect_err(|error| shared.facts.borrow_mut().failed(service, target, &error.to_string(), true));
+    if place.is_err() || connect(&shared, &caller, service, target, port, wanted).await.is_err() {
+        reset(&caller);
     }
 }
 
-async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, target: &str, port: u16) -> io::Result<()> {
+/// Makes the socket close with a TCP reset, so that the caller does not mistake a broken connection for a complete answer.
+fn reset(caller: &Async<TcpStream>) {
+    let _ = sockopt::set_socket_linger(caller, Some(Duration::ZERO));
+}
+
+async fn connect(
+    shared: &Rc<Shared>,
+    caller: &Async<TcpStream>,
+    service: &str,
+    target: &str,
+    port: u16,
+    wanted: Option<TaskNumber>,
+) -> io::Result<()> {
     caller.get_ref().set_nodelay(true)?;
     sockopt::set_socket_keepalive(caller, true)?;
     sockopt::set_tcp_keepidle(caller, ALIVE)?;
     // A future keeps the memory of its largest step until it ends. Most connections stay open much longer than it takes to connect, so box
     // this step to free its memory as soon as it is done.
-    let (_, upstream) = Box::pin(connect_upstream(shared, service, target, port, None)).await?;
+    let (_, upstream, _) = Box::pin(connect_upstream(shared, Some(service), target, port, wanted)).await?;
     shared.facts.borrow_mut().opened(service, target);
     let relayed = match &upstream {
-        Upstream::Socket(socket) => relay::between_sockets(&shared.buffers, caller, socket).await,
+        Upstream::Socket(socket) | Upstream::Sleeper(socket, _) => relay::between_sockets(&shared.buffers, caller, socket).await,
         Upstream::Carrier(carrier) => relay::over_carrier(&shared.buffers, caller, carrier).await,
     };
     shared.facts.borrow_mut().closed(service, target);
     match upstream {
-        Upstream::Socket(socket) if relayed.is_err() => sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?,
+        Upstream::Socket(socket) | Upstream::Sleeper(socket, _) if relayed.is_err() => {
+            sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?
+        }
         Upstream::Carrier(carrier) if relayed.is_ok() => shared.keep(carrier.node, carrier),
         _ => {}
     }
@@ -80,15 +117,18 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
 /// yet, so the caller does not notice a failed attempt. Also returns the task that was reached. The task is `None` if the service is
 /// outside the cluster.
 ///
+/// Without `service`, the caller is the ingress. It has no place yet, and gets one if this process must relay.
+///
 /// # Errors
-/// No task has accepted the connection.
-pub(crate) async fn connect_upstream(
-    shared: &Shared,
-    service: &str,
+/// No task has accepted the connection. `QuotaExceeded`: one might have, if there were a place.
+pub(super) async fn connect_upstream<'a>(
+    shared: &'a Rc<Shared>,
+    service: Option<&str>,
     target: &str,
     port: u16,
     wanted: Option<TaskNumber>,
-) -> io::Result<(Option<TaskNumber>, Upstream)> {
+) -> io::Result<(Option<TaskNumber>, Upstream, Option<Place<'a>>)> {
+    let (service, for_ingress) = (service.unwrap_or_default(), service.is_none());
     let begun = Instant::now();
     let failed = |why: &str, is_last| shared.facts.borrow_mut().failed(service, target, why, is_last);
     loop {
@@ -97,7 +137,7 @@ pub(crate) async fn connect_upstream(
         if let Some(address) = external {
             return dial(&address)
                 .await
-                .map(|socket| (None, Upstream::Socket(socket)))
+                .map(|socket| (None, Upstream::Socket(socket), None))
                 .inspect_err(|error| failed(&format!("{address}: {error}"), true));
         }
         let open: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
@@ -106,18 +146,20 @@ pub(crate) async fn connect_upstream(
         let mut left = in_order(open, shared.turn.get());
         while let Some(endpoint) = take_next(&mut left, wanted, |node| shared.is_avoided(node)) {
             shared.turn.set(shared.turn.get().wrapping_add(1));
-            let open = Open { service: service.to_owned(), target: target.to_owned(), task: endpoint.task, port };
+            let open = Open { service: service.to_owned(), target: target.to_owned(), task: endpoint.task, port, for_ingress };
             let has_choice = left.iter().any(|other| other.node != endpoint.node && !shared.is_avoided(other.node));
             let upstream = if endpoint.node == setting.node {
-                Box::pin(exit::connect(shared, &open)).await.map(Upstream::Socket)
+                Box::pin(to_this_node(shared, open)).await
             } else {
-                over_carrier(shared, endpoint, &open, has_choice).await.map(Upstream::Carrier)
+                to_other_node(shared, endpoint, &open, has_choice).await
             };
             match upstream {
-                Ok(upstream) => return Ok((Some(endpoint.task), upstream)),
+                Ok((upstream, place)) => return Ok((Some(endpoint.task), upstream, place)),
                 Err(error) => {
                     failed(&format!("task {target}.{}: {error}", endpoint.task.0), false);
-                    last = error;
+                    if last.kind() != ErrorKind::QuotaExceeded {
+                        last = error;
+                    }
                 }
             }
             if begun.elapsed() >= PATIENCE {
@@ -152,33 +194,76 @@ fn take_next<'a>(left: &mut Vec<&'a Endpoint>, wanted: Option<TaskNumber>, is_av
     Some(left.remove(next))
 }
 
+async fn to_this_node(shared: &Rc<Shared>, mut open: Open) -> io::Result<(Upstream, Option<Place<'_>>)> {
+    let is_relayed = open.for_ingress && shared.setting().table.sleepers.contains_key(&open.task);
+    let place = is_relayed.then(|| shared.places.take("", &open.target)).transpose()?;
+    open.for_ingress &= !is_relayed;
+    match exit::connect(shared, &open).await? {
+        (socket, Some(used)) => Ok((Upstream::Sleeper(socket, used), place)),
+        // The ingress must not get a socket of the proxy, which can reach all tasks.
+        (_, None) if is_relayed => Err(io::Error::new(ErrorKind::ConnectionRefused, "the task has just changed")),
+        (socket, None) => Ok((Upstream::Socket(socket), None)),
+    }
+}
+
+/// A visitor goes straight to a routed task if packets reach it. All others need a carrier.
+async fn to_other_node<'a>(
+    shared: &'a Rc<Shared>,
+    endpoint: &Endpoint,
+    open: &Open,
+    has_choice: bool,
+) -> io::Result<(Upstream, Option<Place<'a>>)> {
+    if let Some(address) = endpoint.routed.filter(|_| open.service.is_empty() && shared.switch.has_tun()) {
+        match Box::pin(over_lanes(shared, endpoint.node, address, open)).await {
+            Ok(socket) => return Ok((Upstream::Socket(socket), None)),
+            Err(error) if error.kind() == ErrorKind::TimedOut && has_choice => {
+                shared.avoid(endpoint.node);
+                return Err(error);
+            }
+            Err(error) => log::debug!("packets do not reach {address}: {error}"),
+        }
+    }
+    let place = open.for_ingress.then(|| shared.places.take("", &open.target)).transpose()?;
+    Ok((Upstream::Carrier(over_carrier(shared, endpoint, open, has_choice).await?), place))
+}
+
+async fn over_lanes(shared: &Rc<Shared>, node: NodeId, address: Address, open: &Open) -> io::Result<Async<TcpStream>> {
+    within(CONNECT, routing::reach(shared, node)).await?;
+    let socket = exit::dial_in_switch(shared, address, open.port, open.for_ingress).await?;
+    sockopt::set_socket_keepalive(&socket, true)?;
+    sockopt::set_tcp_keepidle(&socket, PROBED)?;
+    sockopt::set_tcp_keepintvl(&socket, PROBED)?;
+    Ok(socket)
+}
+
 /// Opens the connection to a task on another node. `has_choice` says whether a third node also has a task that could take the connection.
 /// If so, this function fails after the first timeout instead of trying more carriers.
-async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_choice: bool) -> io::Result<Rc<Carrier>> {
+pub(super) async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_choice: bool) -> io::Result<Rc<Carrier>> {
     // Try the idle carriers first. They may have broken while they were idle, so if none of them works, open a new carrier.
     while let Some(carrier) = shared.existing(endpoint.node).await {
         match ask(shared, &carrier, open).await {
             Ok(()) => return Ok(carrier),
-            Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Err(error),
+            Err(error) if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::QuotaExceeded) => return Err(error),
             Err(error) if error.kind() == ErrorKind::TimedOut && has_choice => return Err(error),
             Err(_) => {}
         }
     }
-    let setting = shared.setting();
-    let connected = match setting.table.relay.as_ref().filter(|relay| relay.leads_to.contains(&endpoint.node)) {
-        Some(relay) => Box::pin(join::connect(shared, relay, endpoint.node)).await,
-        None => Carrier::connect(&shared.keys, endpoint.node, &endpoint.address).await,
-    };
+    let connected = join::new_carrier(shared, endpoint.node, &endpoint.address, false).await;
     let carrier = Rc::new(connected.inspect_err(|_| shared.avoid(endpoint.node))?);
     ask(shared, &carrier, open).await?;
     Ok(carrier)
 }
 
 /// # Errors
-/// `ConnectionRefused`: the other node has refused the connection, and the error's text gives its reason.
-async fn ask(shared: &Shared, carrier: &Carrier, open: &Open) -> io::Result<()> {
+/// `ConnectionRefused` or `QuotaExceeded`: the other node has refused the connection, and the error's text gives its reason.
+async fn ask(shared: &Shared, carrier: &Rc<Carrier>, open: &Open) -> io::Result<()> {
     carrier.tell(&shared.buffers, Kind::Open, &codec::encode(open)).await?;
-    let answer = within(OPENED, carrier.next(&shared.buffers)).await;
+    let answer = loop {
+        match within(OPENED, carrier.next(&shared.buffers)).await {
+            Ok((Kind::Waking, _)) => {}
+            answer => break answer,
+        }
+    };
     if answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
         shared.close_kept(carrier.node);
         shared.avoid(carrier.node);
@@ -186,6 +271,11 @@ async fn ask(shared: &Shared, carrier: &Carrier, open: &Open) -> io::Result<()> 
     match answer? {
         (Kind::Opened, _) => Ok(()),
         (Kind::Refused, why) => Err(io::Error::new(ErrorKind::ConnectionRefused, String::from_utf8_lossy(&why).into_owned())),
+        (Kind::Full, why) => {
+            // A full node must not pay for a handshake with each refusal.
+            shared.keep(carrier.node, carrier.clone());
+            Err(io::Error::new(ErrorKind::QuotaExceeded, String::from_utf8_lossy(&why).into_owned()))
+        }
         _ => Err(ErrorKind::InvalidData.into()),
     }
 }
@@ -203,6 +293,7 @@ mod tests {
             address: String::new(),
             ports: BTreeMap::new(),
             own_network: true,
+            routed: None,
         };
         let all = [endpoint(1, 1), endpoint(2, 2), endpoint(3, 3)];
         let order = |turn, wanted: u64, avoided: u64| {

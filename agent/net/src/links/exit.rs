@@ -2,20 +2,25 @@
 //! caller. A caller on another node arrives over a carrier, which is a reusable TLS connection between two nodes.
 
 use super::{
-    carrier::{CONNECT, Carrier, dial, within, without_delay},
+    carrier::{CONNECT, Carrier, OPENED, dial, within, without_delay},
+    demand::Purpose,
     join,
-    messages::{Kind, Open},
-    relay,
-    shared::{Counted, KEPT_FOR, Shared},
+    messages::{Kind, ONLY_WAKE, Open},
+    relay, routing,
+    shared::{KEPT_FOR, Shared},
+    sleepers::{Use, WAKES_WITHIN},
 };
 use crate::life::runner;
 use disco_model::{
     codec,
     ids::NodeId,
     link::LinkTable,
+    network::{Address, NetworkTable},
     runner::{LinkAnswer, LinkRequest},
+    task::TaskNumber,
 };
 use disco_os::syscall;
+use futures_lite::FutureExt;
 use rustix::{
     io::Errno,
     net::{self, AddressFamily, SocketFlags, SocketType, sockopt},
@@ -26,7 +31,7 @@ use std::{
     net::{IpAddr, SocketAddr, TcpStream},
     os::fd::OwnedFd,
     rc::Rc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// How long to keep an unused carrier. The other node's time limit is shorter, so that node never sends a request on a carrier that this
@@ -46,8 +51,10 @@ pub(super) async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::R
             shared.take_offer(carrier);
             Ok(())
         }
-        (Kind::Through, node) => Box::pin(join::serve(&shared, carrier, &node)).await,
-        _ => answer(&shared, &carrier, first).await,
+        (kind @ (Kind::Through | Kind::LaneThrough), node) => {
+            Box::pin(join::serve(&shared, carrier, &node, kind == Kind::LaneThrough)).await
+        }
+        _ => answer(&shared, carrier, first).await,
     }
 }
 
@@ -56,40 +63,107 @@ pub(super) async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::R
 ///
 /// # Errors
 /// As [`serve`].
-pub(super) async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, Vec<u8>)) -> io::Result<()> {
+pub(super) async fn answer(shared: &Rc<Shared>, carrier: Carrier, mut message: (Kind, Vec<u8>)) -> io::Result<()> {
     loop {
-        let (Kind::Open, open) = message else { return Err(ErrorKind::InvalidData.into()) };
-        let open: Open = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
-        let counted = Counted::new(shared, open.service.is_empty());
-        let connected = if counted.is_none() {
-            Err(io::Error::other("the node carries as many connections as it can"))
-        } else if may_connect(&shared.setting().table, carrier.node, &open) {
-            Box::pin(connect(shared, &open)).await
-        } else {
-            Err(io::Error::other(format!("the calling node has no task of `{}` that may call `{}`", open.service, open.target)))
+        let open = match message {
+            (Kind::Open, open) => open,
+            (Kind::Lane, number) => return Box::pin(routing::serve(shared, carrier, &number)).await,
+            _ => return Err(ErrorKind::InvalidData.into()),
         };
+        let open: Open = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
+        let connected = async {
+            if !may_connect(&shared.setting().table, carrier.node, &open) {
+                return Err(io::Error::other(format!(
+                    "the calling node has no task of `{}` that may call `{}`",
+                    open.service, open.target
+                )));
+            }
+            if open.port == ONLY_WAKE {
+                return if is_sleeper(shared, &open) { wake(shared, open.task, Purpose::Request).await.map(|_| None) } else { Ok(None) };
+            }
+            Ok(Some((shared.places.take(&open.service, &open.target)?, connect(shared, &open).await?)))
+        };
+        let connected = Box::pin(while_waking(shared, &carrier, open.task, Box::pin(connected))).await?;
         match connected {
-            Ok(task) => {
+            Ok(None) => carrier.tell(&shared.buffers, Kind::Opened, &[]).await?,
+            Ok(Some((_place, (task, _use)))) => {
                 carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
-                let relayed = relay::over_carrier(&shared.buffers, &task, carrier).await;
+                let relayed = relay::over_carrier(&shared.buffers, &task, &carrier).await;
                 if relayed.is_err() {
                     let _ = sockopt::set_socket_linger(&task, Some(Duration::ZERO));
                 }
                 relayed?;
             }
-            Err(error) => carrier.tell(&shared.buffers, Kind::Refused, error.to_string().as_bytes()).await?,
+            Err(error) => {
+                let kind = if error.kind() == ErrorKind::QuotaExceeded { Kind::Full } else { Kind::Refused };
+                carrier.tell(&shared.buffers, kind, error.to_string().as_bytes()).await?;
+            }
         }
-        drop(counted);
         message = within(UNUSED, carrier.next(&shared.buffers)).await?;
     }
 }
 
-/// A node may connect only on behalf of its own tasks, and only if their service declares the link. So a compromised node can reach only
+fn is_sleeper(shared: &Shared, open: &Open) -> bool {
+    shared.setting().table.sleepers.get(&open.task).is_some_and(|sleeper| sleeper.service == open.target)
+}
+
+/// Awaits `work`. If the task is one that sleeps, tells the other node meanwhile that this one is still there.
+async fn while_waking<T>(shared: &Shared, carrier: &Carrier, task: TaskNumber, mut work: impl Future<Output = T> + Unpin) -> io::Result<T> {
+    while shared.setting().table.sleepers.contains_key(&task) {
+        let late = async {
+            async_io::Timer::after(OPENED / 3).await;
+            None
+        };
+        match async { Some((&mut work).await) }.or(late).await {
+            Some(done) => return Ok(done),
+            None => carrier.tell(&shared.buffers, Kind::Waking, &[]).await?,
+        }
+    }
+    Ok(work.await)
+}
+
+/// Waits until a task of this node is awake and listens. `None`: it never sleeps.
+pub(super) async fn wake(shared: &Shared, task: TaskNumber, purpose: Purpose) -> io::Result<Option<Use>> {
+    let setting = shared.setting();
+    let Some((sleeper, used)) = setting.table.sleepers.get(&task).zip(shared.sleepers.begin_use(task, purpose)) else { return Ok(None) };
+    let (begun, target) = (Instant::now(), sleeper.service.clone());
+    let wake = async {
+        let has_slept = used.until_awake(None).await? >= begun;
+        match sleeper.port.filter(|_| has_slept) {
+            Some(port) if sleeper.is_container => used.until_awake(Some(port)).await.map(drop),
+            // Only a connection shows whether a program in the node's network listens.
+            Some(port) => {
+                let open = Open { service: target.clone(), target, task, port, for_ingress: false };
+                used.connect(port, async || connect_now(shared, &open).await).await.map(drop)
+            }
+            None => Ok(()),
+        }
+    };
+    within(WAKES_WITHIN, wake).await?;
+    Ok(Some(used))
+}
+
+/// Like `connect_now`, but wakes a sleeping task first. The task stays awake as long as the `Use` exists.
+pub(super) async fn connect(shared: &Shared, open: &Open) -> io::Result<(Async<TcpStream>, Option<Use>)> {
+    match is_sleeper(shared, open).then(|| shared.sleepers.begin_use(open.task, Purpose::Request)).flatten() {
+        Some(used) => {
+            let socket = Box::pin(used.connect(open.port, async || connect_now(shared, open).await)).await?;
+            Ok((socket, Some(used)))
+        }
+        None => Ok((connect_now(shared, open).await?, None)),
+    }
+}
+
+/// A node may connect only on behalf of its own tasks, and only if their service may call the target. So a compromised node can reach only
 /// the services that its tasks may reach.
 fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
     let declared = table.callers.iter().find(|caller| caller.service == open.service && caller.target == open.target);
     let is_public = || table.targets.get(&open.target).is_some_and(|target| target.public_ports.contains(&open.port));
-    declared.is_some_and(|caller| if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) })
+    let is_member = |network: &NetworkTable| {
+        network.allows(&open.service, &open.target) && network.members[&open.service].seats.iter().any(|seat| seat.node == node)
+    };
+    table.network.as_ref().is_some_and(is_member)
+        || declared.is_some_and(|caller| if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) })
 }
 
 /// Connects to a task of this node. The connection's source address is never 127.0.0.1, because many databases accept connections from that
@@ -97,32 +171,29 @@ fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
 ///
 /// # Errors
 /// The task does not run here, or does not listen on the port.
-pub(super) async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream>> {
+async fn connect_now(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream>> {
     let setting = shared.setting();
     let endpoints = setting.table.targets.get(&open.target).into_iter().flat_map(|target| &target.endpoints);
     let endpoint = endpoints.into_iter().find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
     let missing = || io::Error::new(ErrorKind::NotFound, "the task is not accepting connections");
     let endpoint = endpoint.ok_or_else(missing)?;
     let port = *endpoint.ports.get(&open.port).ok_or_else(missing)?;
+    if let Some(address) = endpoint.routed {
+        return dial_in_switch(shared, address, port, open.for_ingress).await;
+    }
     let port = if endpoint.own_network {
         let find = || runner::ask(&shared.runner, LinkRequest::Find { task: open.task });
-        let found = match find().await {
-            // The runner drops its connections when it changes its program.
-            Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
-                find().await
-            }
-            found => found,
-        };
-        match found? {
+        match once_more_if_dropped(find).await? {
             (LinkAnswer::Address(address), _) => {
                 let address: IpAddr = address.parse().map_err(io::Error::other)?;
                 return within(CONNECT, dial_container(SocketAddr::new(address, port))).await;
             }
+            (LinkAnswer::InSwitch(address), _) => return dial_in_switch(shared, address, port, open.for_ingress).await,
             (LinkAnswer::Ports(ports), _) => *ports.get(&port).ok_or_else(missing)?,
             _ => return Err(missing()),
         }
     } else {
-        port
+        shared.sleepers.port_on_node(open.task, open.port).unwrap_or(port)
     };
     match setting.host.parse() {
         Ok(host) if IpAddr::is_loopback(&host) => within(CONNECT, dial_from_own_address(SocketAddr::new(host, port))).await,
@@ -148,6 +219,29 @@ async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Re
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
     prepare(&socket)?;
+    connect_socket(socket, address).await
+}
+
+/// Connects from inside the switch. A socket `for_visitors` reaches public ports only, so the ingress may have it.
+///
+/// # Errors
+/// The runner gives no socket, or the task does not answer.
+pub(super) async fn dial_in_switch(shared: &Shared, address: Address, port: u16, for_visitors: bool) -> io::Result<Async<TcpStream>> {
+    let socket = || shared.switch.socket(&shared.runner, for_visitors);
+    // It is not the called node's fault if the runner is slow, so this error must not be `TimedOut`.
+    let socket = within(OPENED, once_more_if_dropped(socket)).await.map_err(io::Error::other)?;
+    within(CONNECT, connect_socket(socket, (address.ip(), port).into())).await
+}
+
+/// The runner drops its connections when it changes its program.
+async fn once_more_if_dropped<T, F: Future<Output = io::Result<T>>>(ask: impl Fn() -> F) -> io::Result<T> {
+    match ask().await {
+        Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => ask().await,
+        answer => answer,
+    }
+}
+
+async fn connect_socket(socket: OwnedFd, address: SocketAddr) -> io::Result<Async<TcpStream>> {
     match net::connect(&socket, &address) {
         Ok(()) | Err(Errno::INPROGRESS) => {}
         Err(error) => return Err(error.into()),
@@ -165,7 +259,7 @@ mod tests {
     use super::*;
     use disco_model::{
         link::{Caller, Target},
-        task::TaskNumber,
+        network::{Member, Seat},
     };
     use futures_lite::future::block_on;
     use std::net::TcpListener;
@@ -205,16 +299,24 @@ mod tests {
             nodes: nodes.iter().copied().map(NodeId).collect(),
         };
         let page = Target { public_ports: vec![80], ..Target::default() };
+        let member = |node, network: &str| Member {
+            seats: vec![Seat { node: NodeId(node), ..Seat::default() }],
+            networks: [(network.into(), vec![])].into(),
+            ..Member::default()
+        };
+        let members = [("api".into(), member(5, "back")), ("db".into(), member(1, "back")), ("ads".into(), member(5, "front"))].into();
         let table = LinkTable {
+            network: Some(NetworkTable { members, ..NetworkTable::default() }),
             callers: vec![caller("web", "db", &[2, 3]), caller("", "page", &[])],
             targets: [("page".to_owned(), page), ("db".to_owned(), Target::default())].into(),
             ..LinkTable::default()
         };
         let may = |node, service: &str, target: &str, port| {
-            let open = Open { service: service.into(), target: target.into(), task: TaskNumber(1), port };
+            let open = Open { service: service.into(), target: target.into(), task: TaskNumber(1), port, for_ingress: false };
             may_connect(&table, NodeId(node), &open)
         };
         assert!(may(2, "web", "db", 5432) && may(3, "web", "db", 1));
+        assert!(may(5, "api", "db", 1) && !may(2, "api", "db", 1) && !may(5, "ads", "db", 1), "a common network counts as a link");
         assert!(!may(4, "web", "db", 5432), "node 4 runs no task of web");
         assert!(!may(2, "other", "db", 5432) && !may(2, "web", "page", 80), "these links are not declared");
         assert!(may(9, "", "page", 80) && !may(9, "", "page", 22) && !may(9, "", "db", 5432), "visitors may reach only public ports");

@@ -1,6 +1,11 @@
 //! Connection statistics that the process `discod links` keeps for each link from one service to another. `disco link why` shows them.
 
-use disco_model::link::LinkTable;
+use super::{lanes::Failure, messages::Setting};
+use disco_model::{
+    ids::NodeId,
+    network::{Address, Member},
+    switch::Traffic,
+};
 use minicbor::{Decode, Encode};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,7 +46,7 @@ pub struct LinkFacts {
     pub failing_ms: Option<u64>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Counts {
     open: u64,
     opened: u64,
@@ -50,7 +55,7 @@ struct Counts {
     failing_since: Option<Instant>,
 }
 
-/// The facts about all links. Only declared links have an entry, so the number of entries is limited.
+/// What the proxy has seen. Only allowed pairs have an entry, so the number of entries is limited.
 #[derive(Default)]
 pub(super) struct Facts(BTreeMap<(String, String), Counts>);
 
@@ -75,9 +80,7 @@ impl Facts {
         let counts = self.of(service, target);
         counts.failed += u64::from(is_last);
         counts.failing_since = counts.failing_since.or(is_last.then(Instant::now));
-        let cut = why.char_indices().map(|(at, _)| at).take_while(|at| *at <= REASON_BYTES_MAX).last().unwrap_or(0);
-        let why = if why.len() > REASON_BYTES_MAX { &why[..cut] } else { why };
-        counts.last_failure = Some((why.to_owned(), Instant::now()));
+        counts.note_failure(why, Instant::now());
     }
 
     /// Forgets the links that do not exist any more.
@@ -85,26 +88,79 @@ impl Facts {
         self.0.retain(|(service, target), counts| counts.open > 0 || exists(service, target));
     }
 
-    /// The facts about each link in the table, even if it was never used.
-    pub(super) fn list(&mut self, table: &LinkTable) -> Vec<LinkFacts> {
-        let links = table.links.iter().map(|link| (link.service.as_str(), link.target.as_str()));
-        let published = table.published.iter().map(|port| &port.target).chain(&table.ingress).map(|target| ("", target.as_str()));
-        for (service, target) in links.chain(published) {
-            self.of(service, target);
+    /// The facts about each link in the table, even if it was never used. Two members of a network are listed once one has called the other.
+    /// `failure_of`: why no lane leads to a node.
+    pub(super) fn list(&self, setting: &Setting, traffic: &[Traffic], failure_of: impl Fn(NodeId) -> Option<Failure>) -> Vec<LinkFacts> {
+        let (table, mut all) = (&setting.table, Facts(self.0.clone()));
+        let members = || table.network.iter().flat_map(|network| &network.members);
+        let here = || members().filter(|(_, member)| member.seats.iter().any(|seat| seat.node == setting.node));
+        let links = table.links.iter().map(|link| (link.service.as_str(), &link.target));
+        let of_members = here().flat_map(|(service, member)| member.links.values().map(|target| (service.as_str(), target)));
+        let published = table.all_published().map(|port| &port.target).chain(&table.ingress).map(|target| ("", target));
+        for (service, target) in links.chain(of_members).chain(published) {
+            all.of(service, target);
+        }
+        for traffic in traffic {
+            let service = traffic.from.map_or(Some(""), |from| owner(here(), from));
+            let (Some(service), Some(target), Some(network)) = (service, owner(members(), traffic.to), &table.network) else { continue };
+            if service.is_empty() || network.allows(service, target) {
+                all.of(service, target).add(traffic, target);
+            }
+        }
+        for ((_, target), counts) in &mut all.0 {
+            if let Some(member) = table.network.as_ref().and_then(|network| network.members.get(target)).filter(|member| !member.is_proxied)
+            {
+                counts.add_lanes(target, member, &failure_of);
+            }
         }
         let endpoints = |target: &str| table.targets.get(target).into_iter().flat_map(|target| &target.endpoints);
-        let ago = |at: &Instant| at.elapsed().min(Duration::from_secs(u32::MAX.into())).as_millis() as u64;
-        let facts = |((service, target), counts): (&(String, String), &Counts)| LinkFacts {
-            service: service.clone(),
-            target: target.clone(),
+        let ago = |at: Instant| at.elapsed().min(Duration::from_secs(u32::MAX.into())).as_millis() as u64;
+        let facts = |((service, target), counts): ((String, String), Counts)| LinkFacts {
             open: counts.open,
             opened: counts.opened,
             failed: counts.failed,
-            last_failure: counts.last_failure.as_ref().map(|(why, at)| (why.clone(), ago(at))),
-            failing_ms: counts.failing_since.as_ref().map(ago),
-            tasks: endpoints(target).count() as u32,
-            ports: endpoints(target).flat_map(|endpoint| endpoint.ports.keys().copied()).collect::<BTreeSet<_>>().into_iter().collect(),
+            last_failure: counts.last_failure.map(|(why, at)| (why, ago(at))),
+            failing_ms: counts.failing_since.map(ago),
+            tasks: endpoints(&target).count() as u32,
+            ports: endpoints(&target).flat_map(|endpoint| endpoint.ports.keys().copied()).collect::<BTreeSet<_>>().into_iter().collect(),
+            service,
+            target,
         };
-        self.0.iter().map(facts).collect()
+        all.0.into_iter().map(facts).collect()
+    }
+}
+
+fn owner<'a>(mut members: impl Iterator<Item = (&'a String, &'a Member)>, address: Address) -> Option<&'a str> {
+    members.find(|(_, member)| member.blocks.contains(&address.block())).map(|(name, _)| name.as_str())
+}
+
+impl Counts {
+    fn note_failure(&mut self, why: &str, at: Instant) {
+        if self.last_failure.as_ref().is_none_or(|(_, last)| *last <= at) {
+            self.last_failure = Some((why[..why.floor_char_boundary(REASON_BYTES_MAX)].to_owned(), at));
+        }
+    }
+
+    /// Adds what the switch has seen. A link fails only if it does so on each way that it has used.
+    fn add(&mut self, traffic: &Traffic, target: &str) {
+        let before = |ms| Instant::now().checked_sub(Duration::from_millis(ms));
+        if let Some((port, Some(at))) = traffic.last_refusal.map(|(port, ms)| (port, before(ms))) {
+            self.note_failure(&format!("no task of {target} took the connection at port {port}"), at);
+        }
+        let works = self.opened > 0 && self.failing_since.is_none();
+        self.failing_since = traffic.refused_for_ms.and_then(before).filter(|_| !works);
+        (self.open, self.opened, self.failed) = (self.open + traffic.open, self.opened + traffic.opened, self.failed + traffic.refused);
+    }
+
+    /// Packets without a lane are lost, so the switch sees no refusal.
+    fn add_lanes(&mut self, target: &str, member: &Member, failure_of: impl Fn(NodeId) -> Option<Failure>) {
+        let takers = member.seats.iter().filter(|seat| member.takers.contains(&seat.address));
+        let failed: Vec<_> = takers.filter_map(|seat| Some((seat.task.0, failure_of(seat.node)?))).collect();
+        for (task, failure) in &failed {
+            self.note_failure(&format!("task {target}.{task}: cannot reach its node: {}", failure.why), failure.last);
+        }
+        if failed.len() == member.takers.len() {
+            self.failing_since = self.failing_since.or(failed.iter().map(|(_, failure)| failure.since).max());
+        }
     }
 }

@@ -10,8 +10,10 @@ use crate::life::{
     keeper::{Charge, Keeper},
     runner,
 };
+use async_channel::{Receiver, Sender};
 use disco_model::{
     link::LinkTable,
+    network::NetworkLimit,
     runner::{LinkRequest, Resident},
     task::TaskNumber,
 };
@@ -32,12 +34,13 @@ use std::{
 #[derive(Clone)]
 pub struct Links {
     pub(crate) keeper: Arc<Keeper<Tables>>,
-    spawner: Spawner,
+    pub(super) spawner: Spawner,
 }
 
 impl Links {
     pub fn new(place: Place, spawner: &Spawner) -> Links {
-        Links { keeper: Keeper::spawn(Arc::new(place), Tables::default(), spawner), spawner: spawner.clone() }
+        let tables = Tables { fed: async_channel::bounded(1), has_warned: AtomicBool::new(false) };
+        Links { keeper: Keeper::spawn(Arc::new(place), tables, spawner), spawner: spawner.clone() }
     }
 
     /// Replaces the table.
@@ -73,6 +76,24 @@ impl Links {
         }
     }
 
+    /// Runs for ever. `report` gets the first and each new list of the limits that the node has reached.
+    pub async fn watch_limits(self, report: impl Fn(Vec<NetworkLimit>)) {
+        report(Vec::new());
+        while self.keeper.charge.fed.1.recv().await.is_ok() {
+            let Ok(stream) = self.keeper.place.connect(Resident::Links).await else { continue };
+            // A process that has ended, or does not know the question, closes the connection.
+            let _ = frame::send(&mut &stream, &Message::Limits).await;
+            let mut has_reported = false;
+            while let Ok(Some(limits)) = frame::receive(&mut &stream).await {
+                has_reported = true;
+                report(limits);
+            }
+            if has_reported {
+                report(Vec::new());
+            }
+        }
+    }
+
     /// Returns the process's statistics for each link. The list is empty if the process is not running.
     ///
     /// # Errors
@@ -83,8 +104,9 @@ impl Links {
     }
 }
 
-#[derive(Default)]
 pub(crate) struct Tables {
+    /// Gets a message when a process has got a table.
+    fed: (Sender<()>, Receiver<()>),
     has_warned: AtomicBool,
 }
 
@@ -98,6 +120,7 @@ impl Charge for Tables {
 
     async fn feed(&self, place: &Place, table: &LinkTable, to: &Async<UnixStream>) -> io::Result<Option<Duration>> {
         give_table(place, to, table.clone()).await?;
+        let _ = self.fed.0.try_send(());
         self.has_warned.store(false, Relaxed);
         Ok(None)
     }

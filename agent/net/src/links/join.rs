@@ -8,24 +8,40 @@
 //! authenticates the caller as usual.
 
 use super::{
-    carrier::{Carrier, OPENED, within},
+    carrier::{Carrier, OPENED, bear_with_pauses, within},
     messages::Kind,
     relay,
-    shared::{Counted, Shared},
+    shared::Shared,
 };
 use disco_model::{codec, ids::NodeId, link::Relay};
+use futures_lite::future::or;
 use std::{
     io::{self, ErrorKind},
     rc::Rc,
 };
 
+/// Opens a carrier to `node`, whose daemon listens at `address`: through a third node if the table says so, and otherwise directly.
+///
+/// # Errors
+/// As [`connect`].
+pub(super) async fn new_carrier(shared: &Shared, node: NodeId, address: &str, for_lane: bool) -> io::Result<Carrier> {
+    let third = shared.setting().table.relay.clone().filter(|relay| relay.leads_to.contains(&node));
+    let Some(third) = third else { return Carrier::connect(&shared.keys, node, address).await };
+    let through = |kind| Box::pin(connect(shared, &third, node, kind));
+    match through(if for_lane { Kind::LaneThrough } else { Kind::Through }).await {
+        // The third node's process may be older than lanes.
+        Err(error) if for_lane && error.kind() == ErrorKind::UnexpectedEof => through(Kind::Through).await,
+        connected => connected,
+    }
+}
+
 /// Connects to `node` through the node `third`.
 ///
 /// # Errors
 /// `node` or `third` does not answer, or `third` refuses.
-pub(super) async fn connect(shared: &Shared, third: &Relay, node: NodeId) -> io::Result<Carrier> {
+async fn connect(shared: &Shared, third: &Relay, node: NodeId, kind: Kind) -> io::Result<Carrier> {
     let carrier = Carrier::connect(&shared.keys, third.node, &third.address).await?;
-    carrier.tell(&shared.buffers, Kind::Through, &codec::encode(&node)).await?;
+    carrier.tell(&shared.buffers, kind, &codec::encode(&node)).await?;
     match within(OPENED, carrier.next(&shared.buffers)).await? {
         (Kind::Opened, _) => Carrier::begin(&shared.keys, node, carrier.into_socket()?).await,
         (Kind::Refused, why) => Err(io::Error::other(String::from_utf8_lossy(&why).into_owned())),
@@ -33,15 +49,16 @@ pub(super) async fn connect(shared: &Shared, third: &Relay, node: NodeId) -> io:
     }
 }
 
-/// On the third node: copies bytes between the caller's connection and a connection from the wanted node, until both have ended. `wanted`:
+/// On the third node: copies bytes between the caller's connection and a connection from the wanted node, until both have ended. `message`:
 /// the content of `Through`.
 ///
 /// # Errors
 /// The caller's connection is broken.
-pub(super) async fn serve(shared: &Rc<Shared>, caller: Carrier, wanted: &[u8]) -> io::Result<()> {
-    let counted = Counted::new(shared, true);
-    let wanted: NodeId = codec::decode(wanted).map_err(|_| ErrorKind::InvalidData)?;
-    let found = if counted.is_none() {
+pub(super) async fn serve(shared: &Rc<Shared>, caller: Carrier, message: &[u8], for_lane: bool) -> io::Result<()> {
+    let wanted: NodeId = codec::decode(message).map_err(|_| ErrorKind::InvalidData)?;
+    // A lane takes no place. It never ends by itself, so it would keep a predecessor running, and another lane can replace it.
+    let place = (!for_lane).then(|| shared.places.take("", ""));
+    let found = if matches!(place, Some(Err(_))) {
         Err(io::Error::other("the relay node already carries as many connections as it can"))
     } else if [caller.node, wanted].iter().all(|node| shared.setting().table.connects.contains(node)) {
         take(shared, wanted).await
@@ -52,7 +69,7 @@ pub(super) async fn serve(shared: &Rc<Shared>, caller: Carrier, wanted: &[u8]) -
         Ok(called) => {
             caller.tell(&shared.buffers, Kind::Opened, &[]).await?;
             let (caller, called) = (caller.into_socket()?, called.into_socket()?);
-            relay::between_sockets(&shared.buffers, &caller, &called).await
+            or(relay::between_sockets(&shared.buffers, &caller, &called), or(bear_with_pauses(&caller), bear_with_pauses(&called))).await
         }
         Err(error) => caller.tell(&shared.buffers, Kind::Refused, error.to_string().as_bytes()).await,
     }

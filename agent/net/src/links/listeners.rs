@@ -5,19 +5,22 @@
 use super::{entry, shared::Shared};
 use crate::life::runner;
 use disco_model::{
-    link::{Link, LinkTable, PublishedPort, link_address_on_node},
+    link::{LinkTable, PublishedPort, link_address_on_node},
     runner::{LinkAnswer, LinkRequest},
     task::TaskNumber,
 };
 use disco_os::syscall::{self, ProcessHandle};
 use futures_lite::FutureExt;
-use rustix::net::sockopt;
+use rustix::{
+    io::Errno,
+    net::{SocketType, sockopt},
+};
 use smol::{Async, Task};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream},
-    os::fd::OwnedFd,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    os::fd::{AsFd, OwnedFd},
     rc::Rc,
     time::Duration,
 };
@@ -50,33 +53,18 @@ impl Listeners {
         let setting = shared.setting();
         let mut wanted: BTreeMap<TaskNumber, BTreeSet<LinkPort>> = BTreeMap::new();
         for link in &setting.table.links {
-            wanted.entry(link.task).or_default().extend(ports_of(&setting.table, link).map(|port| (link.index, port)));
+            wanted.entry(link.task).or_default().extend(ports_of(&setting.table, &link.target).map(|port| (link.index, port)));
         }
         self.tasks.retain(|task, opened| {
             let (Opened::OwnNetwork { accepting: ending, .. } | Opened::NodeNetwork(_, ending)) = opened;
             wanted.contains_key(task) && !ending.is_finished()
         });
-        let mut again = false;
+        let mut again = publish_all(shared).await;
+        wanted.retain(|task, _| !shared.sleepers.book.borrow().is_asleep(*task));
         for (task, ports) in wanted {
             if let Err(error) = self.open(shared, task, ports).await {
                 log::debug!("cannot open the links of task {}: {error}", task.0);
                 again = true;
-            }
-        }
-        for port in &setting.table.published {
-            if !shared.published.borrow().contains_key(port) {
-                match publish(shared, port, &setting.host).await {
-                    // Keep the socket only if the port is still wanted, because a newer table may have arrived during `publish`.
-                    Ok(accepting) if shared.setting().table.published.contains(port) => {
-                        shared.published.borrow_mut().insert(port.clone(), accepting);
-                    }
-                    Ok(_) => {}
-                    Err(error) => {
-                        let why = format!("cannot open the public port {}: {error}", port.public);
-                        shared.facts.borrow_mut().failed("", &port.target, &why, true);
-                        again = true;
-                    }
-                }
             }
         }
         again
@@ -137,10 +125,10 @@ async fn until_ended(shared: Rc<Shared>, process: Async<ProcessHandle>) {
     shared.has_changed();
 }
 
-/// The ports on which at least one task of the link's target listens. If the target is outside the cluster, returns the port in the
+/// The ports on which at least one task of the target listens. If the target is outside the cluster, returns the port in the
 /// target's address.
-fn ports_of<'a>(table: &'a LinkTable, link: &Link) -> impl Iterator<Item = u16> + use<'a> {
-    let target = table.targets.get(&link.target);
+pub(super) fn ports_of<'a>(table: &'a LinkTable, target: &str) -> impl Iterator<Item = u16> + use<'a> {
+    let target = table.targets.get(target);
     let external = target.and_then(|target| target.external.as_ref()?.rsplit_once(':')?.1.parse().ok());
     target.into_iter().flat_map(|target| &target.endpoints).flat_map(|endpoint| endpoint.ports.keys().copied()).chain(external)
 }
@@ -159,16 +147,69 @@ async fn open_on_node(
         let setting = shared.setting();
         let link = setting.table.links.iter().find(|link| link.task == task && link.index == *index).ok_or(ErrorKind::NotFound)?;
         let address = SocketAddr::new(link_address_on_node(task, *index).into(), *port);
-        let socket = listen(shared, address).await?;
+        let socket = bind(shared, address, SocketType::STREAM).await?;
         let accepting = accept_all(shared.clone(), socket, link.service.clone(), link.target.clone(), *port);
         open.insert((*index, *port), shared.executor.spawn(accepting));
     }
     Ok(())
 }
 
-async fn publish(shared: &Rc<Shared>, port: &PublishedPort, host: &str) -> io::Result<Task<()>> {
-    let socket = listen(shared, SocketAddr::new(public_address(host), port.public)).await?;
-    Ok(shared.executor.spawn(accept_all(shared.clone(), socket, String::new(), port.target.clone(), port.port)))
+/// Opens the public ports that are missing. Returns whether one has failed.
+async fn publish_all(shared: &Rc<Shared>) -> bool {
+    let (setting, mut has_failed) = (shared.setting(), false);
+    for port in setting.table.all_published().filter(|port| !shared.published.borrow().contains_key(port)) {
+        match Box::pin(publish(shared, port, &setting.host)).await {
+            // Keep the socket only if the port is still wanted, because a newer table may have arrived during `publish`.
+            Ok(Some(open)) if shared.setting().table.all_published().any(|wanted| wanted == port) => {
+                shared.published.borrow_mut().insert(port.clone(), open);
+                shared.switch.has_changed();
+            }
+            Ok(_) => {}
+            Err(error) if port.at.is_some() && is_foreign_address(&error) => {}
+            Err(error) => {
+                let why = format!("cannot open the public port {}: {error}", port.public);
+                shared.facts.borrow_mut().failed("", &port.target, &why, true);
+                has_failed = true;
+            }
+        }
+    }
+    has_failed
+}
+
+/// Whether bind(2) has failed because the address is that of another machine.
+pub(super) fn is_foreign_address(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT))
+}
+
+/// `None`: the port is not for this node.
+async fn publish(shared: &Rc<Shared>, port: &PublishedPort, host: &str) -> io::Result<Option<(IpAddr, Task<()>)>> {
+    let at = match (&port.at, public_address(host)) {
+        (None, at) => at,
+        // Such nodes share a machine, and the one with the task needs the port.
+        (Some(_), own) if own.is_loopback() => return Ok(None),
+        (Some(at), _) => at.trim_matches(['[', ']']).parse().map_err(io::Error::other)?,
+    };
+    let address = SocketAddr::new(at, port.public);
+    let holding = if port.udp {
+        shared.executor.spawn(report_datagrams(shared.clone(), bind(shared, address, SocketType::DGRAM).await?, port.clone()))
+    } else {
+        let socket = bind(shared, address, SocketType::STREAM).await?;
+        shared.executor.spawn(accept_all(shared.clone(), socket, String::new(), port.target.clone(), port.port))
+    };
+    Ok(Some((at, holding)))
+}
+
+/// Holds a UDP port. The kernel forwards its datagrams before they reach this socket, so those that arrive here are lost.
+async fn report_datagrams(shared: Rc<Shared>, socket: Rc<Async<UdpSocket>>, port: PublishedPort) {
+    let _ = sockopt::set_socket_recv_buffer_size(&socket, 0);
+    loop {
+        if socket.recv_from(&mut [0]).await.is_ok() {
+            let why =
+                format!("a datagram to port {} was lost: only IPv4 is passed on, between nodes with root and a TUN device", port.public);
+            shared.facts.borrow_mut().failed("", &port.target, &why, false);
+        }
+        async_io::Timer::after(ACCEPT_AGAIN).await;
+    }
 }
 
 /// A public port is open at all IPv4 addresses of the machine, and also at its IPv6 addresses if `host` is an IPv6 address. A node with a
@@ -181,24 +222,28 @@ fn public_address(host: &str) -> IpAddr {
     }
 }
 
-async fn listen(shared: &Shared, address: SocketAddr) -> io::Result<Rc<Async<TcpListener>>> {
-    let listener = match shared.succession.take_inherited(address) {
-        Some(inherited) => Async::new(inherited)?,
-        None => bind(shared, address).await?,
+/// Opens a port, or takes it over from the predecessor. If this process lacks the permission, as it may for ports below 1024, it asks the
+/// runner to open the port.
+async fn bind<S: From<OwnedFd> + AsFd + 'static>(shared: &Shared, address: SocketAddr, kind: SocketType) -> io::Result<Rc<Async<S>>> {
+    let is_udp = kind == SocketType::DGRAM;
+    let bound = match shared.succession.take_inherited(address, kind) {
+        Some(inherited) => Ok(inherited),
+        None if is_udp => UdpSocket::bind(address).map(OwnedFd::from),
+        None => TcpListener::bind(address).map(OwnedFd::from),
     };
-    Ok(shared.succession.keep(listener))
-}
-
-/// Opens a port. If this process lacks the permission, as it may for ports below 1024, it asks the runner to open the port.
-async fn bind(shared: &Shared, address: SocketAddr) -> io::Result<Async<TcpListener>> {
-    match Async::<TcpListener>::bind(address) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
-        bound => return bound,
+    let socket = match bound {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            let address = address.to_string();
+            let request = if is_udp { LinkRequest::BindUdp { address } } else { LinkRequest::Listen { address } };
+            runner::ask(&shared.runner, request).await?.1.ok_or(error)?
+        }
+        bound => bound?,
+    };
+    if !is_udp {
+        // A pool may open all its connections at once. The kernel lowers this backlog to its own limit.
+        rustix::net::listen(&socket, i32::MAX)?;
     }
-    match runner::ask(&shared.runner, LinkRequest::Listen { address: address.to_string() }).await? {
-        (_, Some(socket)) => Async::new(TcpListener::from(socket)),
-        _ => Err(ErrorKind::PermissionDenied.into()),
-    }
+    Ok(shared.succession.keep(Async::new(socket.into())?))
 }
 
 /// Accepts connections until the task's first process has ended. Then closes the socket, which would otherwise keep the task's network
@@ -215,7 +260,7 @@ async fn accept_redirected(shared: Rc<Shared>, socket: OwnedFd, task: TaskNumber
                 continue;
             };
             let (serving, service, target) = (shared.clone(), link.service.clone(), link.target.clone());
-            let connection = async move { entry::serve(serving, caller, &service, &target, wanted.port()).await };
+            let connection = async move { entry::serve(serving, caller, &service, &target, wanted.port(), None).await };
             shared.executor.spawn(connection).detach();
         }
     };
@@ -226,11 +271,11 @@ async fn accept_all(shared: Rc<Shared>, listener: Rc<Async<TcpListener>>, servic
     loop {
         let caller = accept_one(&listener).await;
         let (serving, service, target) = (shared.clone(), service.clone(), target.clone());
-        shared.executor.spawn(async move { entry::serve(serving, caller, &service, &target, port).await }).detach();
+        shared.executor.spawn(async move { entry::serve(serving, caller, &service, &target, port, None).await }).detach();
     }
 }
 
-async fn accept_one(listener: &Async<TcpListener>) -> Async<TcpStream> {
+pub(super) async fn accept_one(listener: &Async<TcpListener>) -> Async<TcpStream> {
     loop {
         match listener.accept().await {
             Ok((caller, _)) => return caller,

@@ -1,8 +1,8 @@
 //! The messages from the daemon to the process `discod links`, encoded as described in `disco_os::frame`. Also the messages between the
 //! `discod links` processes of two nodes. These travel over a reusable TLS connection that is called a carrier.
 
-use disco_model::{ids::NodeId, link::LinkTable, task::TaskNumber};
-use minicbor::{Decode, Encode};
+use disco_model::{ids::NodeId, link::LinkTable, network::Address, task::TaskNumber};
+use minicbor::{Decode, Encode, bytes::ByteVec};
 
 /// A message from the daemon. The first message of a connection says what the connection is for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -25,12 +25,39 @@ pub(crate) enum Message {
     /// A listening socket of the predecessor follows. The process uses it if its first table asks for that address.
     #[n(5)]
     Listener,
+    /// The process sends the list of the `NetworkLimit`s that are reached, whenever it changes.
+    #[n(6)]
+    Limits,
+    /// From now on, the daemon sends each new `Supply`, and the process each new `Demand`.
+    #[n(10)]
+    Sleep,
+    /// Wake this task, and keep it awake while the connection is open. The answer is an `Option<String>` with the reason for a failure.
+    #[n(11)]
+    Errand(#[n(0)] TaskNumber),
     /// The answer is [`crate::life::About`].
     #[n(16)]
     About,
     /// Asks for duplicates of the sockets that listen at addresses of the node.
     #[n(17)]
     Listeners,
+    /// From the relay of a container without root: a DNS question. The answer is an `Option<ByteVec>`, with `None` for an outside name.
+    #[n(32)]
+    Name {
+        #[n(0)]
+        task: TaskNumber,
+        #[n(1)]
+        question: ByteVec,
+    },
+    /// From such a relay: its task has connected to an address of the cluster. The accepted socket follows.
+    #[n(33)]
+    Call {
+        #[n(0)]
+        task: TaskNumber,
+        #[n(1)]
+        to: Address,
+        #[n(2)]
+        port: u16,
+    },
 }
 
 /// Asks for a connection to a task of a public service. The socket for the answer is sent just before this message
@@ -66,6 +93,9 @@ pub enum Visited {
     /// The connection failed. Contains the reason, as a message for the user.
     #[n(2)]
     Refused(#[n(0)] String),
+    /// The connection would have to be relayed, and this node or the task's node has no place for it.
+    #[n(3)]
+    Full,
 }
 
 /// What the process must do.
@@ -93,6 +123,8 @@ pub(super) enum Kind {
     Opened = 3,
     /// The connection failed. Contains the reason, as a message for the user.
     Refused = 4,
+    /// Like `Refused`, because the sender has no place for the connection.
+    Full = 16,
     /// The sender accepts no incoming connections, so it has opened this carrier for the receiver to use. The receiver may send `Open` on
     /// it.
     Offer = 5,
@@ -101,14 +133,36 @@ pub(super) enum Kind {
     /// From now on, the connection leads to another node. The two end nodes start a new TLS session, so the node between them cannot read
     /// the data.
     Join = 7,
+    /// The number of a lane follows. From now on, the carrier has packets instead of messages.
+    Lane = 8,
+    /// Like `Through`, for a carrier that will be a lane.
+    LaneThrough = 9,
+    /// The answer to `Open` takes longer, because the task is waking.
+    Waking = 12,
 }
 
 impl Kind {
     pub(super) fn of(byte: u8) -> Option<Kind> {
-        let all = [Kind::Data, Kind::End, Kind::Open, Kind::Opened, Kind::Refused, Kind::Offer, Kind::Through, Kind::Join];
+        let all = [
+            Kind::Data,
+            Kind::End,
+            Kind::Open,
+            Kind::Opened,
+            Kind::Refused,
+            Kind::Full,
+            Kind::Offer,
+            Kind::Through,
+            Kind::Join,
+            Kind::Lane,
+            Kind::LaneThrough,
+            Kind::Waking,
+        ];
         all.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
+
+/// As `Open::port`: the task must only wake. No data follows `Opened`.
+pub(super) const ONLY_WAKE: u16 = 0;
 
 /// Asks the process on the other node for a connection to one of its tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -123,4 +177,7 @@ pub(super) struct Open {
     /// The port to which the caller connected. The task may actually listen on a different port.
     #[n(3)]
     pub port: u16,
+    /// The ingress may be handed the socket. Never true for another node's request.
+    #[cbor(skip)]
+    pub for_ingress: bool,
 }

@@ -10,9 +10,14 @@
 //! a TLS connection to the other node's `discod links`. There, the module `exit` connects to the task. A carrier arrives at the daemon's
 //! port, and the daemon passes the socket to `discod links`. If a node accepts no incoming connections, it opens carriers for the other
 //! nodes in advance (`offers`). Two such nodes reach each other through a third node (`join`).
+//!
+//! All that is the proxy. Containers with an address need it only for services that packets cannot reach. The kernel routes their packets in
+//! the node's `switch`, and `routing` moves those for other nodes over `lanes`. `names` is their name server.
 
+mod answers;
 mod buffers;
 mod carrier;
+mod demand;
 mod dialing;
 mod entry;
 mod exit;
@@ -20,19 +25,33 @@ mod facts;
 mod handle;
 mod join;
 mod keys;
+mod lanes;
+mod limits;
 mod listeners;
 mod messages;
+mod names;
 mod offers;
+mod packets;
+mod places;
 pub mod process;
 mod relay;
+mod resolver;
+mod routing;
 mod shared;
+mod sleep;
+mod sleep_handle;
+mod sleepers;
 mod succession;
+mod switch;
+mod switch_client;
+mod switch_order;
 mod visits;
 
 pub use crate::life::Place;
 pub use facts::LinkFacts;
 pub use handle::Links;
 pub use messages::{Visit, Visited};
+pub use sleep_handle::SleepTalk;
 
 pub(crate) use carrier::within;
 pub(crate) use handle::{for_visitors, give_table, without_duties};

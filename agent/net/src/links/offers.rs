@@ -50,7 +50,7 @@ async fn keep_offering(shared: Rc<Shared>, node: NodeId, address: String) {
                 let serve = async move {
                     match first {
                         (Kind::Join, _) => follow(&serving, carrier).await,
-                        _ => exit::answer(&serving, &carrier, first).await,
+                        _ => exit::answer(&serving, carrier, first).await,
                     }
                 };
                 shared.executor.spawn(async move { drop(serve.await) }).detach();
@@ -78,5 +78,5 @@ async fn follow(shared: &Rc<Shared>, carrier: Carrier) -> io::Result<()> {
     carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
     let carrier = Carrier::answer(&shared.keys, carrier.into_socket()?).await?;
     let first = within(OPENED, carrier.next(&shared.buffers)).await?;
-    exit::answer(shared, &carrier, first).await
+    exit::answer(shared, carrier, first).await
 }

@@ -1,18 +1,21 @@
 //! The main loop of the process `discod links`, which forwards connections between services.
 
 use super::{
-    exit,
+    entry, exit, limits,
     listeners::Listeners,
     messages::{Message, Setting},
+    names,
     offers::Offers,
-    shared::Shared,
-    visits,
+    routing,
+    shared::{Shared, TABLES_DIFFER},
+    sleep, switch_client, visits,
 };
 use crate::life::{self, About};
 use async_channel::Receiver;
-use disco_model::{ids::NodeId, link::LinkTable};
+use disco_model::{ids::NodeId, link::LinkTable, task::TaskNumber};
 use disco_os::{descriptor, frame, resident::Life, syscall};
-use futures_lite::{FutureExt, future::block_on};
+use futures_lite::{FutureExt, future::yield_now};
+use minicbor::bytes::ByteVec;
 use smol::Async;
 use std::{
     io,
@@ -40,18 +43,21 @@ pub fn run(Life { listener, permit, program }: Life, folder: &Path, runner: Path
     let (changed, changes) = async_channel::bounded(1);
     let shared = Rc::new(Shared::new(nothing, folder, runner, changed));
     let serving = shared.executor.spawn(accept(shared.clone(), program.into(), Async::new(listener)?));
-    block_on(shared.executor.run(follow(&shared, &changes, || permit.holds())));
-    drop(serving);
+    let switching = shared.executor.spawn(switch_client::run(shared.clone()));
+    // This thread waits for events itself. With another `block_on`, a second thread would hand each one over.
+    async_io::block_on(shared.executor.run(follow(&shared, &changes, || permit.holds())));
+    drop((serving, switching));
     Ok(())
 }
 
 /// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or no longer permitted.
 async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
     let (begun, mut listeners, mut offers, mut pause) = (Instant::now(), Listeners::default(), Offers::default(), AGAIN_FIRST);
+    let mut rested = begun;
     loop {
         offers.follow(shared);
         let has_table = !shared.setting().table.is_empty();
-        let again = listeners.follow(shared).await;
+        let again = listeners.follow(shared).await || shared.setting().table.network.is_some() && !shared.switch.is_settled.get();
         if has_table {
             shared.succession.has_followed_table(again);
         }
@@ -62,7 +68,15 @@ async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() 
             false
         };
         let change = async { changes.recv().await.is_ok() };
-        if change.or(timer).await {
+        let has_changed = change.or(timer).await;
+        if rested.elapsed() >= LOOK {
+            rested = Instant::now();
+            routing::rest(shared);
+            let _ = shared.look_at_limits.borrow().as_ref().map(|look| look.try_send(()));
+            // Let that run now, so that the pages of its code are given back below.
+            yield_now().await;
+        }
+        if has_changed {
             pause = AGAIN_FIRST;
             continue;
         }
@@ -70,7 +84,7 @@ async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() 
             shared.close_unused();
             syscall::give_back_memory();
         }
-        let is_needed = !shared.setting().table.is_empty() || shared.connections.get() > 0 || begun.elapsed() < FIRST_TABLE;
+        let is_needed = !shared.setting().table.is_empty() || shared.places.taken() > 0 || begun.elapsed() < FIRST_TABLE;
         if !is_needed || !is_ours() {
             return;
         }
@@ -89,14 +103,15 @@ async fn accept(shared: Rc<Shared>, program: Rc<str>, listener: Async<UnixListen
     }
 }
 
-/// Serves one connection from the daemon.
+/// Serves one connection from the daemon, or from the relay of a container.
 async fn serve(shared: Rc<Shared>, program: Rc<str>, stream: Async<UnixStream>) -> io::Result<()> {
     while let Some(message) = frame::receive(&mut &stream).await? {
         match message {
             Message::Table(setting) => {
                 let exists = |service: &str, target: &str| {
                     let calls = setting.table.links.iter().any(|link| link.service == service && link.target == target);
-                    calls || service.is_empty() && setting.table.targets.contains_key(target)
+                    let is_allowed = setting.table.network.as_ref().is_some_and(|network| network.allows(service, target));
+                    calls || is_allowed || service.is_empty() && setting.table.targets.contains_key(target)
                 };
                 shared.facts.borrow_mut().keep_only(exists);
                 shared.follow(*setting);
@@ -112,18 +127,50 @@ async fn serve(shared: Rc<Shared>, program: Rc<str>, stream: Async<UnixStream>) 
                 return Ok(());
             }
             Message::Succeed => shared.succession.begin(),
-            Message::Listener => shared.succession.inherit(descriptor::receive(&stream).await?.into()),
+            Message::Listener => shared.succession.inherit(descriptor::receive(&stream).await?),
             Message::About => {
                 let about = About { pid: std::process::id(), program: (*program).to_owned(), is_ready: shared.succession.is_ready() };
                 frame::send(&mut &stream, &about).await?;
             }
             Message::Listeners => life::send_listeners(&stream, &shared.succession.listeners()).await?,
             Message::Visits => return Box::pin(visits::serve(shared, stream)).await,
+            Message::Name { task, question } => {
+                // The relay asks again if the connection closes.
+                if !has_seat(&shared, task) {
+                    return Ok(());
+                }
+                frame::send(&mut &stream, &names::answer_relay(&shared, task, &question).map(ByteVec::from)).await?;
+            }
+            Message::Call { task, to, port } => {
+                let caller = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
+                let begun = Instant::now();
+                while !has_seat(&shared, task) && begun.elapsed() < TABLES_DIFFER {
+                    async_io::Timer::after(AGAIN_FIRST).await;
+                }
+                entry::serve_member(&shared, caller, |seat| seat.task == task, to, port);
+                return Ok(());
+            }
+            Message::Limits => return limits::serve(&shared, &stream).await,
+            Message::Sleep => return Box::pin(sleep::serve(&shared, &stream)).await,
+            Message::Errand(task) => return Box::pin(sleep::serve_errand(&shared, &stream, task)).await,
             Message::Facts => {
-                let facts = shared.facts.borrow_mut().list(&shared.setting().table);
+                let traffic = shared.switch.traffic(&shared.runner).await;
+                let facts = shared.facts.borrow().list(&shared.setting(), &traffic, |node| shared.switch.failure_of(node));
                 return frame::send(&mut &stream, &facts).await;
             }
         }
     }
     Ok(())
+}
+
+/// A task without a switch may start a moment before the table with its seat arrives.
+fn has_seat(shared: &Shared, task: TaskNumber) -> bool {
+    shared
+        .setting()
+        .table
+        .network
+        .iter()
+        .flat_map(|network| network.members.values())
+        .flat_map(|member| &member.seats)
+        .any(|seat| seat.task == task)
 }

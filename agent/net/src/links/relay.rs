@@ -1,16 +1,16 @@
 //! Copies bytes between two sockets, or between a socket and a carrier (a TLS connection to another node).
 //!
-//! The relay reads from one side only when the other side can accept a whole piece (`buffers::PIECE`). Pending bytes therefore stay in the
-//! kernel's buffers. So a slow reader costs this process no memory.
+//! After a piece's worth of bytes (`buffers::PIECE`), the relay reads on only when the other side can accept more. Pending bytes therefore
+//! stay in the kernel's buffers, and a slow reader costs this process at most one piece.
 
 use super::{
-    buffers::{Buffers, write_now},
-    carrier::Carrier,
+    buffers::{Buffers, PIECE, write_now},
+    carrier::{Carrier, bear_with_pauses},
     messages::Kind,
 };
 use futures_lite::{
     AsyncWriteExt,
-    future::{try_zip, yield_now},
+    future::{or, try_zip, yield_now},
 };
 use rustix::event::{PollFd, PollFlags, poll};
 use smol::Async;
@@ -23,6 +23,28 @@ use std::{
 /// After this many pieces, other connections get their turn.
 const PIECES_IN_A_ROW: u32 = 8;
 
+/// What one direction has copied. A small message costs no system call but its read, its write and one wait.
+#[derive(Default)]
+struct Pace {
+    pieces: u32,
+    unchecked_bytes: usize,
+}
+
+impl Pace {
+    /// Waits until more may follow the `count` bytes that were written to `to`.
+    async fn after(&mut self, count: usize, to: &Async<TcpStream>) -> io::Result<()> {
+        self.unchecked_bytes += count;
+        if self.unchecked_bytes >= PIECE {
+            (self.unchecked_bytes, self.pieces) = (0, (self.pieces + 1) % PIECES_IN_A_ROW);
+            until_free(to).await?;
+            if self.pieces == 0 {
+                yield_now().await;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Copies until both sides have ended.
 ///
 /// # Errors
@@ -32,18 +54,17 @@ pub(crate) async fn between_sockets(buffers: &RefCell<Buffers>, first: &Async<Tc
 }
 
 async fn copy(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, to: &Async<TcpStream>) -> io::Result<()> {
-    for piece in 1u32.. {
-        until_free(to).await?;
-        match from.read_with(|socket| buffers.borrow_mut().splice(socket, to.get_ref())).await? {
-            None => break,
-            Some(rest) if rest.is_empty() => {}
-            Some(rest) => (&*to).write_all(&rest).await?,
+    let mut pace = Pace::default();
+    loop {
+        let (count, rest) = from.read_with(|socket| buffers.borrow_mut().splice(socket, to.get_ref())).await?;
+        if count == 0 {
+            return end(to);
         }
-        if piece.is_multiple_of(PIECES_IN_A_ROW) {
-            yield_now().await;
-        }
+        (&*to).write_all(&rest).await?;
+        drop(rest);
+        pace.after(count, to).await?;
+        until_more(count, from).await?;
     }
-    end(to)
 }
 
 /// Copies until both sides have ended. The carrier can then be reused for another connection.
@@ -51,13 +72,13 @@ async fn copy(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, to: &Async<Tc
 /// # Errors
 /// The socket or the carrier is broken.
 pub(crate) async fn over_carrier(buffers: &RefCell<Buffers>, socket: &Async<TcpStream>, carrier: &Carrier) -> io::Result<()> {
-    try_zip(into_carrier(buffers, socket, carrier), out_of_carrier(buffers, carrier, socket)).await.map(drop)
+    let both = async { try_zip(into_carrier(buffers, socket, carrier), out_of_carrier(buffers, carrier, socket)).await.map(drop) };
+    or(both, bear_with_pauses(&carrier.socket)).await
 }
 
 async fn into_carrier(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, carrier: &Carrier) -> io::Result<()> {
-    for piece in 1u32.. {
-        carrier.flush().await?;
-        until_free(&carrier.socket).await?;
+    let mut pace = Pace::default();
+    loop {
         let step = |mut socket: &TcpStream| {
             let Buffers { plain, sealed, .. } = &mut *buffers.borrow_mut();
             let count = socket.read(&mut plain[1..])?;
@@ -65,23 +86,24 @@ async fn into_carrier(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, carri
             carrier.send(&plain[..=count], sealed)?;
             Ok(count)
         };
-        if from.read_with(step).await? == 0 {
-            return carrier.flush().await;
+        let count = from.read_with(step).await?;
+        carrier.flush().await?;
+        if count == 0 {
+            return Ok(());
         }
-        if piece.is_multiple_of(PIECES_IN_A_ROW) {
-            yield_now().await;
-        }
+        pace.after(count, &carrier.socket).await?;
+        until_more(count, from).await?;
     }
-    Ok(())
 }
 
 async fn out_of_carrier(buffers: &RefCell<Buffers>, carrier: &Carrier, to: &Async<TcpStream>) -> io::Result<()> {
-    let mut rest = Vec::new();
-    for piece in 1u32.. {
-        until_free(to).await?;
+    let (mut rest, mut pace) = (Vec::new(), Pace::default());
+    loop {
+        let mut count = 0;
         let has_ended = carrier
             .receive(buffers, |kind, bytes| match kind {
                 Kind::Data => {
+                    count += bytes.len();
                     if rest.is_empty() {
                         rest = write_now(to.get_ref(), bytes)?;
                     } else {
@@ -97,13 +119,15 @@ async fn out_of_carrier(buffers: &RefCell<Buffers>, carrier: &Carrier, to: &Asyn
             (&*to).write_all(&std::mem::take(&mut rest)).await?;
         }
         if has_ended {
-            break;
+            return end(to);
         }
-        if piece.is_multiple_of(PIECES_IN_A_ROW) {
-            yield_now().await;
-        }
+        pace.after(count, to).await?;
     }
-    end(to)
+}
+
+/// After a short read, another one would find nothing.
+async fn until_more(count: usize, from: &Async<TcpStream>) -> io::Result<()> {
+    if count < PIECE { from.readable().await } else { Ok(()) }
 }
 
 /// Waits until the socket can take a whole piece at once. The kernel reports a socket as writable when a third of its buffer is free

@@ -1,12 +1,16 @@
 //! The state that all connections of the process `discod links` share. A single thread serves all connections.
 
-use super::{buffers::Buffers, carrier::Carrier, facts::Facts, keys::Keys, messages::Setting, succession::Succession};
+use super::{
+    answers::Answers, buffers::Buffers, carrier::Carrier, facts::Facts, keys::Keys, messages::Setting, places::Places, resolver::Resolver,
+    sleepers::Sleepers, succession::Succession, switch::Switch,
+};
 use async_channel::Sender;
-use disco_model::{ids::NodeId, limits::LINK_CONNECTIONS_MAX, link::PublishedPort};
+use disco_model::{ids::NodeId, link::PublishedPort};
 use smol::{LocalExecutor, Task};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
+    net::IpAddr,
     path::{Path, PathBuf},
     rc::Rc,
     time::{Duration, Instant},
@@ -24,6 +28,9 @@ const LOOK: Duration = Duration::from_millis(10);
 const OFFERED_MAX: Duration = Duration::from_secs(60);
 /// For this long after a connection to a node has failed, that node's tasks are tried last.
 const AVOIDED: Duration = Duration::from_secs(5);
+/// How much later than this node another node may learn about a new task. The delay arises because a worker asks the leader for updates
+/// only once per second.
+pub(super) const TABLES_DIFFER: Duration = Duration::from_secs(2);
 
 /// An idle carrier, and the time at which it became idle.
 type Kept = (Rc<Carrier>, Instant);
@@ -38,12 +45,15 @@ pub(super) struct Shared {
     pub succession: Succession,
     pub executor: LocalExecutor<'static>,
     pub facts: RefCell<Facts>,
-    /// The public ports that are open, each with the async task that accepts its connections.
-    pub published: RefCell<BTreeMap<PublishedPort, Task<()>>>,
-    /// The number of connections that are open or being opened.
-    pub connections: Cell<usize>,
-    /// How many of these connections belong to visitors or are relayed between two other nodes. See `Counted::new`.
-    foreign: Cell<usize>,
+    /// The public ports that are open, each with its address and the async task that holds its socket.
+    pub published: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
+    pub places: Places,
+    pub switch: Switch,
+    pub sleepers: Rc<Sleepers>,
+    /// Wakes `limits::serve`.
+    pub look_at_limits: RefCell<Option<Sender<()>>>,
+    pub answers: RefCell<Answers>,
+    pub resolver: Resolver,
     /// Which task of a service the next connection tries first. See `entry::in_order`.
     pub turn: Cell<usize>,
     kept: RefCell<BTreeMap<NodeId, Vec<Kept>>>,
@@ -55,8 +65,9 @@ pub(super) struct Shared {
 impl Shared {
     /// `changed`: gets a message when the listeners may have to change.
     pub(super) fn new(setting: Setting, folder: &Path, runner: PathBuf, changed: Sender<()>) -> Shared {
+        let setting = Rc::new(setting);
         Shared {
-            setting: RefCell::new(Rc::new(setting)),
+            setting: RefCell::new(setting.clone()),
             runner,
             changed,
             buffers: RefCell::default(),
@@ -65,8 +76,12 @@ impl Shared {
             executor: LocalExecutor::new(),
             facts: RefCell::default(),
             published: RefCell::default(),
-            connections: Cell::new(0),
-            foreign: Cell::new(0),
+            places: Places::of_this_machine(),
+            switch: Switch::new(setting),
+            sleepers: Sleepers::new(),
+            look_at_limits: RefCell::default(),
+            answers: RefCell::default(),
+            resolver: Resolver::default(),
             turn: Cell::new(0),
             kept: RefCell::default(),
             avoided: RefCell::default(),
@@ -84,13 +99,16 @@ impl Shared {
     /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
     /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
     pub(super) fn follow(&self, setting: Setting) {
-        self.published.borrow_mut().retain(|port, _| setting.table.published.contains(port));
+        self.published.borrow_mut().retain(|port, _| setting.table.all_published().any(|wanted| wanted == port));
         if setting.table.is_empty() {
             // A node whose offered carrier is closed offers a new one, which a successor gets.
             self.kept.take();
+            self.look_at_limits.take();
         }
+        self.sleepers.handle_table(&setting.table.sleepers);
         *self.setting.borrow_mut() = Rc::new(setting);
         self.has_changed();
+        self.switch.has_changed();
     }
 
     pub(super) fn setting(&self) -> Rc<Setting> {
@@ -165,48 +183,5 @@ impl Shared {
 
     pub(crate) fn is_avoided(&self, node: NodeId) -> bool {
         self.avoided.borrow().get(&node).is_some_and(|since| since.elapsed() < AVOIDED)
-    }
-}
-
-/// A guard that counts one connection until the guard is dropped.
-pub(super) struct Counted {
-    shared: Rc<Shared>,
-    is_foreign: bool,
-}
-
-impl Counted {
-    /// Returns `None` if the connection limit is reached. `is_foreign` means that the connection belongs to a visitor, or is relayed
-    /// between two other nodes. Foreign connections may use at most half of the limit, so that they cannot block the connections between
-    /// services.
-    pub(super) fn new(shared: &Rc<Shared>, is_foreign: bool) -> Option<Counted> {
-        let (all, foreign) = (shared.connections.get() + 1, shared.foreign.get() + usize::from(is_foreign));
-        (all <= LINK_CONNECTIONS_MAX && foreign <= LINK_CONNECTIONS_MAX / 2).then(|| {
-            shared.connections.set(all);
-            shared.foreign.set(foreign);
-            Counted { shared: shared.clone(), is_foreign }
-        })
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.shared.connections.update(|count| count - 1);
-        self.shared.foreign.update(|count| count - usize::from(self.is_foreign));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn visitors_get_the_free_room_up_to_half_of_all() {
-        let setting = Setting { node: NodeId(1), host: String::new(), table: Default::default() };
-        let shared = Rc::new(Shared::new(setting, Path::new("/nonexistent"), PathBuf::new(), async_channel::bounded(1).0));
-        let open = |count, is_foreign| (0..count).filter_map(|_| Counted::new(&shared, is_foreign)).collect::<Vec<_>>();
-        for (links, visitors, more_links) in [(300, 200, 0), (0, 250, 250), (500, 0, 0)] {
-            let all = [open(links, false), open(1_000, true), open(1_000, false)];
-            assert_eq!(all.each_ref().map(Vec::len), [links, visitors, more_links]);
-        }
     }
 }

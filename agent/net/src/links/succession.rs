@@ -1,9 +1,10 @@
 //! What `discod links` needs to take over from a predecessor, and to hand over to a successor (see `crate::renewal`).
 
-use smol::Async;
+use rustix::net::{SocketType, getsockname, sockopt};
 use std::{
     cell::{Cell, RefCell},
-    net::{SocketAddr, TcpListener},
+    net::SocketAddr,
+    os::fd::{AsFd, OwnedFd},
     rc::{Rc, Weak},
     time::{Duration, Instant},
 };
@@ -18,8 +19,8 @@ pub(super) struct Succession {
     /// When this process was made a successor, and later when it got ready.
     since: Cell<Option<Instant>>,
     is_ready: Cell<bool>,
-    inherited: RefCell<Vec<TcpListener>>,
-    open: RefCell<Vec<Weak<Async<TcpListener>>>>,
+    inherited: RefCell<Vec<OwnedFd>>,
+    open: RefCell<Vec<Weak<dyn AsFd>>>,
 }
 
 impl Succession {
@@ -28,12 +29,13 @@ impl Succession {
         self.is_ready.set(false);
     }
 
-    pub(super) fn inherit(&self, listener: TcpListener) {
+    pub(super) fn inherit(&self, listener: OwnedFd) {
         self.inherited.borrow_mut().push(listener);
     }
 
-    pub(crate) fn take_inherited(&self, address: SocketAddr) -> Option<TcpListener> {
-        self.inherited.borrow_mut().extract_if(.., |listener| listener.local_addr().is_ok_and(|at| at == address)).next()
+    pub(crate) fn take_inherited(&self, address: SocketAddr, kind: SocketType) -> Option<OwnedFd> {
+        let fits = |socket: &mut OwnedFd| getsockname(&socket) == Ok(address.into()) && sockopt::socket_type(&socket) == Ok(kind);
+        self.inherited.borrow_mut().extract_if(.., fits).next()
     }
 
     /// `lacks_some`: not all ports could be opened.
@@ -57,14 +59,14 @@ impl Succession {
     }
 
     /// Remembers a socket for a successor, as long as it is open.
-    pub(super) fn keep(&self, listener: Async<TcpListener>) -> Rc<Async<TcpListener>> {
+    pub(super) fn keep<S: AsFd + 'static>(&self, listener: S) -> Rc<S> {
         let (listener, mut open) = (Rc::new(listener), self.open.borrow_mut());
         open.retain(|other| other.strong_count() > 0);
-        open.push(Rc::downgrade(&listener));
+        open.push(Rc::<S>::downgrade(&listener));
         listener
     }
 
-    pub(super) fn listeners(&self) -> Vec<Rc<Async<TcpListener>>> {
+    pub(super) fn listeners(&self) -> Vec<Rc<dyn AsFd>> {
         self.open.borrow().iter().filter_map(Weak::upgrade).collect()
     }
 }

@@ -4,40 +4,57 @@ use super::{
     entry::{Upstream, connect_upstream},
     messages::{Visit, Visited},
     relay,
-    shared::{Counted, Shared},
+    shared::Shared,
 };
+use disco_model::task::TaskNumber;
 use disco_os::{descriptor, frame};
-use smol::Async;
+use smol::{Async, lock::Semaphore};
 use std::{
-    io,
+    collections::BTreeMap,
+    io::{self, ErrorKind, Read},
     net::TcpStream,
     os::{fd::OwnedFd, unix::net::UnixStream},
     rc::Rc,
 };
+
+/// How many visits to one service may connect at a time. The rest of a burst waits here, where no time limit runs, and not at the runner or
+/// in the backlog of a task.
+const TURNS: usize = 64;
 
 /// Answers each [`Visit`]. The answer goes to the socket that was sent along with the `Visit`.
 ///
 /// # Errors
 /// The other process has closed the connection.
 pub(super) async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> {
+    let mut turns: BTreeMap<String, Rc<Semaphore>> = BTreeMap::new();
     loop {
         let answer = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
-        let Some(visit) = frame::receive(&mut &stream).await? else { return Ok(()) };
-        let connecting = connect(shared.clone(), visit, answer);
+        let Some(visit) = frame::receive::<Visit>(&mut &stream).await? else { return Ok(()) };
+        turns.retain(|_, turns| Rc::strong_count(turns) > 1);
+        let turns = turns.entry(visit.target.clone()).or_insert_with(|| Rc::new(Semaphore::new(TURNS))).clone();
+        let connecting = connect(shared.clone(), visit, answer, turns);
         // A broken connection is normal when a visitor or a task ends.
         shared.executor.spawn(async move { drop(connecting.await) }).detach();
     }
 }
 
-async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) -> io::Result<()> {
-    let Some(_counted) = Counted::new(&shared, true) else {
-        return refuse(&stream, "this node carries as many connections as it can").await;
-    };
+async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>, turns: Rc<Semaphore>) -> io::Result<()> {
+    let turn = turns.acquire().await;
+    // The ingress sends nothing before the answer, so a read succeeds only if it has given up.
+    if stream.get_ref().read(&mut [0]).is_ok() {
+        return Ok(());
+    }
     if !is_public(&shared, &visit) {
         return refuse(&stream, "the service is not public").await;
     }
-    let (task, upstream) = match Box::pin(connect_upstream(&shared, "", &visit.target, visit.port, visit.wanted)).await {
+    if shared.setting().table.targets.get(&visit.target).is_some_and(|target| target.is_starting) {
+        return fail(&shared, &visit, &stream, "no task is healthy yet").await;
+    }
+    let connected = Box::pin(connect_upstream(&shared, None, &visit.target, visit.port, visit.wanted)).await;
+    drop(turn);
+    let (task, upstream, _place) = match connected {
         Ok(found) => found,
+        Err(error) if error.kind() == ErrorKind::QuotaExceeded => return frame::send(&mut &stream, &Visited::Full).await,
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
     shared.facts.borrow_mut().opened("", &visit.target);
@@ -49,11 +66,9 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
                 frame::send(&mut &stream, &Visited::Direct { task }).await?;
                 descriptor::send(&stream, socket).await
             }
+            Upstream::Sleeper(socket, _use) => relay::between_sockets(&shared.buffers, &begin_relay(stream, task).await?, &socket).await,
             Upstream::Carrier(carrier) => {
-                frame::send(&mut &stream, &Visited::Relayed { task }).await?;
-                // Treating this Unix socket as a `TcpStream` is safe: the relay only reads, writes and shuts down, which works the same on
-                // all stream sockets.
-                let socket = Async::new(TcpStream::from(OwnedFd::from(stream.into_inner()?)))?;
+                let socket = begin_relay(stream, task).await?;
                 let relayed = relay::over_carrier(&shared.buffers, &socket, &carrier).await;
                 if relayed.is_ok() {
                     shared.keep(carrier.node, carrier);
@@ -67,12 +82,24 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
     relayed
 }
 
+async fn begin_relay(stream: Async<UnixStream>, task: Option<TaskNumber>) -> io::Result<Async<TcpStream>> {
+    frame::send(&mut &stream, &Visited::Relayed { task }).await?;
+    // Treating this Unix socket as a `TcpStream` is safe: the relay only reads, writes and shuts down, which works the same on all stream
+    // sockets.
+    Async::new(TcpStream::from(OwnedFd::from(stream.into_inner()?)))
+}
+
 /// Allows only the public ports of public services. `discod ingress` parses visitors' input, so it could be compromised, and it must not
 /// reach any other service.
 fn is_public(shared: &Shared, visit: &Visit) -> bool {
     let setting = shared.setting();
     let target = setting.table.targets.get(&visit.target).filter(|_| setting.table.ingress.contains(&visit.target));
     target.is_some_and(|target| target.public_ports.contains(&visit.port))
+}
+
+async fn fail(shared: &Shared, visit: &Visit, stream: &Async<UnixStream>, why: &str) -> io::Result<()> {
+    shared.facts.borrow_mut().failed("", &visit.target, why, true);
+    refuse(stream, why).await
 }
 
 async fn refuse(stream: &Async<UnixStream>, why: &str) -> io::Result<()> {

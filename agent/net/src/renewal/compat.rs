@@ -130,10 +130,10 @@ pub(super) async fn use_up_carriers(place: &Place, socket: &Path, table: &LinkTa
     let mut errands = links::without_duties(table);
     for node in nodes {
         let ports = BTreeMap::from([(0, 0)]);
-        let endpoints = vec![Endpoint { task: TaskNumber(0), node, address: String::new(), ports, own_network: false }];
+        let endpoints = vec![Endpoint { task: TaskNumber(0), node, address: String::new(), ports, own_network: false, routed: None }];
         // No service has such a name.
         let name = format!(" {node}");
-        errands.targets.insert(name.clone(), Target { endpoints, external: None, public_ports: vec![0] });
+        errands.targets.insert(name.clone(), Target { endpoints, public_ports: vec![0], ..Target::default() });
         errands.ingress.push(name);
     }
     let (to, names) = (resident::connect(socket).await?, errands.ingress.clone());

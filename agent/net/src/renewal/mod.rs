@@ -188,7 +188,7 @@ impl Residents {
     /// Sends the table and a connection to `discod links` to an ingress that its keeper does not talk to.
     async fn feed_ingress(&self, to: &Async<UnixStream>) -> io::Result<Seen> {
         if let Some(table) = self.ingress.keeper.table() {
-            frame::send(&mut &*to, &ingress::Message::Table((*table).clone())).await?;
+            ingress::give_table(to, (*table).clone()).await?;
         }
         let seen: Seen = ask(to, &ingress::Message::Look).await?;
         if !seen.has_links {

@@ -2,6 +2,7 @@
 
 use super::{
     check,
+    filter::Instruction,
     fork_exec::{pointers, reset_signals},
 };
 use rustix::{
@@ -14,8 +15,6 @@ use std::{
     io,
     os::fd::{AsFd, AsRawFd, OwnedFd},
 };
-
-pub use libc::sock_filter as Instruction;
 
 /// `struct mount_attr`, mount_setattr(2).
 #[repr(C)]
@@ -63,18 +62,6 @@ pub fn new_cgroup_namespace() -> io::Result<()> {
     Ok(unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWCGROUP) }?)
 }
 
-/// Filters all further system calls of this thread and its children: seccomp(2).
-///
-/// # Errors
-/// The process lacks CAP_SYS_ADMIN, or `program` is not a valid filter.
-pub fn filter_calls(program: &[Instruction]) -> io::Result<()> {
-    let length = u16::try_from(program.len()).map_err(io::Error::other)?;
-    let program = libc::sock_fprog { len: length, filter: program.as_ptr().cast_mut() };
-    // SAFETY: the kernel only reads `len` instructions, and copies them.
-    let answer = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program) };
-    if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
 /// Reads an option of a socket into `value`. Returns the option's length.
 ///
 /// # Errors
@@ -96,6 +83,16 @@ pub fn avoid_gateways(socket: impl AsFd) -> io::Result<()> {
     // SAFETY: the kernel reads `length` bytes, which is the size of `on`.
     check(unsafe { libc::setsockopt(socket.as_fd().as_raw_fd(), libc::SOL_SOCKET, libc::SO_DONTROUTE, (&raw const on).cast(), length) })
         .map(drop)
+}
+
+/// Lets a TCP socket take data only while less than `bytes` wait to be sent (`TCP_NOTSENT_LOWAT`).
+///
+/// # Errors
+/// As setsockopt(2).
+pub fn limit_unsent(socket: impl AsFd, bytes: libc::c_int) -> io::Result<()> {
+    let (socket, length) = (socket.as_fd().as_raw_fd(), size_of::<libc::c_int>() as libc::socklen_t);
+    // SAFETY: the kernel reads `length` bytes, which is the size of `bytes`.
+    check(unsafe { libc::setsockopt(socket, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, (&raw const bytes).cast(), length) }).map(drop)
 }
 
 /// Gives all new connections of a port that two sockets share (`SO_REUSEPORT`) to the one that began to listen later. When only one socket

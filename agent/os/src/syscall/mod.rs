@@ -9,25 +9,31 @@
 mod children;
 mod containers;
 mod files;
+pub mod filter;
 mod fork_exec;
 mod init;
 mod loop_device;
 mod memory;
 mod namespaces;
+mod network;
+mod sockets_only;
 mod xfs;
 
 pub use children::{ChildSetup, become_user, prepare_child, take_descriptor, take_descriptor_3};
 pub use containers::{
-    Instruction, avoid_gateways, become_program, filter_calls, new_cgroup_namespace, own_program, prefer_second_listener, restrict_mounts,
-    set_defaults, socket_option,
+    avoid_gateways, become_program, limit_unsent, new_cgroup_namespace, own_program, prefer_second_listener, restrict_mounts, set_defaults,
+    socket_option,
 };
 pub use files::{data_from, punch};
+pub use filter::filter_calls;
 pub use fork_exec::{Apart, ExecFailure, HeldChild, Identity, Program, Status, Step, collect, wait_for};
 pub use init::become_init;
 pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
 pub use memory::{CODE_KEPT, give_back_memory, release_code_pages, release_stack, split_code_finely, trim_allocator, tune_memory};
-pub use namespaces::leave_namespaces;
 pub(crate) use namespaces::new_user_namespace;
+pub use namespaces::{leave_namespaces, new_network_namespace};
+pub use network::{mark_socket, open_tun, waits_for_reader};
+pub use sockets_only::confine_to_sockets;
 pub use xfs::grow_xfs;
 
 use rustix::{

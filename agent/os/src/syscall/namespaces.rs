@@ -23,3 +23,12 @@ pub(crate) fn new_user_namespace() -> io::Result<()> {
     // SAFETY: as in `leave_namespaces`, the flags do not include UnshareFlags::FILES.
     Ok(unsafe { unshare_unsafe(UnshareFlags::NEWUSER) }?)
 }
+
+/// Moves this thread into a new, empty network.
+///
+/// # Errors
+/// As unshare(2).
+pub fn new_network_namespace() -> io::Result<()> {
+    // SAFETY: as in `leave_namespaces`, the flags do not include UnshareFlags::FILES.
+    Ok(unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?)
+}

@@ -7,6 +7,7 @@
 
 use super::plan::{Plan, Process};
 use async_io::Timer;
+use disco_model::{network::Address, task::TaskNumber};
 use disco_os::frame;
 use futures_lite::{AsyncReadExt, FutureExt};
 use minicbor::{Decode, Encode};
@@ -68,6 +69,26 @@ pub(super) struct RelayOrder {
     pub host: String,
     #[n(2)]
     pub ports: Vec<RelayPort>,
+    /// `None`: the task has no address in the cluster's network.
+    #[n(3)]
+    pub member: Option<Member>,
+}
+
+/// A container without root in the cluster's network.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(super) struct Member {
+    #[n(0)]
+    pub task: TaskNumber,
+    #[n(1)]
+    pub address: Address,
+    /// The daemon's data dir, where `discod links` listens.
+    #[n(2)]
+    pub folder: String,
+    /// See `NetworkOptions::dns`.
+    #[n(3)]
+    pub name_servers: Vec<String>,
+    #[n(4)]
+    pub is_internal: bool,
 }
 
 /// A port of the node that leads to a port of the container.

@@ -90,6 +90,9 @@ fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, String> {
             link_rules::make().map_err(cannot("make the rules for its links (nftables)"))?;
         }
     }
+    if plan.root.network == Network::Off {
+        veth::configure_loopback().map_err(cannot("set up its network"))?;
+    }
     let around = &plan.root.surroundings;
     for (name, value) in &around.sysctls {
         // The node's /proc shows the settings of this process's namespaces.

@@ -7,7 +7,7 @@ use super::netlink::{Attributes, CREATE, Message, ask_together, list};
 use rustix::net::netlink::NETFILTER;
 use std::{
     io,
-    net::{IpAddr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr},
 };
 
 /// Families of tables: for IPv4, for IPv6, and for the packets that one interface receives.
@@ -16,11 +16,23 @@ pub(crate) const IPV6: u8 = 10;
 pub(crate) const DEVICES: u8 = 5;
 /// Hooks: the points in the kernel's packet path at which a chain can be attached.
 pub(crate) const PREROUTING: u32 = 0;
+pub(super) const INPUT: u32 = 1;
 pub(super) const FORWARD: u32 = 2;
 pub(super) const OUTPUT: u32 = 3;
 pub(crate) const POSTROUTING: u32 = 4;
 /// For the family `DEVICES`.
 pub(super) const INGRESS: u32 = 0;
+
+/// States of a packet's connection.
+pub(super) const INVALID: u32 = 1;
+pub(super) const ESTABLISHED: u32 = 2;
+/// An ICMP error about the connection, or the reset with which a rule refuses it.
+pub(super) const RELATED: u32 = 4;
+
+/// Flags of TCP.
+pub(super) const SYN: u8 = 2;
+pub(super) const RESET: u8 = 4;
+pub(super) const ACK: u8 = 16;
 
 /// Types of messages.
 const NEW_TABLE: u16 = 0;
@@ -30,9 +42,6 @@ const GET_CHAIN: u16 = 4;
 const NEW_RULE: u16 = 6;
 const GET_RULE: u16 = 7;
 const DELETE_RULE: u16 = 8;
-const NEW_SET: u16 = 9;
-const NEW_ELEMENTS: u16 = 12;
-const DELETE_ELEMENTS: u16 = 14;
 /// The id of the nftables subsystem within netfilter.
 const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 16;
@@ -42,8 +51,6 @@ const BATCH_END: u16 = 17;
 const VERDICT: u32 = 0;
 const FIRST: u32 = 1;
 const SECOND: u32 = 2;
-/// Registers of four bytes. The kernel's first four such registers overlap register 1.
-const PARTS: [u32; 2] = [8, 9];
 
 /// Carries out the changes atomically: either all of them or none.
 ///
@@ -56,7 +63,7 @@ pub(super) fn carry_out(mut changes: Vec<Message>) -> io::Result<()> {
     ask_together(NETFILTER, &changes)
 }
 
-fn message(kind: u16, flags: u16, family: u8, attributes: impl FnOnce(Attributes) -> Attributes) -> Message {
+pub(super) fn message(kind: u16, flags: u16, family: u8, attributes: impl FnOnce(Attributes) -> Attributes) -> Message {
     Message::new(SUBSYSTEM << 8 | kind, flags, attributes(Attributes::after(&[family, 0, 0, 0])))
 }
 
@@ -68,25 +75,10 @@ pub(crate) fn no_table(family: u8, name: &str) -> Message {
     message(DELETE_TABLE, 0, family, |table| table.text(1, name))
 }
 
-/// An empty set of IPv4 addresses with ports. See [`Rule::among`].
-pub(crate) fn set_of_ports(table: &str, name: &str) -> Message {
-    const KEY_BYTES: u32 = 8;
-    message(NEW_SET, CREATE, IPV4, |set| set.text(1, table).text(2, name).number(3, 0).number(4, 0).number(5, KEY_BYTES).number(10, 1))
-}
-
-/// Replaces the elements of a set that [`set_of_ports`] has created.
-pub(crate) fn replace_ports(table: &str, name: &str, ports: &[SocketAddrV4]) -> Vec<Message> {
-    let element = |port: &SocketAddrV4| {
-        let key = [&port.ip().octets()[..], &port.port().to_be_bytes(), &[0, 0]].concat();
-        Attributes::default().nest(1, Attributes::default().with(1, &key))
-    };
-    let elements = ports.iter().fold(Attributes::default(), |all, port| all.nest(1, element(port)));
-    // A delete message that names no elements empties the set.
-    let mut changes = vec![message(DELETE_ELEMENTS, 0, IPV4, |list| list.text(1, table).text(2, name))];
-    if !ports.is_empty() {
-        changes.push(message(NEW_ELEMENTS, CREATE, IPV4, |list| list.text(1, table).text(2, name).nest(3, elements)));
-    }
-    changes
+/// Makes an empty table in place of any with this name.
+pub(super) fn fresh_table(family: u8, name: &str) -> Vec<Message> {
+    // Only a table that exists can be deleted.
+    vec![table(family, name), no_table(family, name), table(family, name)]
 }
 
 /// Inserts a rule at the start of a chain. `iptables` and `nft` show the comment.
@@ -139,6 +131,20 @@ pub(super) fn chain(
     let place = Attributes::default().number(1, hook).number(2, priority.cast_unsigned());
     let place = device.into_iter().fold(place, |place, device| place.text(3, device));
     let chain = message(NEW_CHAIN, CREATE, family, |chain| chain.text(1, table).text(3, name).nest(4, place).text(7, kind));
+    with_rules(chain, family, table, name, rules)
+}
+
+/// A chain that packets reach only through [`Rule::go_to`]. Make it before the rules that name it.
+pub(super) fn branch(family: u8, table: &str, name: &str, rules: Vec<Rule>) -> Vec<Message> {
+    with_rules(message(NEW_CHAIN, CREATE, family, |chain| chain.text(1, table).text(3, name)), family, table, name, rules)
+}
+
+/// The verdict to continue in another chain, and not to come back.
+pub(super) fn verdict_go_to(chain: &str) -> Attributes {
+    Attributes::default().nest(2, Attributes::default().number(1, (-4_i32).cast_unsigned()).text(2, chain))
+}
+
+fn with_rules(chain: Message, family: u8, table: &str, name: &str, rules: Vec<Rule>) -> Vec<Message> {
     let rules = rules.into_iter().map(|rule| {
         // The flag 0x800 appends the rule to the end of the chain.
         message(NEW_RULE, CREATE | 0x800, family, |attributes| attributes.text(1, table).text(2, name).nest(4, rule.expressions))
@@ -159,7 +165,7 @@ impl Rule {
         Rule { expressions: Attributes::default(), is_ipv6: family == IPV6 }
     }
 
-    fn add(self, name: &str, data: Attributes) -> Rule {
+    pub(super) fn add(self, name: &str, data: Attributes) -> Rule {
         Rule { expressions: self.expressions.nest(1, Attributes::default().text(1, name).nest(2, data)), ..self }
     }
 
@@ -208,25 +214,41 @@ impl Rule {
         self.bytes(2, 4, 4)
     }
 
-    /// The destination address and port of an IPv4 packet.
-    pub(crate) fn destination_and_port(self) -> Rule {
-        let load = |rule: Rule, register, base, offset, length| {
-            rule.add("payload", Attributes::default().number(1, register).number(2, base).number(3, offset).number(4, length))
-        };
-        load(load(self, PARTS[0], 1, 16, 4), PARTS[1], 2, 2, 2)
+    /// The flags of a TCP packet, as far as they are in `mask`.
+    pub(super) fn tcp_flags(self, mask: u8) -> Rule {
+        self.transport_is(6).bytes(2, 13, 1).masked([mask])
     }
 
     // ---- comparisons
 
-    /// Matches if the set contains the value that `destination_and_port` has loaded.
-    pub(super) fn among(self, set: &str) -> Rule {
-        self.add("lookup", Attributes::default().text(1, set).number(2, PARTS[0]))
+    pub(crate) fn masked<const N: usize>(self, mask: [u8; N]) -> Rule {
+        self.masked_in(FIRST, mask)
     }
 
-    pub(crate) fn masked(self, mask: [u8; 4]) -> Rule {
-        let zero = Attributes::default().with(1, &[0; 4]);
-        let data = Attributes::default().number(1, FIRST).number(2, FIRST).number(3, 4);
+    pub(super) fn masked_in<const N: usize>(self, register: u32, mask: [u8; N]) -> Rule {
+        let zero = Attributes::default().with(1, &[0; N]);
+        let data = Attributes::default().number(1, register).number(2, register).number(3, N as u32);
         self.add("bitwise", data.nest(4, Attributes::default().with(1, &mask)).nest(5, zero))
+    }
+
+    pub(super) fn differs_from(self, value: &[u8]) -> Rule {
+        self.compare(true, value)
+    }
+
+    /// Matches a packet whose source would not be reached through the interface at which it arrived.
+    pub(super) fn source_is_false(self) -> Rule {
+        const INTERFACE: u32 = 1;
+        const OF_SOURCE_AND_INPUT: u32 = 1 | 8;
+        self.add("fib", Attributes::default().number(1, FIRST).number(2, INTERFACE).number(3, OF_SOURCE_AND_INPUT)).is(&[0; 4])
+    }
+
+    /// Matches one of `count` packets, in turn.
+    pub(super) fn one_in(self, count: usize) -> Rule {
+        self.add("numgen", Attributes::default().number(1, FIRST).number(2, count as u32).number(3, 0)).is(&[0; 4])
+    }
+
+    pub(super) fn socket_mark_is(self, mark: u32) -> Rule {
+        self.about_packet(3).is(&mark.to_ne_bytes())
     }
 
     fn compare(self, differs: bool, value: &[u8]) -> Rule {
@@ -276,6 +298,16 @@ impl Rule {
         self.add("ct", Attributes::default().number(1, FIRST).number(2, key)).masked(bit.to_ne_bytes()).compare(has, &[0; 4])
     }
 
+    /// Matches any of these states.
+    pub(super) fn connection_is(self, states: u32) -> Rule {
+        self.connection_has(0, states, true)
+    }
+
+    /// Matches if the connection's mark has any of these bits.
+    pub(super) fn connection_is_marked(self, bits: u32) -> Rule {
+        self.connection_has(3, bits, true)
+    }
+
     pub(crate) fn connection_is_new(self) -> Rule {
         self.connection_has(0, 1 << 3, true)
     }
@@ -299,6 +331,37 @@ impl Rule {
     pub(super) fn refuse(self) -> Rule {
         const TCP_RESET: u32 = 1;
         self.add("reject", Attributes::default().number(1, TCP_RESET).with(2, &[0]))
+    }
+
+    /// Answers any packet with ICMP's "port unreachable".
+    pub(super) fn refuse_by_icmp(self) -> Rule {
+        let code = if self.is_ipv6 { 4 } else { 3 };
+        self.add("reject", Attributes::default().number(1, 0).with(2, &[code]))
+    }
+
+    pub(super) fn go_to(self, chain: &str) -> Rule {
+        self.add("immediate", Attributes::default().number(1, VERDICT).nest(2, verdict_go_to(chain)))
+    }
+
+    /// Lowers the segment size that a SYN announces to what the packet's route can carry.
+    pub(super) fn clamp_segments(self) -> Rule {
+        self.add("rt", Attributes::default().number(1, FIRST).number(2, 3))
+            .add("byteorder", Attributes::default().number(1, FIRST).number(2, FIRST).number(3, 1).number(4, 2).number(5, 2))
+            .add("exthdr", Attributes::default().with(2, &[2]).number(3, 2).number(4, 2).number(6, 1).number(7, FIRST))
+    }
+
+    /// Source NAT to this address.
+    pub(super) fn appear_as(self, address: Ipv4Addr) -> Rule {
+        self.translate(0, address)
+    }
+
+    /// Sends the connection to the same port of another address.
+    pub(super) fn lead_to(self, address: Ipv4Addr) -> Rule {
+        self.translate(1, address)
+    }
+
+    fn translate(self, kind: u32, address: Ipv4Addr) -> Rule {
+        self.set(FIRST, &address.octets()).add("nat", Attributes::default().number(1, kind).number(2, IPV4.into()).number(3, FIRST))
     }
 
     pub(super) fn accept(self) -> Rule {

@@ -5,7 +5,12 @@ use super::{
     relay,
     trouble::cannot,
 };
-use std::{fs, io::ErrorKind, net::IpAddr};
+use disco_model::{network::NAME_SERVER, network_options::NetworkOptions};
+use std::{
+    fs,
+    io::ErrorKind,
+    net::{IpAddr, Ipv4Addr},
+};
 
 /// This file lists the upstream name servers of systemd-resolved. On a machine with systemd-resolved, /etc/resolv.conf names only a
 /// loopback address, which a container cannot reach.
@@ -25,7 +30,16 @@ impl Texts {
     /// Reads the node's files. Call it before `pivot_root`.
     pub(super) fn new(root: &Root) -> Texts {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
+        let options = root.surroundings.network.clone().unwrap_or_default();
+        let names = options.domain.as_ref().map_or(root.host_name.clone(), |domain| format!("{0}.{domain} {0}", root.host_name));
         let (mut hosts, resolv) = match &root.network {
+            Network::Member(address) => {
+                // With `ndots:0`, the name of a service is tried before the search list.
+                let resolv = with_servers(&[NAME_SERVER.to_string()], &read("/etc/resolv.conf"));
+                (own_hosts(address.ip().into(), &names), resolv + "options ndots:0\n")
+            }
+            Network::Off => (own_hosts(Ipv4Addr::LOCALHOST.into(), &names), String::new()),
+            Network::Node if !options.dns.is_empty() => (read("/etc/hosts"), with_servers(&options.dns, &read("/etc/resolv.conf"))),
             Network::Node => (read("/etc/hosts"), read("/etc/resolv.conf")),
             Network::Own { address, address_6 } => {
                 let resolv = reachable(&read("/etc/resolv.conf"), &read(UPSTREAM), address_6.is_some());
@@ -42,7 +56,7 @@ impl Texts {
             hosts.push('\n');
         }
         hosts.extend(root.hosts.iter().map(|(address, name)| format!("{address}\t{name}\n")));
-        Texts { host_name: root.host_name.clone(), hosts, resolv }
+        Texts { host_name: root.host_name.clone(), hosts, resolv: as_declared(resolv, &options) }
     }
 
     /// Writes the files and sets the host name. The new files replace those of the image, which are often broken links.
@@ -58,6 +72,15 @@ impl Texts {
         }
         rustix::system::sethostname(self.host_name.as_bytes()).map_err(cannot("set its host name"))
     }
+}
+
+/// Applies `dns_search` and `dns_options`. Of two values for an option, resolvers take the later one.
+fn as_declared(mut resolv: String, options: &NetworkOptions) -> String {
+    if !options.dns_search.is_empty() {
+        let others = resolv.lines().filter(|line| !line.starts_with("search") && !line.starts_with("domain"));
+        resolv = format!("{}\nsearch {}\n", others.collect::<Vec<_>>().join("\n"), options.dns_search.join(" "));
+    }
+    if options.dns_options.is_empty() { resolv } else { format!("{}\noptions {}\n", resolv.trim_end(), options.dns_options.join(" ")) }
 }
 
 fn own_hosts(address: IpAddr, name: &str) -> String {

@@ -2,7 +2,7 @@
 //!
 //! Docker, ufw and firewalld set up rules that drop forwarded packets, which includes the traffic of our containers. An accept rule in our
 //! own nftables table would not help, because a packet must be accepted by every table. So we add two rules to the firewall's own chain, as
-//! Docker does, and remove these rules when the container ends.
+//! Docker does, and remove these rules together with the interface.
 
 use super::{
     expressions::{self as nft, Rule},
@@ -20,17 +20,22 @@ struct Chain {
 }
 
 impl Chain {
+    fn mentions(&self, word: &str) -> bool {
+        let rules = nft::all_rules(self.family, &self.table, &self.name).unwrap_or_default();
+        rules.iter().any(|rule| rule.windows(word.len()).any(|part| part == word.as_bytes()))
+    }
+
     /// Whether this chain is managed by a known program: iptables, which Docker and ufw use, or firewalld.
     fn is_known(&self) -> bool {
         self.name == "FORWARD" && self.table == "filter" || self.table == "firewalld"
     }
 }
 
-/// Adds rules that accept the packets of a container's interface, and marks the rules with `comment`. Returns a hint for the user if a
+/// Adds rules that accept the packets of an interface, unless they exist, and marks them with `comment`. Returns a hint for the user if a
 /// firewall may still refuse the packets.
 pub(crate) fn let_through(interface: &str, comment: &str) -> Option<String> {
     let (known, others): (Vec<Chain>, Vec<Chain>) = all().into_iter().filter(|chain| chain.refuses).partition(Chain::is_known);
-    for chain in known {
+    for chain in known.iter().filter(|chain| !chain.mentions(&format!("{comment}\0"))) {
         let rule =
             |rule: Rule| nft::first_rule(chain.family, &chain.table, &chain.name, rule.equals_interface(interface).accept(), comment);
         let rules = vec![rule(Rule::new(chain.family).interface_in()), rule(Rule::new(chain.family).interface_out())];
@@ -39,11 +44,7 @@ pub(crate) fn let_through(interface: &str, comment: &str) -> Option<String> {
         }
     }
     // Give no hint for a chain that mentions `disco`, because the administrator has probably added a rule for our interfaces already.
-    let names_us = |chain: &&Chain| {
-        let rules = nft::all_rules(chain.family, &chain.table, &chain.name).unwrap_or_default();
-        rules.iter().any(|rule| rule.windows(5).any(|part| part == b"disco"))
-    };
-    if let Some(Chain { table, name, .. }) = others.iter().find(|chain| !names_us(chain)) {
+    if let Some(Chain { table, name, .. }) = others.iter().find(|chain| !chain.mentions("disco")) {
         return Some(format!(
             "this node's firewall may refuse connections of this container: in the chain `{name}` of the table `{table}` (nftables), accept \
              the interfaces `disco*`"

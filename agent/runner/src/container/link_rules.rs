@@ -1,4 +1,5 @@
-//! Redirects a container's links to the process `discod links`, using rules in the container's own network namespace.
+//! Redirects a container's links to the process `discod links`, using rules in the container's own network namespace. This is only
+//! for containers without an address: those of kind 7, and those that start before the upgrade from it is finished.
 //!
 //! A link lets a container connect to another service by name. The name of each link resolves to a loopback address (`link_address`).
 //! Connections to any of these addresses are redirected to a single socket, on which `discod links` accepts them. That process then asks
@@ -11,22 +12,18 @@
 
 use super::{
     expressions::{self as nft, IPV4, Rule},
-    netlink::{self, Attributes, Message},
+    namespace::{inside, network_of},
+    sets::{self, Field, Set, WHOLE},
 };
-use rustix::{
-    net::{self, AddressFamily, SocketFlags, SocketType, netlink::SOCK_DIAG, sockopt},
-    thread::{LinkNameSpaceType, move_into_link_name_space},
-};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 use std::{
-    fs::File,
     io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4},
-    os::fd::{AsFd, OwnedFd},
-    thread,
+    net::{Ipv4Addr, SocketAddrV4},
+    os::fd::OwnedFd,
 };
 
 const TABLE: &str = "disco-links";
-const OPEN: &str = "open";
+const OPEN: Set<2> = Set { table: TABLE, name: "open", key: [Field::Destination(WHOLE), Field::Port] };
 /// The socket that receives the connections for all of a container's links. Its address is not among the addresses of the links, which
 /// start with 127.80.
 const SOCKET: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 81, 0, 1), 1);
@@ -38,11 +35,11 @@ const WAITING_MAX: i32 = 256;
 /// # Errors
 /// As netlink(7).
 pub(crate) fn make() -> io::Result<()> {
-    let lead = Rule::new(IPV4).transport_is(6).destination_and_port().among(OPEN).redirect((*SOCKET.ip()).into(), SOCKET.port());
+    let lead = Rule::new(IPV4).transport_is(6).among(OPEN).redirect((*SOCKET.ip()).into(), SOCKET.port());
     // Drop connections to link ports that are not open. Otherwise such a connection would reach a program in the container that listens on
     // the same port.
     let shut = to_links().drop();
-    let mut changes = vec![nft::table(IPV4, TABLE), nft::set_of_ports(TABLE, OPEN)];
+    let mut changes = [vec![nft::table(IPV4, TABLE)], OPEN.make([])].concat();
     changes.extend(nft::chain(IPV4, TABLE, "lead", "nat", nft::OUTPUT, -100, None, vec![lead]));
     changes.extend(nft::chain(IPV4, TABLE, "shut", "filter", nft::OUTPUT, 0, None, vec![shut]));
     // If no process listens on the socket, the kernel answers with a reset. Drop that reset, so that the program tries again. The rule
@@ -63,54 +60,13 @@ fn to_links() -> Rule {
 /// # Errors
 /// The container has ended, or as netlink(7).
 pub(crate) fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result<Option<OwnedFd>> {
-    in_network_of(pid, || {
+    inside(&network_of(pid)?, || {
         // Create the socket first, so that the rules never redirect connections to a socket that does not exist yet.
         let socket = if listen { Some(listener()?) } else { None };
-        let mut changes = nft::replace_ports(TABLE, OPEN, ports);
+        let mut changes = OPEN.replace(ports.iter().map(|at| [at.ip().to_bits(), sets::port(at.port())]));
         changes.extend(nft::only_rule(IPV4, TABLE, "shut", to_links().refuse()));
         nft::carry_out(changes)?;
         Ok(socket)
-    })
-}
-
-fn in_network_of<T: Send>(pid: u32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    let network = File::open(format!("/proc/{pid}/ns/net"))?;
-    let work = || {
-        // Only this thread enters the namespace, and the thread ends afterwards.
-        move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
-        work()
-    };
-    thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|_| Err(io::Error::other("cannot enter the container's network")))
-}
-
-/// The addresses and TCP ports on which programs listen in the network namespace of process `pid` (sock_diag(7)). This is twenty times as
-/// fast as reading /proc/PID/net/tcp.
-///
-/// # Errors
-/// The process has ended, or this process is not root.
-pub(crate) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
-    const BY_FAMILY: u16 = 20;
-    const TCP: u8 = 6;
-    const LISTEN: u32 = 1 << 10;
-    in_network_of(pid, || {
-        let of_family = |family: u8| {
-            // `struct inet_diag_req_v2`; the last field is the id of one socket.
-            let request = [&[family, TCP, 0, 0][..], &LISTEN.to_ne_bytes(), &[0; 48]].concat();
-            netlink::list(SOCK_DIAG, Message::new(BY_FAMILY, 0, Attributes::after(&request)))
-        };
-        // Ignore an error for IPv6 (family 10), because the kernel may not support IPv6.
-        let sockets = [of_family(2)?, of_family(10).unwrap_or_default()].concat();
-        Ok(sockets.iter().filter_map(|socket| address_of(socket)).collect())
-    })
-}
-
-/// `struct inet_diag_msg` begins with the family, three other bytes, and the id of the socket: two ports, then the local address.
-fn address_of(socket: &[u8]) -> Option<SocketAddr> {
-    let port = u16::from_be_bytes(*socket.get(4..)?.first_chunk()?);
-    let address: &[u8; 16] = socket.get(8..)?.first_chunk()?;
-    Some(match socket.first()? {
-        2 => SocketAddr::new(Ipv4Addr::from(*address.first_chunk::<4>()?).into(), port),
-        _ => SocketAddr::new(Ipv6Addr::from(*address).into(), port),
     })
 }
 

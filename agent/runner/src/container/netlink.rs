@@ -9,6 +9,8 @@ const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
 pub(super) const CREATE: u16 = 0x400;
 pub(super) const NEW: u16 = 0x600;
+/// Creates the object, or replaces it.
+pub(super) const REPLACE: u16 = 0x500;
 /// An attribute that contains others.
 const NESTED: u16 = 0x8000;
 /// The message type of an acknowledgement or an error (`NLMSG_ERROR`).
@@ -101,6 +103,11 @@ fn send(protocol: Option<Protocol>, messages: &[Message], last: usize) -> io::Re
         expected += usize::from(answered);
         message.encode(answered, &mut bytes);
     }
+    if bytes.len() > 64 * 1024 {
+        // The kernel refuses a datagram that is larger than the socket's buffer.
+        net::sockopt::set_socket_send_buffer_size_force(&socket, bytes.len())
+            .or_else(|_| net::sockopt::set_socket_send_buffer_size(&socket, bytes.len()))?;
+    }
     net::sendto(&socket, &bytes, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     let mut buffer = vec![0; 16 * 1024];
     while expected > 0 {
@@ -126,7 +133,16 @@ fn send(protocol: Option<Protocol>, messages: &[Message], last: usize) -> io::Re
 ///
 /// # Errors
 /// As netlink(7).
-pub(super) fn list(protocol: Protocol, mut message: Message) -> io::Result<Vec<Vec<u8>>> {
+pub(super) fn list(protocol: Protocol, message: Message) -> io::Result<Vec<Vec<u8>>> {
+    let mut found = Vec::new();
+    each(protocol, message, |answer| found.push(answer.to_vec())).map(|()| found)
+}
+
+/// Like [`list`], for a list that may be too long to keep.
+///
+/// # Errors
+/// As netlink(7).
+pub(super) fn each(protocol: Protocol, mut message: Message, mut take: impl FnMut(&[u8])) -> io::Result<()> {
     const ALL: u16 = 0x300;
     const DONE: u16 = 3;
     let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?;
@@ -134,15 +150,15 @@ pub(super) fn list(protocol: Protocol, mut message: Message) -> io::Result<Vec<V
     message.flags |= ALL;
     message.encode(false, &mut bytes);
     net::sendto(&socket, &bytes, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
-    let (mut buffer, mut found) = (vec![0; 64 * 1024], Vec::new());
+    let mut buffer = vec![0; 64 * 1024];
     loop {
         let (length, _) = net::recv(&socket, &mut buffer[..], RecvFlags::empty())?;
         let mut rest = &buffer[..length];
         while let Some((kind, error, next)) = answer(rest) {
             match kind {
-                DONE => return Ok(found),
+                DONE => return Ok(()),
                 ANSWER => return Err(io::Error::from_raw_os_error(-error)),
-                _ => found.push(rest[HEADER_BYTES..rest.len() - next.len()].to_vec()),
+                _ => take(&rest[HEADER_BYTES..rest.len() - next.len()]),
             }
             rest = next;
         }
@@ -160,6 +176,11 @@ pub(super) fn attributes(mut bytes: &[u8]) -> Vec<(u16, &[u8])> {
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
     }
     found
+}
+
+/// The value of a nested attribute. `path` has the types, the outermost first.
+pub(super) fn find<'a>(bytes: &'a [u8], path: &[u16]) -> Option<&'a [u8]> {
+    path.iter().try_fold(bytes, |bytes, wanted| Some(attributes(bytes).into_iter().find(|(kind, _)| kind == wanted)?.1))
 }
 
 /// The type and the error number of the first answer, and what follows it.

@@ -11,10 +11,13 @@ use crate::stage::{link_variables, marks};
 use disco_model::{
     container::{ContainerSpec, Content, ImageConfig},
     link::{link_address, link_address_on_node},
+    network::Address,
+    network_options::NetworkMode,
     runner::NodeInfo,
     secret,
     secret::{SecretValue, TaskSecrets},
     service::{ServiceSpec, single_of},
+    service_network::{self, HOST_NAME_BYTES_MAX},
     surroundings::{FileRights, Limit, Surroundings, check_sysctl},
     task::TaskOrder,
 };
@@ -26,8 +29,6 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 const SHM_BYTES: u64 = 64 << 20;
 /// The default limit on open files. A much larger limit would slow down programs that close all descriptors one by one.
 const FILES_MAX: u64 = 1 << 19;
-/// The longest host name that the kernel accepts.
-const HOST_NAME_BYTES_MAX: usize = 64;
 /// Placeholders for the node's address in the declared `hosts`. `host-gateway` is the name that Docker uses.
 const NODE: [&str; 2] = ["node", "host-gateway"];
 
@@ -121,7 +122,7 @@ pub(super) enum Network {
     /// The container shares the node's network.
     #[n(0)]
     Node,
-    /// A network namespace with its own address.
+    /// A network namespace that is connected straight to the machine.
     #[n(1)]
     Own {
         #[n(0)]
@@ -132,6 +133,12 @@ pub(super) enum Network {
     /// A network namespace whose connections are forwarded by the `relay` process.
     #[n(2)]
     Relayed,
+    /// The container has this address in the cluster's network, and uses the cluster's name server. The runner sets the network up.
+    #[n(3)]
+    Member(#[n(0)] Address),
+    /// Only loopback.
+    #[n(4)]
+    Off,
 }
 
 /// A program in a container, and its rights.
@@ -192,11 +199,17 @@ impl Plan {
         host_name: &str,
     ) -> Result<Plan, String> {
         let spec = &order.spec;
-        let network = if container.host_network { Network::Node } else { Network::Own { address: [0; 4], address_6: None } };
+        let network = match (container.network_mode(), order.address) {
+            _ if container.host_network => Network::Node,
+            // `wiring::join` fills in the owner's network.
+            (Some(NetworkMode::Off | NetworkMode::Service(_)), _) => Network::Off,
+            (None, Some(address)) => Network::Member(address),
+            (None, None) => Network::Own { address: [0; 4], address_6: None },
+        };
         let host_name = match &container.hostname {
             Some(name) => name.clone(),
             None if container.host_network => host_name.to_owned(),
-            None => host_name_of(order),
+            None => service_network::host_name(&order.service, order.host.unwrap_or(order.number.0), spec),
         };
         if host_name.len() > HOST_NAME_BYTES_MAX {
             return Err(format!("`hostname` is longer than {HOST_NAME_BYTES_MAX} bytes"));
@@ -348,26 +361,16 @@ fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, no
     variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
-/// The lines of /etc/hosts for the links and for the declared `hosts`.
+/// The lines of /etc/hosts for the declared `hosts`, and for the links of a container without an address.
 fn hosts(order: &TaskOrder, container: &ContainerSpec) -> Vec<(String, String)> {
     let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
-    let links = links.map(|(name, index)| (address_of_link(order, container, index).to_string(), name.clone()));
+    let links =
+        links.filter(|_| order.address.is_none()).map(|(name, index)| (address_of_link(order, container, index).to_string(), name.clone()));
     links.chain(container.hosts.iter().map(|(name, address)| (address.clone(), name.clone()))).collect()
 }
 
 fn address_of_link(order: &TaskOrder, container: &ContainerSpec, index: u8) -> Ipv4Addr {
     if container.host_network { link_address_on_node(order.number, index) } else { link_address(index) }
-}
-
-/// Builds a host name that is valid in DNS, such as `blog-web` or `blog-web-17`.
-fn host_name_of(order: &TaskOrder) -> String {
-    let mut name = order.service.replace(['/', '_', '.'], "-");
-    let number = order.host.unwrap_or(order.number.0);
-    // In /etc/hosts, the container's own name would hide a link with that name.
-    if number != 0 || order.spec.links.iter().any(|links| links.contains_key(&name)) {
-        name = format!("{name}-{number}");
-    }
-    name[name.len().saturating_sub(HOST_NAME_BYTES_MAX - 1)..].trim_start_matches('-').to_owned()
 }
 
 fn absolute(path: &str) -> String {

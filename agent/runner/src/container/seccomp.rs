@@ -4,7 +4,7 @@
 //! calls that were added to Linux after this list was written fail with ENOSYS, and libraries then fall back to older calls.
 
 use super::capabilities::bit;
-use disco_os::syscall::Instruction;
+use disco_os::syscall::filter::{ARCHITECTURE, FIRST_ARGUMENT, Instruction, MACHINE, NUMBER, give, jump, load, number, refuse};
 use libc::*;
 
 /// The calls that Docker refuses. Each entry has the call's number, its number for 32-bit programs (x86), and a list of capabilities. A
@@ -79,11 +79,6 @@ const REFUSED_HERE: [(c_long, u32, &str); 0] = [];
 /// Calls that only 32-bit programs have: the old umount, stime, variants of clock_settime and clock_adjtime, and vm86.
 const REFUSED_32: [(u32, &str); 6] = [(22, "SYS_ADMIN"), (25, "SYS_TIME"), (404, "SYS_TIME"), (405, "SYS_TIME"), (113, ""), (166, "")];
 
-/// The machine's name in `seccomp_data.arch` (AUDIT_ARCH_*, linux/audit.h).
-#[cfg(target_arch = "x86_64")]
-const MACHINE: u32 = 0xC000_003E;
-#[cfg(target_arch = "aarch64")]
-const MACHINE: u32 = 0xC000_00B7;
 /// The 32-bit architecture whose programs this machine can also run, and the number of clone(2) on that architecture. On arm64, the filter
 /// allows no 32-bit programs.
 #[cfg(target_arch = "x86_64")]
@@ -95,11 +90,6 @@ const CLONE_32: u32 = 120;
 const NEWEST: u32 = 462;
 /// The flags of clone(2) that create namespaces. The time namespace is left out, because clone(2) cannot create it.
 const NEW_NAMESPACES: u32 = 0x7E02_0000;
-
-/// The offsets in `struct seccomp_data`.
-const NUMBER: u32 = 0;
-const ARCHITECTURE: u32 = 4;
-const FIRST_ARGUMENT: u32 = 16;
 
 /// The filter for a container with these capabilities.
 pub(super) fn filter(capabilities: u64) -> Vec<Instruction> {
@@ -140,25 +130,4 @@ fn judge(refused: &[u32], clone: u32, may_separate: bool) -> Vec<Instruction> {
     }
     program.push(give(SECCOMP_RET_ALLOW));
     program
-}
-
-fn refuse(errno: c_int) -> Instruction {
-    give(SECCOMP_RET_ERRNO | errno.unsigned_abs())
-}
-
-fn number(call: c_long) -> u32 {
-    u32::try_from(call).expect("numbers of system calls are small")
-}
-
-fn load(offset: u32) -> Instruction {
-    Instruction { code: (BPF_LD | BPF_W | BPF_ABS) as u16, jt: 0, jf: 0, k: offset }
-}
-
-fn give(answer: u32) -> Instruction {
-    Instruction { code: (BPF_RET | BPF_K) as u16, jt: 0, jf: 0, k: answer }
-}
-
-/// Skips `then` instructions if the test is true, and `otherwise` instructions if not. `BPF_JA` skips `value` instructions.
-fn jump(test: u32, value: u32, then: u8, otherwise: u8) -> Instruction {
-    Instruction { code: (BPF_JMP | test | BPF_K) as u16, jt: then, jf: otherwise, k: value }
 }

@@ -2,18 +2,20 @@
 
 use super::{
     channel::{self, Errand},
-    end, firewall, hand_over, helper,
+    end, hand_over, helper,
+    namespace::{inside, network_of},
     plan::{Network, Places, Plan},
     relay,
-    tables::{self, Door},
+    switch::{Plug, SharedSwitch},
+    tables::Door,
     terminal,
     trouble::cannot,
-    veth::{GATEWAY, Link, name_of},
+    veth::{GATEWAY, Link},
     volumes,
+    wiring::{self, address_of, connect, doors_of, reserve, spread},
 };
 use crate::{
     ports,
-    ports::Reserved,
     record::{TAKES_OVER, TaskFile, TaskNetwork},
     stage::{Means, Request, Stage, Started, unrecorded},
     storage,
@@ -21,9 +23,9 @@ use crate::{
 };
 use async_channel::Receiver;
 use disco_model::{
-    ids::NodeId,
     runner::{NodeInfo, VOLUMES},
     service::PortSpec,
+    task::TaskOrder,
     units,
 };
 use disco_os::{
@@ -35,8 +37,9 @@ use disco_os::{
 use futures_lite::AsyncWriteExt;
 use smol::Async;
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    collections::BTreeSet,
+    fs::File,
+    net::{IpAddr, Ipv4Addr},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
 };
@@ -60,7 +63,7 @@ impl Drop for Builder {
 
 /// A container that the runner's child process is still building. Everything else is done: the container has a record and a network. If
 /// this value is dropped, the child ends.
-pub struct Building {
+pub(crate) struct Building {
     child: Builder,
     control: UnixStream,
     task: TaskFile,
@@ -77,7 +80,7 @@ impl Building {
     ///
     /// # Errors
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
-    pub async fn finish(mut self, opened: Receiver<()>) -> Result<(), String> {
+    pub(crate) async fn finish(mut self, opened: Receiver<()>) -> Result<(), String> {
         let runs = match self.prepare_volumes().await {
             Ok(()) => let_run(&self.task, &self.means.tasks.folder(self.task.number()), self.control, opened).await,
             failed => failed,
@@ -154,9 +157,10 @@ async fn let_run(task: &TaskFile, folder: &Path, control: UnixStream, opened: Re
 ///
 /// # Errors
 /// A message for the user that says why the container cannot start. In that case, only its own files are left of the container.
-pub fn start(
+pub(crate) fn start(
     node: &NodeInfo,
     means: &Means,
+    switch: &SharedSwitch,
     request: Request,
     mut before: Option<TaskFile>,
     taken: &BTreeSet<u16>,
@@ -191,9 +195,14 @@ pub fn start(
             "`pid: \"host\"` needs root on this node: without control groups, the node cannot end all of the container's processes".into(),
         );
     }
-    if plan.root.is_rootless && !container.host_network {
+    if plan.root.is_rootless && matches!(plan.root.network, Network::Own { .. }) {
         plan.relay(order);
     }
+    let (shared, mut switched) = order
+        .joins
+        .map(|owner| wiring::join(&mut plan, &means.tasks, owner))
+        .transpose()?
+        .map_or((None, None), |(network, switched)| (Some(network), switched));
     let gateway = if container.host_network { Ipv4Addr::LOCALHOST } else { GATEWAY };
     plan.name_node(&gateway.to_string());
 
@@ -219,10 +228,14 @@ pub fn start(
     plan.root.places = places(means, &stage.folder, node);
     let mut namespaces = ALWAYS;
     namespaces |= if container.host_pids { 0 } else { libc::CLONE_NEWPID };
-    namespaces |= if container.host_network { 0 } else { libc::CLONE_NEWNET };
+    namespaces |= if container.host_network || shared.is_some() { 0 } else { libc::CLONE_NEWNET };
     namespaces |= if plan.root.is_rootless { NEW_USER } else { 0 };
     let doors = doors_of(&order.spec.ports, &ports, host);
-    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors).and_then(|(child, control, link)| {
+    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order, shared).and_then(|(child, control, link)| {
+        if let Some(address) = request.order.address.filter(|_| !plan.root.is_rootless) {
+            let plug = Plug { pid: child.0.unwrap_or_default(), address, doors };
+            switched = Some(wiring::plug_in(switch, &stage, &request.order, plug, host)?);
+        }
         let mut errand = Some(Errand::Build(Box::new(plan)));
         // Files are taken over only into a folder with a record. The next runner would delete any other.
         let is_ready = volumes.is_empty() && request.order.had_data.is_empty() && request.order.follows.is_empty();
@@ -230,6 +243,7 @@ pub fn start(
             tell(&control, &errand)?;
         }
         let (mut task, process) = stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
+        task.switched = switched;
         task.network =
             link.as_ref().map(|link| TaskNetwork { link: link.number, address: host.to_string(), own: Some(link.address.to_string()) });
         if task.order.takes_over() {
@@ -259,13 +273,18 @@ fn begin(
     namespaces: i32,
     (host, wanted): (IpAddr, u16),
     doors: &[Door],
+    order: &TaskOrder,
+    shared: Option<File>,
 ) -> Result<(Builder, UnixStream, Option<Link>), String> {
     let tty = plan.root.surroundings.tty;
     if tty {
         terminal::connect(stage)?;
     }
     let (program, control) = helper::program(namespaces.cast_unsigned(), tty)?;
-    let child = stage.fork(&program)?;
+    let child = match shared {
+        Some(network) => inside(&network, || Ok(stage.fork(&program))).map_err(cannot("enter the network that it shares"))??,
+        None => stage.fork(&program)?,
+    };
     let builder = Builder(Some(child.pid));
     let pid = child.pid;
     if plan.root.is_rootless {
@@ -276,28 +295,19 @@ fn begin(
     // end.
     drop(program);
     let link = match &mut plan.root.network {
-        Network::Node => None,
+        Network::Node | Network::Off => None,
+        Network::Member(_) if !plan.root.is_rootless => None,
         Network::Own { address, address_6 } => {
-            let link = Link::connect(pid, wanted, host)?;
+            let link = Link::connect_container(&network_of(pid).map_err(cannot("find its network"))?, wanted, host)?;
             (*address, *address_6) = (link.address.octets(), link.address_6.map(|address| address.octets()));
             Some(link)
         }
-        Network::Relayed => {
-            relay::connect(stage, pid, host, doors)?;
+        Network::Relayed | Network::Member(_) => {
+            relay::connect(stage, pid, host, doors, order)?;
             None
         }
     };
     Ok((builder, control, link))
-}
-
-/// Makes the node forward the container's packets.
-fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), String> {
-    let Some(link) = link else { return Ok(()) };
-    let name = end::table_of(task);
-    let interface = name_of(link.number);
-    tables::make(&name, link, &doors(task)).map_err(cannot("connect its network (nftables)"))?;
-    firewall::let_through(&interface, &name).into_iter().for_each(|hint| stage.note(&hint));
-    Ok(())
 }
 
 /// Returns the runner's folder, given the folder of a task.
@@ -310,60 +320,4 @@ fn places(means: &Means, task: &Path, node: &NodeInfo) -> Places {
     let runner = runner_of(task);
     let volumes = text(&volumes::folder_of(runner, node.cluster));
     Places { runner: text(runner), task: text(task), own: means.own.iter().map(|path| text(path)).collect(), volumes }
-}
-
-/// Chooses where the search for a free address begins, so that different tasks and nodes begin at different places.
-fn spread(task: u64, node: NodeId) -> u16 {
-    let mixed = (task ^ node.0.rotate_left(17)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    (mixed >> 48) as u16
-}
-
-/// Returns the address at which a port is opened. A public port is opened at all of the machine's addresses of the same family as `host`
-/// (IPv4 or IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host` is a loopback address, all ports
-/// are opened only at `host`, because several such nodes share one machine.
-fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
-    match host {
-        host if host.is_loopback() || port.public.is_none() => host,
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    }
-}
-
-/// The ports to forward to the container. The list is empty if a relay holds the ports, or if the container uses the node's network.
-fn doors(task: &TaskFile) -> Vec<Door> {
-    let host = task.network.as_ref().and_then(|network| network.address.parse().ok());
-    host.map_or_else(Vec::new, |host| doors_of(&task.order.spec.ports, &task.ports, host))
-}
-
-/// `ports`: the node's port for each declared one.
-fn doors_of(declared: &[PortSpec], ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<Door> {
-    let outside = |port: &PortSpec| port.public.or_else(|| ports.get(&port.port).copied());
-    let door = |port: &PortSpec| Some(Door { address: address_of(port, host), port: outside(port)?, udp: port.udp, inside: port.port });
-    declared.iter().filter_map(door).collect()
-}
-
-/// Reserves the node's ports that lead to a container, so that no other program gets them.
-pub fn reserve(task: &TaskFile) -> Reserved {
-    Reserved::new(doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn public_ports_are_at_all_addresses_of_a_machine_of_its_own() {
-        let port = |public| PortSpec { port: 80, public, udp: false };
-        let host = |text: &str| text.parse::<IpAddr>().expect("an address");
-        for (address, public, expected) in [
-            ("10.0.0.5", Some(80), "0.0.0.0"),
-            ("10.0.0.5", None, "10.0.0.5"),
-            ("127.9.0.2", Some(80), "127.9.0.2"),
-            ("fd00::5", Some(80), "::"),
-        ] {
-            assert_eq!(address_of(&port(public), host(address)), host(expected), "{address} {public:?}");
-        }
-        let starts: BTreeSet<u16> = (1..=100).map(|task| spread(task, NodeId(7))).collect();
-        assert!(starts.len() > 95, "different tasks should begin at different places: {}", starts.len());
-    }
 }

@@ -1,7 +1,7 @@
-//! The nftables rules for one container: for its outgoing connections, and for connections to its ports.
+//! The machine's nftables rules for one namespace that `veth` has connected: for its outgoing connections, and for connections to its
+//! ports. To the machine, the node's switch is one container.
 //!
-//! Each container has its own tables, named after the task. So several runners on one machine do not disturb each other, and a table is
-//! removed with its container.
+//! Each namespace has its own tables, so several runners on one machine do not disturb each other.
 //!
 //! If a port of the node belongs to the container, connections to that port are redirected to the container's address (DNAT). The container
 //! sees the caller's real address. The exception is a caller with a loopback address. Such an address is replaced, because the container
@@ -31,13 +31,13 @@ fn mark_of(number: u16) -> u32 {
     0xd15c_0000 | u32::from(number)
 }
 
-/// Makes the tables.
+/// Makes the tables, or replaces them. `hidden`: a /16 that means something else inside, so that callers from there need another address.
 ///
 /// # Errors
-/// As netlink(7). In that case, no table has been created.
-pub(super) fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
+/// As netlink(7). In that case, nothing has changed.
+pub(super) fn make(name: &str, link: Link, doors: &[Door], hidden: Option<[u8; 4]>) -> io::Result<()> {
     let outside = name_of(link.number);
-    let mut changes = vec![nft::table(nft::DEVICES, name)];
+    let mut changes = nft::fresh_table(nft::DEVICES, name);
     let destination = |family| Rule::new(family).of_family().destination();
     // These rules see only the packets that the container sends, before routing or NAT. They block loopback addresses and the cloud's
     // metadata service, but not a name server at its address.
@@ -57,8 +57,9 @@ pub(super) fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
             IpAddr::V6(own) => (nft::IPV6, own.octets().to_vec()),
         };
         let rule = || Rule::new(family);
-        let to_doors = || -> Vec<Rule> {
-            let doors = doors.iter().filter(|door| door.address.is_ipv4() == own.is_ipv4());
+        let to_doors = |from_node: bool| -> Vec<Rule> {
+            // A neighbour can send packets to our loopback addresses, and the kernel drops them only after these rules.
+            let doors = doors.iter().filter(|door| door.address.is_ipv4() == own.is_ipv4() && (from_node || !door.address.is_loopback()));
             doors.map(|door| to_container(door, rule(), link.number, own)).collect()
         };
         let mut addresses = vec![
@@ -67,20 +68,32 @@ pub(super) fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
             rule().source().is(&own_bytes).interface_out().differs_from_name(&outside).masquerade(),
         ];
         if own.is_ipv4() {
-            addresses.push(rule().interface_out().equals_name(&outside).source().masked([255, 0, 0, 0]).is(&[127, 0, 0, 0]).masquerade());
+            let from = |mask, range: [u8; 4]| rule().interface_out().equals_name(&outside).source().masked(mask).is(&range).masquerade();
+            addresses.push(from([255, 0, 0, 0], [127, 0, 0, 0]));
+            addresses.extend(hidden.map(|range| from([255, 255, 0, 0], range)));
         }
-        let closed = vec![rule().interface_out().equals_name(&outside).connection_is_new().connection_was_redirected(false).drop()];
+        let mut closed = vec![rule().interface_out().equals_name(&outside).connection_is_new().connection_was_redirected(false).drop()];
         // When the container ends, its interface disappears shortly before this table is removed. In that interval, packets for the
         // container's address must not leave the node, because another machine may have the same address.
         let lost = vec![rule().destination().is(&own_bytes).interface_out().differs_from_name(&outside).drop()];
-        changes.push(nft::table(family, name));
-        changes.extend(nft::chain(family, name, "from-outside", "nat", nft::PREROUTING, -100, None, to_doors()));
-        changes.extend(nft::chain(family, name, "from-node", "nat", nft::OUTPUT, -100, None, to_doors()));
+        // A path that drops large packets without a word would stall connections.
+        let clamp = |rule: Rule| rule.equals_name(&outside).tcp_flags(nft::SYN | nft::RESET).is(&[nft::SYN]).clamp_segments();
+        closed.extend([clamp(rule().interface_in()), clamp(rule().interface_out())]);
+        changes.extend(nft::fresh_table(family, name));
+        changes.extend(nft::chain(family, name, "from-outside", "nat", nft::PREROUTING, -100, None, to_doors(false)));
+        changes.extend(nft::chain(family, name, "from-node", "nat", nft::OUTPUT, -100, None, to_doors(true)));
         changes.extend(nft::chain(family, name, "addresses", "nat", nft::POSTROUTING, 100, None, addresses));
         changes.extend(nft::chain(family, name, "closed", "filter", nft::FORWARD, 0, None, closed));
         changes.extend(nft::chain(family, name, "lost", "filter", nft::POSTROUTING, 0, None, lost));
     }
     nft::carry_out(changes)
+}
+
+/// Whether the tables still have their rules. A firewall's reload may have deleted them.
+pub(super) fn exist(name: &str, link: Link) -> bool {
+    let mut chains =
+        [(nft::DEVICES, "from-container"), (nft::IPV4, "addresses")].into_iter().chain(link.address_6.map(|_| (nft::IPV6, "addresses")));
+    chains.all(|(family, chain)| nft::all_rules(family, name, chain).is_ok_and(|rules| !rules.is_empty()))
 }
 
 fn to_container(door: &Door, rule: Rule, number: u16, own: IpAddr) -> Rule {

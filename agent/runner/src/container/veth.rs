@@ -1,19 +1,19 @@
-//! Connects the network namespace of a container with its node.
+//! Connects a network namespace with its machine: the node's switch, or a container that has no address in the cluster's network.
 //!
-//! Each container has a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the node. There is no bridge. Instead, the node has a
-//! route to the container's address through the node's end of the pair. The kernel removes the pair together with the namespace.
+//! The namespace gets a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the machine. There is no bridge. Instead, the machine
+//! has a route to the namespace's address through its end of the pair. The kernel removes the pair together with the namespace.
 //!
-//! Several runners can work on one machine. The number in the interface's name also forms the last two bytes of the container's address.
-//! The kernel refuses a second interface with the same name, so no two containers get the same address.
+//! Several runners can work on one machine. The number in the interface's name also forms the last two bytes of the address. The kernel
+//! refuses a second interface with the same name, so no two namespaces get the same address.
 
 use super::{
     netlink::{Attributes, Message, NEW, ask},
+    routes::{LOOPBACK, NEW_RULE, address, index_of, pair, refuse, route, route_in, up},
     trouble::cannot,
 };
 use disco_os::syscall::interface_addresses;
-use rustix::net::{AddressFamily, SocketType, netdevice::name_to_index, socket};
 use std::{
-    fs,
+    fs::{self, File},
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
@@ -31,22 +31,11 @@ pub(crate) const METADATA_6: [Ipv6Addr; 2] =
 /// The DNS port.
 pub(crate) const NAMES: u16 = 53;
 /// As `GATEWAY`, for IPv6.
-const GATEWAY_6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+pub(super) const GATEWAY_6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const TRIES: u16 = 256;
 
-/// Types of messages (rtnetlink(7)).
-const NEW_LINK: u16 = 16;
-const NEW_ADDRESS: u16 = 20;
-const NEW_ROUTE: u16 = 24;
-const NEW_RULE: u16 = 32;
-/// Routing tables.
-const MAIN: u8 = 254;
+/// A routing table.
 const FOR_NAMES: u8 = 53;
-/// Attributes of an interface.
-const HARDWARE_ADDRESS: u16 = 1;
-const NAME: u16 = 3;
-const LINK_INFO: u16 = 18;
-const NAMESPACE_OF_PID: u16 = 19;
 
 /// The node's end of a pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,17 +53,31 @@ pub(super) fn name_of(number: u16) -> String {
 }
 
 impl Link {
-    /// Connects the network namespace of process `pid` to that of this process. Uses the interface number `wanted` if it is free.
-    /// `host`: the node's address.
-    pub(super) fn connect(pid: u32, wanted: u16, host: IpAddr) -> Result<Link, String> {
-        for number in (0..TRIES).map(|more| wanted.wrapping_add(more)).filter(|number| ![0, u16::MAX].contains(number)) {
-            match make_pair(pid, number) {
+    pub(super) fn new([first, second]: [u8; 2], number: u16, has_ipv6: bool) -> Link {
+        let [third, fourth] = number.to_be_bytes();
+        let address_6 = has_ipv6.then(|| Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 0, 0, 0, 0, number));
+        Link { number, address: Ipv4Addr::new(first, second, third, fourth), address_6 }
+    }
+
+    /// The link of a running container.
+    pub(super) fn to(own: Ipv4Addr, host: IpAddr) -> Link {
+        let [first, second, third, fourth] = own.octets();
+        Link::new([first, second], u16::from_be_bytes([third, fourth]), needs_ipv6(host))
+    }
+
+    /// Connects a container without an address. Uses the interface number `wanted` if it is free. `host`: the node's address.
+    pub(super) fn connect_container(network: &File, wanted: u16, host: IpAddr) -> Result<Link, String> {
+        Link::connect(network, range(), (0..TRIES).map(|more| wanted.wrapping_add(more)), host)
+    }
+
+    /// Connects a namespace to that of this process, with the first free one of `numbers`.
+    pub(super) fn connect(network: &File, range: [u8; 2], numbers: impl Iterator<Item = u16>, host: IpAddr) -> Result<Link, String> {
+        for number in numbers.filter(|number| ![0, u16::MAX].contains(number)) {
+            match ask(None, &[pair(&name_of(number), hardware_address(number), network, None)]) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
                 made => made.map_err(cannot("make its network interface (veth)"))?,
             }
-            let address_6 = needs_ipv6(host).then(|| Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 0, 0, 0, 0, number));
-            let ([first, second], [third, fourth]) = (range(), number.to_be_bytes());
-            let link = Link { number, address: Ipv4Addr::new(first, second, third, fourth), address_6 };
+            let link = Link::new(range, number, needs_ipv6(host));
             return link.open().map(|()| link).map_err(cannot("connect its network with the node"));
         }
         Err("this node has no free address for its network".into())
@@ -140,27 +143,44 @@ fn leads_out_6(routes: &str) -> bool {
     })
 }
 
-/// Sets up the container's side, from inside its network namespace.
+/// Sets up `lo` in a container, from inside its network namespace.
 ///
 /// # Errors
 /// As netlink(7).
-pub(super) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()> {
-    let up = |index| Message::new(NEW_LINK, 0, Attributes::after(&interface(index, true)));
-    // Bring up `lo`. It is the first interface of a new namespace, so its index is 1.
-    ask(None, &[up(1)])?;
-    // As with Docker, an ordinary user may listen on port 80 here, and may use `ping`.
-    fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;
-    fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")?;
+pub(super) fn configure_loopback() -> io::Result<()> {
+    ask(None, &[up(LOOPBACK)])?;
+    // As with Docker, an ordinary user may listen on port 80 here.
+    fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+}
+
+/// Gives `eth0` of this thread's namespace its addresses and the default routes. Returns its index.
+///
+/// # Errors
+/// As netlink(7).
+pub(super) fn lead_out(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<u32> {
     let (index, anywhere) = (index_of("eth0")?, IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-    let ways = [route(index, GATEWAY.into(), None), route(index, anywhere, Some(GATEWAY.into())), refuse(METADATA.into())];
-    ask(None, &[&[up(index), address(index, own.into())][..], &ways].concat())?;
-    let_names_pass(index, Some(GATEWAY.into()));
+    ask(None, &[up(index), address(index, own.into()), route(index, GATEWAY.into(), None), route(index, anywhere, Some(GATEWAY.into()))])?;
     if let Some(own) = own_6 {
-        let anywhere = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
-        ask(None, &[address(index, own.into()), route(index, anywhere, Some(GATEWAY_6.into()))])?;
+        ask(None, &[address(index, own.into()), route(index, Ipv6Addr::UNSPECIFIED.into(), Some(GATEWAY_6.into()))])?;
+    }
+    Ok(index)
+}
+
+/// Sets up a container's side, from inside its network namespace. Returns the index of `eth0`.
+///
+/// # Errors
+/// As netlink(7).
+pub(super) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<u32> {
+    configure_loopback()?;
+    // As with Docker, an ordinary user may use `ping`.
+    fs::write("/proc/sys/net/ipv4/ping_group_range", "0 2147483647")?;
+    let index = lead_out(own, own_6)?;
+    ask(None, &[refuse(METADATA.into())])?;
+    let_names_pass(index, Some(GATEWAY.into()));
+    if own_6.is_some() {
         ask(None, &METADATA_6.map(|address| refuse(address.into())))?;
     }
-    Ok(())
+    Ok(index)
 }
 
 /// Sets up a network that is not connected with the node: the interface `lo` gets the additional addresses `own` and `GATEWAY`, and packets
@@ -169,9 +189,8 @@ pub(super) fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()
 /// # Errors
 /// As netlink(7).
 pub(crate) fn configure_alone(own: Ipv4Addr) -> io::Result<()> {
-    let up = Message::new(NEW_LINK, 0, Attributes::after(&interface(1, true)));
     let everywhere = route(1, Ipv4Addr::UNSPECIFIED.into(), None);
-    ask(None, &[up, address(1, own.into()), address(1, GATEWAY.into()), everywhere, refuse(METADATA.into())])?;
+    ask(None, &[up(LOOPBACK), address(1, own.into()), address(1, GATEWAY.into()), everywhere, refuse(METADATA.into())])?;
     let_names_pass(1, None);
     Ok(())
 }
@@ -196,78 +215,10 @@ fn range() -> [u8; 2] {
     RANGES.into_iter().find(|range| !is_used(range)).unwrap_or(RANGES[0])
 }
 
-/// Creates the pair, and sets the hardware address of the node's end explicitly. Otherwise udev changes the address a moment later
-/// (`MACAddressPolicy` in systemd.link(5)). If a container sent a packet before that change, it would keep using the old address and lose
-/// connectivity for up to a minute.
-fn make_pair(pid: u32, number: u16) -> io::Result<()> {
-    let inside = Attributes::after(&interface(0, false)).text(NAME, "eth0").with(NAMESPACE_OF_PID, &pid.to_ne_bytes());
-    let info = Attributes::default().text(1, "veth").nest(2, Attributes::default().nest(1, inside));
-    let outside = Attributes::after(&interface(0, true)).text(NAME, &name_of(number)).with(HARDWARE_ADDRESS, &hardware_address(number));
-    ask(None, &[Message::new(NEW_LINK, NEW, outside.nest(LINK_INFO, info))])
-}
-
 /// The hardware address of the node's end. The first byte (2) marks it as a locally administered unicast address.
 fn hardware_address(number: u16) -> [u8; 6] {
     let [high, low] = number.to_be_bytes();
     [2, 0xd1, 0x5c, 0, high, low]
-}
-
-fn index_of(name: &str) -> io::Result<u32> {
-    Ok(name_to_index(socket(AddressFamily::INET, SocketType::DGRAM, None)?, name)?)
-}
-
-/// `struct ifinfomsg`.
-fn interface(index: u32, up: bool) -> Vec<u8> {
-    let up = u32::from(up).to_ne_bytes();
-    [&[0; 4][..], &index.to_ne_bytes(), &up, &up].concat()
-}
-
-/// The address family's number, and the address as bytes.
-fn parts(address: IpAddr) -> (u8, Vec<u8>) {
-    match address {
-        IpAddr::V4(address) => (2, address.octets().to_vec()),
-        IpAddr::V6(address) => (10, address.octets().to_vec()),
-    }
-}
-
-/// Gives an interface a single address (/32 or /128). An IPv6 address skips duplicate detection and is usable at once, because no other
-/// interface can have it.
-fn address(index: u32, own: IpAddr) -> Message {
-    const NO_CHECK: u8 = 2;
-    let (family, bytes) = parts(own);
-    let (length, flags) = if own.is_ipv4() { (32, 0) } else { (128, NO_CHECK) };
-    // `struct ifaddrmsg`.
-    let fixed = [&[family, length, flags, 0][..], &index.to_ne_bytes()].concat();
-    Message::new(NEW_ADDRESS, NEW, Attributes::after(&fixed).with(2, &bytes).with(1, &bytes))
-}
-
-/// A route to one address through this interface. An unspecified address means all addresses.
-fn route(index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
-    route_in(MAIN, index, to, gateway)
-}
-
-fn route_in(table: u8, index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
-    // An IPv4 neighbour has the scope `link` (253).
-    let scope = if gateway.is_some() || to.is_ipv6() { 0 } else { 253 };
-    let mut attributes = route_header(table, to, scope, 1).with(4, &index.to_ne_bytes());
-    if let Some(gateway) = gateway {
-        attributes = attributes.with(5, &parts(gateway).1);
-    }
-    Message::new(NEW_ROUTE, NEW, attributes)
-}
-
-/// A route that blocks this address: programs that try to reach it get an error at once.
-fn refuse(address: IpAddr) -> Message {
-    const PROHIBIT: u8 = 8;
-    Message::new(NEW_ROUTE, NEW, route_header(MAIN, address, 0, PROHIBIT))
-}
-
-/// `struct rtmsg`, with the destination.
-fn route_header(table: u8, to: IpAddr, scope: u8, kind: u8) -> Attributes {
-    let (family, bytes) = parts(to);
-    let length = if to.is_unspecified() { 0 } else { bytes.len() as u8 * 8 };
-    let attributes = Attributes::after(&[family, length, 0, 0, table, 3, scope, kind, 0, 0, 0, 0]);
-    if to.is_unspecified() { attributes } else { attributes.with(1, &bytes) }
 }
 
 #[cfg(test)]

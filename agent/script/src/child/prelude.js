@@ -81,9 +81,9 @@
   /** What configure() declared. A function's number is its index in `bodies`; the parent process uses the same numbers. */
   const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), backups: undefined, registrations: [], bodies: [], warnings: [] };
 
-  /** Links services of different stacks (Compose files) that share a network. `disco` has already linked those within one stack. */
-  function join_stacks() {
-    const stacks = [...recorded.stacks.values()];
+  /** For the stacks that release f15b0fb3 has read: their services have no `networks`, so those that share one get links. */
+  function join_old_stacks() {
+    const stacks = [...recorded.stacks.values()].filter((stack) => stack.networks !== undefined);
     for (const stack of stacks)
       for (const [network, members] of Object.entries(stack.networks))
         for (const other of stacks.filter((other) => other !== stack))
@@ -95,6 +95,47 @@
             }
   }
 
+  /** If a service finds one name both in its own stack and in another one, a link gives it that of its own. */
+  function prefer_own_stacks() {
+    const [members, bearers] = [[], new Map()];
+    for (const stack of recorded.stacks.values())
+      for (const service of Object.keys(stack.services)) members.push({ stack, service, spec: recorded.services.get(service)?.spec });
+    const joined = members.filter(({ spec }) => is_object(spec?.networks));
+    for (const { stack, service, spec } of joined)
+      for (const [network, names] of Object.entries(spec.networks))
+        for (const [rank, name] of names.entries()) {
+          if (!bearers.has(name)) bearers.set(name, []);
+          bearers.get(name).push({ stack, service, network, rank });
+        }
+    for (const [name, all] of bearers) {
+      const stacks = new Set(all.map(({ stack }) => stack));
+      if (stacks.size === 1) continue;
+      for (const { stack, spec } of joined.filter(({ stack }) => stacks.has(stack))) {
+        const found = all.filter(({ network }) => Object.hasOwn(spec.networks, network));
+        const own = found.filter((bearer) => bearer.stack === stack).sort((a, b) => a.rank - b.rank);
+        if (own.length > 0 && own.length < found.length) spec.links = { [name]: own[0].service, ...link_map(spec.links) };
+      }
+    }
+  }
+
+  /** A stack's service that cluster.js gives another `network` leaves its `networks`. On the node's network, links take their place. */
+  function leave_networks(given) {
+    const services = [...given].map(([name, spec]) => [name, { ...spec }]);
+    const link = (caller, names, target) => (caller.links = { ...Object.fromEntries(names.map((name) => [name, target])), ...link_map(caller.links) });
+    for (const [service, spec] of services.filter(([, spec]) => (spec.network ?? "own") !== "own" && is_object(spec.networks))) {
+      for (const [network, names] of spec.network === "host" ? Object.entries(spec.networks) : [])
+        for (const [other, peer] of services) {
+          if (peer === spec || !Array.isArray(peer.networks?.[network]) || !["own", "host"].includes(peer.network ?? "own")) continue;
+          link(spec, peer.networks[network], other);
+          link(peer, names, service);
+        }
+      delete spec.networks;
+      delete spec.mtu;
+    }
+    return services;
+  }
+
+  const link_map = (links) => (Array.isArray(links) ? Object.fromEntries(links.map((name) => [String(name).split("/").pop(), name])) : links);
   const is_object = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
   const is_secret = (value) => is_object(value) && Object.keys(value).length === 1 && typeof value.secret === "string";
 
@@ -115,7 +156,9 @@
     const [base, change] = [{ ...spec }, { ...given }];
     const each = (list, name_of) => (Array.isArray(list) ? list.map((name) => (typeof name === "string" ? name_of(name) : name)) : list);
     const entries = (object, entry_of) => Object.fromEntries(Object.entries(object).map(entry_of));
-    if (Array.isArray(change.links)) change.links = Object.fromEntries(change.links.map((name) => [String(name).split("/").pop(), name]));
+    change.links = link_map(change.links);
+    if (Array.isArray(change.networks)) change.networks = Object.fromEntries(change.networks.map((network) => [network, base.networks?.[network] ?? []]));
+    if (typeof change.network === "string") change.network = change.network.replace(/^service:(.*)/, (_, owner) => `service:${full(owner)}`);
     if (is_object(change.links)) change.links = entries(change.links, ([name, service]) => [name, full(service)]);
     if (is_object(change.after)) change.after = entries(change.after, ([service, state]) => [full(service), state]);
     if (is_object(change.place)) change.place = { ...change.place, avoid: each(change.place.avoid, full) };
@@ -123,11 +166,24 @@
     if (typeof change.restart === "string") change.restart = { policy: change.restart };
     if (is_object(change.restart)) change.restart = { ...change.restart, with: each(change.restart.with, full) };
     change.volumes_from = each(change.volumes_from, (source) => source.replace(/^[^:]*/, full));
+    // New names must not drop a password or an address list.
+    if (change.public && change.public !== true && !is_object(change.public) && is_object(base.public)) change.public = { names: change.public };
+    if (is_object(change.public)) {
+      const with_auth = (route) => (is_object(route?.auth) ? { ...route, auth: { ...route.auth, service: full(route.auth.service) } } : route);
+      const { names, routes, headers } = (change.public = { ...with_auth(change.public) });
+      if (Array.isArray(routes)) change.public.routes = routes.map(with_auth);
+      // Here a null removes the header from the message, so it must outlast the merge.
+      if (is_object(headers)) change.public.headers = entries(headers, ([side, map]) => [side, is_object(map) ? entries(map, ([name, value]) => [name, value ?? ""]) : map]);
+      if (base.public !== undefined && !is_object(base.public)) base.public = { names: base.public };
+      if (names || routes) base.public = merged(base.public, { names: null, routes: null });
+    }
     // These options exclude each other, so a new one replaces the old one.
     if (change.image || change.build) [base.image, base.build] = [undefined, undefined];
     if (is_object(base.health) && (change.health?.command || change.health?.http || change.health?.tcp)) base.health = merged(base.health, { command: null, http: null, tcp: null });
     return merged(base, change);
   }
+
+  const protections = (spec) => [spec.public].concat(spec.public?.routes).flatMap((route) => [route?.password, route?.allow, route?.deny, route?.auth]).filter(Boolean).length;
 
   /** The services of a stack by their names in the cluster, with the second argument of cluster.stack(). */
   function services_of(stack, options) {
@@ -147,7 +203,9 @@
       if (!is_object(given)) throw new TypeError(`cluster.stack(): \`${name}\` must be an object with options of a service, not ${show(given)}`);
       // A null would remove a misspelt option before the spec is checked.
       known(`service \`${service}\``, given, native.service_options.split(" "));
+      const had = protections(services.get(service));
       services.set(service, with_options(services.get(service), given, (other) => in_stack(other) ?? other));
+      if (given.public && protections(services.get(service)) < had) recorded.warnings.push(`\`public\` of \`${name}\` in cluster.stack() replaces routes that ${stack.file} protects with \`password\`, \`allow\`, \`deny\` or \`auth\``);
     }
     return services;
   }
@@ -163,7 +221,7 @@
   const absent_yet = (what) => new Error(`${what} is not available yet in this version`);
 
   /** The service options that are maps whose keys the user chooses. */
-  const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "place.labels": (spec) => spec.place?.labels };
+  const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, networks: (spec) => spec.networks, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "place.labels": (spec) => spec.place?.labels };
 
   /** Converts a spec to JSON. Throws for values that JSON.stringify would silently drop or replace, but skips undefined options. */
   function spec_text(spec) {
@@ -367,7 +425,7 @@
   // ---- cluster
 
   const events = native.events.split(" ");
-  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage"];
+  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage", "network_range", "trusted_proxies"];
   const named = (object) => Object.defineProperty(object, "toString", { value: () => object.name ?? object.id, configurable: true });
   let optionsOf;
   /** The functions of the option `dns`. */
@@ -392,6 +450,15 @@
       if (!(o.storage instanceof FileStorage.S3)) throw new TypeError(`\`storage\` must be \`await aws.storage()\` or a FileStorage.S3, not ${show(o.storage)}`);
       if (native.mode() === "client") console.warn("`storage` takes effect only where cluster.js has it");
       options.storage = { bucket: o.storage.bucket };
+    }
+    if (has("network_range")) {
+      options.network_range = text("`network_range`", o.network_range);
+      if (native.mode() === "client") console.warn("`network_range` takes effect only where cluster.js has it");
+    }
+    if (has("trusted_proxies")) {
+      if (o.trusted_proxies !== null && !Array.isArray(o.trusted_proxies)) throw new TypeError(`\`trusted_proxies\` must be a list like ["10.0.0.0/8"], or null for none, not ${show(o.trusted_proxies)}`);
+      options.trusted_proxies = o.trusted_proxies;
+      if (native.mode() === "client") console.warn("`trusted_proxies` takes effect only where cluster.js has it");
     }
     if (has("managers")) options.managers = oneOf("`managers`", o.managers, [1, 3, 5, 7]);
     if (has("min_nodes")) options.min_nodes = integer("`min_nodes`", o.min_nodes, 1, native.nodes_max);
@@ -534,7 +601,7 @@
       const other = recorded.stacks.get(stack.stack);
       if (other !== undefined && other !== stack) throw new Error(`${other.file} and ${stack.file} are both the stack \`${stack.stack}\`: give one of them another \`name\``);
       recorded.stacks.set(stack.stack, stack);
-      for (const [name, spec] of services_of(stack, options)) this.service(name, spec);
+      for (const [name, spec] of leave_networks(services_of(stack, options))) this.service(name, spec);
     }
     volume(name, options) {
       not_in_client("cluster.volume()");
@@ -748,7 +815,8 @@
     options_of: (value) => { const options = optionsOf(value); return options && JSON.stringify(options); },
     encode: (value) => JSON.stringify(value),
     declared: () => {
-      join_stacks();
+      join_old_stacks();
+      prefer_own_stacks();
       return JSON.stringify({
         services: Object.fromEntries([...recorded.services].map(([name, { spec }]) => [name, spec])),
         keys: Object.fromEntries(recorded.keys),

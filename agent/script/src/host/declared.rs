@@ -9,8 +9,9 @@ use disco_model::{
     certificate::CertificateAuthority,
     dns::DnsProvider,
     limits::REGISTRATIONS_MAX,
+    network::Address,
     script::{Declaration, Registration, RegistrationKind},
-    settings::{BelowMin, SettingsChange},
+    settings::{BelowMin, SettingsChange, TrustedProxies},
 };
 
 /// Everything that one load of cluster.js declared.
@@ -31,7 +32,7 @@ impl Declared {
     /// # Errors
     /// A declaration is invalid. The message names the mistake.
     pub fn read(value: &Value, options: &Value) -> Result<Declared, String> {
-        let mut declaration = Declaration { settings: settings(options), ..Declaration::default() };
+        let mut declaration = Declaration { settings: settings(options)?, ..Declaration::default() };
         let mut builds = BTreeMap::new();
         for (name, service) in value["services"].as_object().into_iter().flatten() {
             declaration.services.insert(name.clone(), spec::parse(name, service)?);
@@ -39,6 +40,7 @@ impl Declared {
                 builds.insert(spec::build::Build::read(build)?.0, build.to_string());
             }
         }
+        spec::network::check_owners(&declaration.services)?;
         for (key, value) in value["keys"].as_object().into_iter().flatten() {
             let value = value.as_str().ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
             declaration.keys.insert(key.clone(), value.to_owned());
@@ -76,9 +78,9 @@ fn certificates(value: &Value) -> Option<CertificateAuthority> {
 
 /// Reads the cluster's settings from the options. The result contains only the settings that the script has set. `prelude.js` has already
 /// checked their types. The cluster's state checks later whether the numbers are allowed.
-fn settings(options: &Value) -> SettingsChange {
+fn settings(options: &Value) -> Result<SettingsChange, String> {
     let number = |field: &str| options.get(field)?.as_u64().and_then(|number| u32::try_from(number).ok());
-    SettingsChange {
+    Ok(SettingsChange {
         managers: number("managers"),
         min_nodes: number("min_nodes"),
         max_nodes: number("max_nodes"),
@@ -101,5 +103,11 @@ fn settings(options: &Value) -> SettingsChange {
         certificates: options.get("certificates").and_then(certificates),
         // Null turns notifications off.
         notify: options.get("notify").map(|url| url.as_str().unwrap_or_default().to_owned()),
-    }
+        network_range: options["network_range"].as_str().map(Address::parse_range).transpose()?,
+        trusted_proxies: match options.get("trusted_proxies") {
+            None => None,
+            Some(Value::Null) => Some(TrustedProxies(None)),
+            Some(list) => Some(TrustedProxies(Some(crate::spec::address_ranges::read("trusted_proxies", list)?))),
+        },
+    })
 }

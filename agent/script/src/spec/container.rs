@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::{
     build::Build,
     fields::{Fields, boolean, cut, inside, integer, map, one_of, plain_path, shown, text, texts},
+    network,
     resources::size,
     surroundings,
 };
@@ -29,6 +30,13 @@ pub(super) const KNOWN: &[&str] = &[
     "hostname",
     "init",
     "network",
+    "networks",
+    "dns",
+    "dns_search",
+    "dns_options",
+    "domainname",
+    "mtu",
+    "internal",
     "capabilities",
     "privileged",
     "devices",
@@ -93,7 +101,7 @@ const CAPABILITIES: &[&str] = &[
     "WAKE_ALARM",
 ];
 
-pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
+pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let name = match (fields.read("image", image)?, fields.read("build", |_, value| Ok(Build::read(value)?.0))?) {
         (Some(_), Some(_)) => return Err("`build` makes the image, so leave out `image`".into()),
         (Some(name), None) | (None, Some(name)) => name,
@@ -112,7 +120,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     container.read_only = fields.read("read_only", boolean)?.unwrap_or(false);
     container.hostname = fields.read("hostname", hostname)?;
     container.init = fields.read("init", boolean)?.unwrap_or(false);
-    container.host_network = fields.read("network", own_or_host)?.unwrap_or(false);
+    let network = network::read(service, fields, spec, &mut container)?;
     container.host_pids = fields.read("pid", own_or_host)?.unwrap_or(false);
     if let Some(capabilities) = fields.inner("capabilities", &["add", "drop"], &[])? {
         container.capabilities_added = capabilities.read("add", capability_names)?.unwrap_or_default();
@@ -124,7 +132,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     container.pids_max = fields.read("pids", |at, value| integer(at, value, 1, 4_194_304))?;
     container.image_volumes = (fields.read("image_volumes", boolean)? == Some(false)).then_some(ImageVolumes::Off);
     container.volumes_from = fields.read("volumes_from", volumes_from)?.filter(|sources| !sources.is_empty());
-    surroundings::read(fields, &mut container)?;
+    surroundings::read(fields, network, &mut container)?;
     check_volumes(&container, spec)?;
     spec.container = Some(Box::new(container));
     Ok(())

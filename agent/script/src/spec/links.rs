@@ -44,17 +44,18 @@ fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
         if !is_link_name(name) {
             return Err(format!("`{at}` has the name `{}`: a host name has letters, digits, `-`, `_` and `.`", cut(name)));
         }
-        if !is_service(service) {
+        if !is_in_project(service, is_name) {
             return Err(format!("`{at}.{name}` must be the name of a service, like \"db\" or \"blog/db\", not \"{}\"", cut(service)));
         }
     }
     Ok(links)
 }
 
-fn is_service(name: &str) -> bool {
+/// Whether this is like `db`, `blog/db` or `/db`.
+pub(super) fn is_in_project(name: &str, is_short: fn(&str) -> bool) -> bool {
     match name.split_once('/') {
-        Some((project, service)) => Project::parse(project).is_some() && is_name(service),
-        None => is_name(name),
+        Some((project, short)) => Project::parse(project).is_some() && is_short(short),
+        None => is_short(name),
     }
 }
 

@@ -5,6 +5,7 @@
 //! the script checks each spec as soon as the script declares it, so that an error can point to the line in the script. The parent process
 //! then checks the spec again. Each part of a spec has its own file.
 
+pub(crate) mod address_ranges;
 mod after;
 pub(crate) mod backups;
 pub(crate) mod build;
@@ -12,12 +13,14 @@ mod container;
 mod fields;
 mod health;
 mod links;
+pub(crate) mod network;
 mod placement;
 mod ports;
 mod process;
 mod public;
 mod resources;
 mod restart;
+mod route_options;
 mod schedule;
 mod secrets;
 mod surroundings;
@@ -37,7 +40,7 @@ use disco_model::{
 /// The fields that every service may have. `container::KNOWN` lists the additional fields of services with an image.
 const KNOWN: &[&str] = &[
     "command", "cwd", "user", "stop", "env", "replicas", "ports", "memory", "cpus", "place", "restart", "health", "update", "after",
-    "links", "external", "schedule", "public", "reserve",
+    "links", "external", "schedule", "public", "reserve", "sleep",
 ];
 /// Documented fields that only later versions support.
 const LATER: &[&str] = &[];
@@ -69,7 +72,7 @@ pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
         return Err(format!("a service's name must have {rule}, not `{}`", cut(name)));
     }
     let spec =
-        Fields::of(value, "", &options(), LATER).and_then(|fields| read(&fields)).and_then(|spec| match codec::encode(&spec).len() {
+        Fields::of(value, "", &options(), LATER).and_then(|fields| read(name, &fields)).and_then(|spec| match codec::encode(&spec).len() {
             bytes if bytes > SERVICE_SPEC_BYTES_MAX => {
                 Err(format!("it has {bytes} bytes, but at most {SERVICE_SPEC_BYTES_MAX} are allowed"))
             }
@@ -101,7 +104,7 @@ pub(crate) fn check_value(key: &str, value: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn read(fields: &Fields) -> Result<ServiceSpec, String> {
+fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
     let mut spec = ServiceSpec::default();
     process::read(fields, &mut spec)?;
     ports::read(fields, &mut spec)?;
@@ -113,8 +116,10 @@ fn read(fields: &Fields) -> Result<ServiceSpec, String> {
     update::read(fields, &mut spec)?;
     after::read(fields, &mut spec)?;
     links::read(fields, &mut spec)?;
-    public::read(fields, &mut spec)?;
-    container::read(fields, &mut spec)?;
+    public::read(name, fields, &mut spec)?;
+    container::read(name, fields, &mut spec)?;
+    spec.sleep_ms = fields.read("sleep", fields::duration)?;
+    spec.check_sleep()?;
     if spec.container.as_ref().is_some_and(|container| container.is_of_compose()) {
         // To Compose, a limit is only a ceiling, and an update never runs two copies of a single program.
         spec.reserve.get_or_insert_default();
@@ -156,7 +161,10 @@ mod tests {
             stop_timeout_ms: 2_500,
             env: BTreeMap::from([map("A", "1"), map("B", "")]),
             replicas: Replicas::Count(3),
-            ports: vec![PortSpec { port: 80, public: None, udp: false }, PortSpec { port: 53, public: Some(5353), udp: true }],
+            ports: vec![
+                PortSpec { port: 80, public: None, udp: false, at: None },
+                PortSpec { port: 53, public: Some(5353), udp: true, at: None },
+            ],
             memory: Some(64 << 20),
             cpus_milli: Some(250),
             labels: BTreeMap::from([map("disk", "ssd")]),

@@ -2,7 +2,10 @@
 
 use serde_json::Value;
 
-use super::fields::{Fields, integer, one_of, shown};
+use super::{
+    fields::{Fields, integer, one_of, shown, text},
+    network::address,
+};
 use disco_model::limits::PORTS_PER_SERVICE_MAX;
 use disco_model::service::{PortSpec, ServiceSpec};
 
@@ -12,6 +15,10 @@ use disco_model::service::{PortSpec, ServiceSpec};
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     let has_image = fields.get("image").or(fields.get("build")).is_some();
     spec.ports = fields.read("ports", |at, value| ports(at, value, has_image))?.unwrap_or_default();
+    let is_on_host = !has_image || fields.get("network").is_some_and(|network| network == "host");
+    if is_on_host && spec.ports.iter().any(|port| port.at.is_some()) {
+        return Err("`at` in `ports` needs a container with a network of its own: let the program listen at that address".into());
+    }
     let sets_port = spec.env.contains_key("PORT") || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));
     if sets_port && !spec.ports.is_empty() && !has_image {
         return Err("`env.PORT` cannot be set: the node sets it to the first of `ports`".into());
@@ -32,17 +39,36 @@ fn ports(at: &str, value: &Value, has_image: bool) -> Result<Vec<PortSpec>, Stri
         if ports[..i].iter().any(|other| other.port == one.port && (other == one || !is_fixed(other))) {
             return Err(format!("`{at}` has port {} twice", one.port));
         }
+        ports[..i].iter().try_for_each(|other| check_addresses(at, other, one))?;
     }
     Ok(ports)
 }
 
+/// A node chooses the port of the container by the public port's number, whatever address the visitor has called.
+fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), String> {
+    let Some(public) = one.public.filter(|_| (one.public, one.udp) == (other.public, other.udp)) else { return Ok(()) };
+    match (&one.at, &other.at) {
+        // f15b0fb3 accepted this, and the scripts that it stored must still load.
+        (None, None) => Ok(()),
+        _ if one.port != other.port => {
+            Err(format!("`{at}` leads public port {public} to both {} and {}: choose another public port for one", one.port, other.port))
+        }
+        (Some(_), Some(_)) => Ok(()),
+        _ => Err(format!("`{at}` opens port {public} at one address and at all: leave out one of the two")),
+    }
+}
+
 fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     if !value.is_object() {
-        return Ok(PortSpec { port: integer(at, value, 1, u16::MAX)?, public: None, udp: false });
+        return Ok(PortSpec { port: integer(at, value, 1, u16::MAX)?, public: None, udp: false, at: None });
     }
-    let fields = Fields::of(value, &format!("{at}."), &["port", "public", "protocol"], &[])?;
+    let fields = Fields::of(value, &format!("{at}."), &["port", "public", "protocol", "at"], &[])?;
+    if fields.get("at").is_some() && fields.get("public").is_none() {
+        return Err(format!("`{at}.at` needs `public`, the port to open at that address"));
+    }
     let number = |at: &str, value: &Value| integer(at, value, 1, u16::MAX);
     Ok(PortSpec {
+        at: fields.read("at", |at, value| address(at, text(at, value)?))?,
         port: fields.read("port", number)?.ok_or_else(|| format!("`{at}.port` is missing"))?,
         public: fields.read("public", number)?,
         udp: fields.read("protocol", |at, value| one_of(at, value, &["tcp", "udp"]))? == Some("udp"),

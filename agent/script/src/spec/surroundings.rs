@@ -8,11 +8,11 @@ use super::{
 };
 use disco_model::{
     container::ContainerSpec,
+    network_options::NetworkOptions,
     surroundings::{FileRights, LIMITS, Limit, OPEN_FILES_MAX, Surroundings, Tmpfs, check_sysctl},
 };
 
-/// Call this after `network` has been read.
-pub(super) fn read(fields: &Fields, container: &mut ContainerSpec) -> Result<(), String> {
+pub(super) fn read(fields: &Fields, network: NetworkOptions, container: &mut ContainerSpec) -> Result<(), String> {
     let flag = |name| Ok::<_, String>(fields.read(name, boolean)?.unwrap_or(false));
     let mut around = Surroundings {
         compose: flag("compose")?,
@@ -21,6 +21,7 @@ pub(super) fn read(fields: &Fields, container: &mut ContainerSpec) -> Result<(),
         no_new_privileges: flag("no_new_privileges")?,
         unconfined: fields.read("seccomp", boolean)? == Some(false),
         groups: fields.read("groups", words)?.unwrap_or_default(),
+        network: (network != NetworkOptions::default()).then_some(network),
         ..Surroundings::default()
     };
     for (name, value) in entries(fields, "sysctls")? {
@@ -116,11 +117,11 @@ fn rights(at: &str, value: &Value) -> Result<FileRights, String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use crate::spec::parse;
     use serde_json::{Value, json};
 
-    fn options(mut more: Value) -> Result<String, String> {
+    pub(in crate::spec) fn options(mut more: Value) -> Result<String, String> {
         more["image"] = json!("box");
         let usual = parse("web", &json!({ "image": "box" }))?.options();
         let changed = parse("web", &more)?.options().into_iter().filter(|option| !usual.contains(option));

@@ -38,10 +38,10 @@ const LOOK_AGAIN: Duration = Duration::from_secs(1);
 pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certified) {
     match call {
         CertificateCall::MakeAccount => (String::new(), make_account()),
-        CertificateCall::Order { name, authority, account, binding, thumbprint, even_if_silent, dns } => {
+        CertificateCall::Order { name, authority, account, binding, thumbprint, insists, dns } => {
             let found = if dns.is_some() { Ok(()) } else { reach::leads_here(name, thumbprint) };
             let ordered = match found {
-                Err(trouble) if !(trouble.is_silent && *even_if_silent) => Err(Certified::NotNow { why: trouble.why, wait_ms: None }),
+                Err(trouble) if !(trouble.has_address && *insists) => Err(Certified::NotNow { why: trouble.why, wait_ms: None }),
                 _ => Session::open(authority, account, binding.as_ref()).and_then(|session| session.order(name)),
             };
             (name.clone(), ordered.unwrap_or_else(|failed| failed))

@@ -22,8 +22,8 @@ const ANSWER_BYTES_MAX: u64 = 8 * 1024;
 pub(crate) struct Trouble {
     /// The reason and how to correct it, as a message for the user.
     pub why: String,
-    /// True if this node could not connect to the address. The authority may still be able to connect from outside.
-    pub is_silent: bool,
+    /// If so, the authority may still reach the cluster from outside.
+    pub has_address: bool,
 }
 
 /// Sends a challenge with a random token to every address of the name. Any node of the cluster can answer the challenge, because the answer
@@ -39,18 +39,22 @@ pub(crate) fn leads_here(name: &str, thumbprint: &str) -> Result<(), Trouble> {
 fn check(name: &str, addresses: BTreeSet<IpAddr>, port: u16, thumbprint: &str) -> Result<(), Trouble> {
     if addresses.is_empty() {
         let why = format!("DNS has no address for {name}: set an A record for it with the public address of this cluster");
-        return Err(Trouble { why, is_silent: false });
+        return Err(Trouble { why, has_address: false });
     }
     for address in addresses.into_iter().take(ADDRESSES_MAX) {
         let token = hex::encode(disco_pki::random_bytes::<16>());
         let record = if address.is_ipv4() { "A" } else { "AAAA" };
-        let (what, is_silent) = match ask((address, port).into(), name, &token) {
+        let what = match ask((address, port).into(), name, &token) {
             Ok(answer) if answer.trim_end().ends_with(&format!("{token}.{thumbprint}")) => continue,
-            Ok(_) => ("something other than this cluster answers there".to_owned(), false),
-            Err(error) => (format!("port {port} cannot be reached there ({error})"), true),
+            // The authority follows redirects. A node does not, because a stranger could send it anywhere.
+            Ok(answer) if answer.split(' ').nth(1).is_some_and(|status| status.starts_with("30")) => {
+                format!("that redirects: let your CDN or proxy pass /.well-known/acme-challenge/ on to port {port}")
+            }
+            Ok(_) => format!("something other than this cluster answers there: let your router or proxy pass port {port} on"),
+            Err(error) => format!("port {port} cannot be reached there ({error}): open it"),
         };
-        let why = format!("{name} leads to {address}, but {what}: correct its {record} record, or open port {port}");
-        return Err(Trouble { why, is_silent });
+        let why = format!("{name} leads to {address}, but {what}, or correct the {record} record");
+        return Err(Trouble { why, has_address: true });
     }
     Ok(())
 }
@@ -103,16 +107,16 @@ mod tests {
 
         let trouble = check("example.org", local(), server("other"), "mine").expect_err("it is another cluster");
         assert!(
-            trouble.why.contains("127.0.0.1, but something other than this cluster answers there: correct its A record"),
+            trouble.why.contains("127.0.0.1, but something other than this cluster answers there") && trouble.why.ends_with("the A record"),
             "{trouble:?}"
         );
-        assert!(!trouble.is_silent);
+        assert!(trouble.has_address);
 
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr()).expect("loopback has free ports");
         let trouble = check("example.org", local(), free.port(), "mine").expect_err("nothing listens there");
-        assert!(trouble.is_silent && trouble.why.contains("cannot be reached"), "{trouble:?}");
+        assert!(trouble.has_address && trouble.why.contains("cannot be reached"), "{trouble:?}");
 
         let trouble = check("example.org", BTreeSet::new(), PORT, "mine").expect_err("there is no address");
-        assert!(trouble.why.contains("set an A record"), "{trouble:?}");
+        assert!(!trouble.has_address && trouble.why.contains("set an A record"), "{trouble:?}");
     }
 }

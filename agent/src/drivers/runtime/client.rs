@@ -103,15 +103,18 @@ impl Client {
         client
     }
 
-    pub(super) async fn run(mut self, called: Receiver<TaskCall>) {
+    pub(super) async fn run(mut self, called: Receiver<TaskCall>, switch_needs: Receiver<bool>) {
         if self.place.service.is_some() {
             former_tasks::end(self.place.tasks.clone()).await;
         }
+        let mut needs_switch = false;
         loop {
-            if self.rests() {
-                match called.recv().await {
-                    Ok(call) => drop(self.open(call)),
-                    Err(_) => return,
+            needs_switch = switch_needs.try_recv().unwrap_or(needs_switch);
+            while self.rests() && !needs_switch {
+                let call = async { called.recv().await.map(|call| _ = self.open(call)) };
+                let need = async { switch_needs.recv().await.map(|needs| needs_switch = needs) };
+                if call.or(need).await.is_err() {
+                    return;
                 }
             }
             let over = match connect(&self.place, self.node.node).await {
@@ -135,7 +138,7 @@ impl Client {
         }
     }
 
-    /// Whether the node needs no runner now.
+    /// Whether the node's tasks need no runner now.
     fn rests(&self) -> bool {
         self.found && self.open.is_empty() && !self.known.values().any(|runs| *runs)
     }
@@ -201,9 +204,7 @@ impl Client {
     async fn send(&mut self, writer: &mut &Async<UnixStream>, id: u64, call: TaskCall) -> io::Result<()> {
         match &call {
             TaskCall::Start { order, .. }
-                if self.fetches.has_old_runner.load(Ordering::Relaxed)
-                    && (order.has_renamed_volume
-                        || order.spec.container.as_ref().is_some_and(|container| container.needs_newer_runner())) =>
+                if self.fetches.has_old_runner.load(Ordering::Relaxed) && (order.has_renamed_volume || order.spec.needs_newer_runner()) =>
             {
                 self.open.remove(&id);
                 self.tell(order.number, TaskEvent::NotStarted { why: OLD_RUNNER.into() });

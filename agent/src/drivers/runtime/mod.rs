@@ -25,6 +25,7 @@ pub type Report = Arc<dyn Fn(Input) + Send + Sync>;
 /// The tasks of one node.
 pub struct Runtime {
     calls: Sender<TaskCall>,
+    needs_switch: Sender<bool>,
     pub logs: Arc<Logs>,
     pub runner: Arc<RunnerHandle>,
     pub images: Arc<Images>,
@@ -65,8 +66,15 @@ impl Runtime {
         let (calls, called) = async_channel::unbounded();
         let fetches = Fetches::new(images.clone(), place.clone(), node.clone(), spawner.clone(), report.clone());
         let client = Client::new(place, node, spawner.clone(), report, logs.clone(), fetches.clone(), some_recorded);
-        spawner.0.spawn(client.run(called)).detach();
-        Ok(Runtime { calls, logs, runner, images, fetches })
+        let (needs_switch, switch_needs) = async_channel::bounded(1);
+        spawner.0.spawn(client.run(called, switch_needs)).detach();
+        Ok(Runtime { calls, needs_switch, logs, runner, images, fetches })
+    }
+
+    /// While the node is part of a network, a runner with root must run even without tasks, because it keeps the switch.
+    pub(crate) fn set_has_network(&self, has_network: bool) {
+        // Sending fails only when the daemon is stopping.
+        let _ = self.needs_switch.force_send(has_network && disco_os::syscall::effective_uid() == 0);
     }
 
     /// Forwards a call without waiting. The runtime reports the result later, as an input.

@@ -7,7 +7,10 @@ use crate::ingress::{
     task::Task,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
-use disco_model::limits::{VISITORS_CROWDED, VISITORS_MAX};
+use disco_model::{
+    limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX},
+    public::PublicName,
+};
 use disco_os::syscall::raise_files_max;
 use std::{
     io::{Read as _, Write as _},
@@ -41,11 +44,11 @@ fn a_tls_connection_for_one_name_gets_no_answers_for_another() {
 fn malformed_requests_are_refused() {
     let (rig, task) = (Rig::new(), Task::start(LONG));
     rig.serve(&[&task]);
-    let many: String = (0..150).map(|n| format!("A{n}: 1\r\n")).collect();
+    let many: String = (0..HEAD_LINES_MAX).map(|n| format!("A{n}: 1\r\n")).collect();
     for (request, expected) in [
         ("GET / HTTP/1.1\r\nHost: example.org\r\nHost: internal\r\n\r\n".to_owned(), "HTTP/1.1 400"),
         ("GET / HTTP/1.1\r\n\r\n".to_owned(), "HTTP/1.1 400"),
-        (get("/", "example.org", &format!("A: {}\r\n", "x".repeat(20_000))), "HTTP/1.1 431"),
+        (get("/", "example.org", &format!("A: {}\r\n", "x".repeat(HEAD_BYTES_MAX))), "HTTP/1.1 431"),
         (get("/", "example.org", &many), "HTTP/1.1 431"),
     ] {
         has(&ask(&mut rig.tls(), &request), &[expected]);
@@ -100,26 +103,13 @@ fn slow_requests_do_not_block_other_visitors() {
     rig.serve(&[&task]);
     let mut slow: Vec<TcpStream> = Vec::new();
     raise_files_max().expect("the soft limit can be raised");
-    for _ in 0..VISITORS_CROWDED {
+    for _ in 0..3_000 {
         let mut stream = rig.plain();
         stream.write_all(b"GET / HTTP/1.1\r\nHost: plain.example.org\r\nA: ").expect("the process reads");
         slow.push(stream);
     }
-    // To make room, the server must close the connections that have been silent the longest, well before their time limit of 30 s.
-    let (begun, mut visitors) = (Instant::now(), Vec::new());
-    let is_open = |mut stream: &TcpStream| {
-        stream.set_nonblocking(true).expect("it is a socket");
-        stream.read(&mut [0; 1024]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
-    };
-    while slow[..10].iter().any(is_open) {
-        let (asked, mut visitor) = (Instant::now(), rig.tls());
-        has(&ask(&mut visitor, &get("/", "example.org", "")), &["HTTP/1.1 200"]);
-        assert!(asked.elapsed() < Duration::from_secs(5));
-        assert!(begun.elapsed() < LONG, "the silent connections stay open");
-        visitors.push(visitor);
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    assert!(slow[VISITORS_CROWDED / 2..].iter().all(is_open), "each new visitor may close only one connection");
+    has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
+    has(&ask(&mut slow[0], "1\r\n\r\n"), &["HTTP/1.1 200"]);
 }
 
 /// Over HTTP/2, each connection carries several requests. In this test, the visitors ask for responses that never end, and announce the
@@ -129,13 +119,13 @@ fn answers_that_no_visitor_reads_need_little_memory() {
     const VISITORS: usize = 60;
     let (rig, task) = (Rig::new(), Task::start(LONG));
     rig.serve(&[&task]);
-    let (pid, most) = (rig.pid(), (i32::MAX as u32).to_be_bytes());
+    let most = (i32::MAX as u32).to_be_bytes();
     // The setting with id 4 is SETTINGS_INITIAL_WINDOW_SIZE.
     let settings = frame(4, 0, 0, &[&[0, 4][..], &most].concat());
     let window = frame(8, 0, 0, &(i32::MAX as u32 - 65_535).to_be_bytes());
     // HPACK-encoded headers: GET and https from the static table, then `:path` (index 4) and `:authority` (index 1) with literal values.
     let headers = [&[0x82, 0x87, 0x04, 8][..], b"/endless", &[0x01, 11], b"example.org"].concat();
-    let requests = (0..32).flat_map(|n| frame(1, 5, 2 * n + 1, &headers));
+    let requests = (0..8).flat_map(|n| frame(1, 5, 2 * n + 1, &headers));
     let all: Vec<u8> = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".iter().copied().chain(settings).chain(window).chain(requests).collect();
     let visitor = |_| {
         let mut visitor = rig.try_tls("example.org", "h2").expect("the certificate is valid");
@@ -148,41 +138,32 @@ fn answers_that_no_visitor_reads_need_little_memory() {
         assert!(begun.elapsed() < LONG, "the task received too few requests");
         has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
     }
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process still runs");
-    let anonymous = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    let anonymous = anonymous.expect("Linux 4.5 and later report RssAnon");
-    assert!(anonymous < 48 * 1024, "{anonymous} kB");
+    let bytes = rig.memory_bytes();
+    assert!(bytes < 32 << 20, "{bytes}");
 }
 
-/// New connections do not make room for each other, so the process must have the memory for as many as it accepts.
+/// Admission counts prices, so a price must not be below what a visitor really takes.
 #[test]
-fn as_many_idle_visitors_as_a_node_accepts_fit_into_the_memory_limit() {
-    const SAMPLE: usize = 256;
+fn an_idle_visitor_takes_no_more_than_its_price() {
+    const SAMPLE: usize = 400;
     let headers = [&[0x82, 0x87, 0x84, 0x01, 15][..], b"www.example.org"].concat();
     let http2 = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[]), &frame(1, 5, 1, &headers)].concat();
     for (protocol, request) in [("http/1.1", get("/", "www.example.org", "").into_bytes()), ("h2", http2)] {
         let rig = Rig::new();
         rig.serve(&[]);
-        let pid = rig.pid();
-        let number = |file: &str, name: &str| {
-            let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process still runs");
-            text.lines()
-                .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<usize>().ok())
-                .expect("Linux reports it")
-        };
         let visitor = |_| {
             let mut visitor = rig.try_tls("www.example.org", protocol).expect("the certificate has this name");
             visitor.sock.set_nodelay(true).and_then(|()| visitor.write_all(&request)).expect("the process reads");
             visitor
         };
-        let before = number("status", "VmData:") * 1024;
-        let mut visitors: Vec<_> = (0..SAMPLE).map(visitor).collect();
-        for visitor in &mut visitors {
-            visitor.read_exact(&mut [0]).expect("the process answers");
-        }
-        let each = (number("status", "VmData:") * 1024).saturating_sub(before) / SAMPLE;
+        let answered =
+            |n| Some(visitor(n)).and_then(|mut visitor| visitor.read_exact(&mut [0]).is_ok().then_some(visitor)).expect("it is answered");
+        let _first = answered(0);
+        let before = rig.memory_bytes();
+        let _visitors: Vec<_> = (0..SAMPLE).map(answered).collect();
+        let (each, price) = (rig.memory_bytes().saturating_sub(before) / SAMPLE, rig.load().bytes as usize / (SAMPLE + 1));
         println!("{protocol}: {each} bytes for each visitor");
-        assert!(before + each * VISITORS_MAX < number("limits", "Max data size"), "{protocol}: {each} bytes for each visitor");
+        assert!(each <= price, "{protocol}: {each} bytes for each visitor, at a price of {price}");
     }
 }
 
@@ -200,4 +181,25 @@ fn wrong_passwords_are_limited() {
         has(&try_login(&format!("anna:{n}")), &["HTTP/1.1 401", "www-authenticate: Basic"]);
     }
     has(&try_login("anna:one"), &["HTTP/1.1 429", "retry-after: "]);
+}
+
+#[test]
+fn no_other_spelling_of_a_path_passes_by_its_protection() {
+    let (rig, task) = (Rig::new(), Task::start(LONG));
+    rig.serve_with(&[task.address], |routes| {
+        [routes[2].name, routes[3].name] = ["example.org/admin", "example.org/api"].map(|name| PublicName::parse(name).expect("a name"));
+        routes[3].options.get_or_insert_default().strip = true;
+    });
+    for (path, status) in [
+        ("/admin/x", 401),
+        ("/%61dmin/x", 400),
+        ("//admin", 400),
+        ("/x/../admin", 400),
+        ("/Admin", 400),
+        ("/api/admin", 400),
+        ("/api/x", 200),
+        ("/a//b%20c", 200),
+    ] {
+        has(&ask(&mut rig.tls(), &get(path, "example.org", "")), &[&format!("HTTP/1.1 {status}")]);
+    }
 }

@@ -1,6 +1,7 @@
 //! Tests how the ingress responds to visitors of public services. The tests use a real `discod ingress` process and real sockets.
 
 mod attacks;
+mod bodies;
 mod rig;
 mod task;
 
@@ -167,6 +168,11 @@ fn requests_are_remembered_without_their_secrets() {
     let seen: Vec<_> = batch.requests.iter().map(|request| (request.asked.as_str(), request.status, request.task)).collect();
     let of_task = Some(number(&task.address));
     assert_eq!(seen, [("GET /page", 200, of_task), ("GET /", 401, None), ("GET /left", 0, None)]);
+    let second = &batch.requests[1];
+    assert_eq!(
+        (second.address.as_deref(), second.host.as_deref(), second.bytes),
+        (Some("127.0.0.1"), Some("closed.example.org"), Some(27))
+    );
     assert_eq!((counts.len(), counts[0].requests, counts[0].errors), (1, 3, 0));
 }
 
@@ -190,15 +196,10 @@ fn an_upload_is_neither_limited_nor_buffered() {
     let (mut visitor, piece, mut most) = (rig.tls(), vec![b'u'; MIB], 0);
     let head = format!("POST / HTTP/1.1\r\nHost: example.org\r\nContent-Length: {}\r\n\r\n", 64 * MIB);
     visitor.write_all(head.as_bytes()).expect("the process reads");
-    let memory = || {
-        let status = fs::read_to_string(format!("/proc/{}/status", rig.pid())).expect("the process runs");
-        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("Linux has this line").to_owned();
-        line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number")
-    };
     for round in 0..64 {
         visitor.write_all(&piece).expect("the process reads");
         if round % 16 == 0 {
-            most = most.max(memory());
+            most = most.max(rig.memory_bytes() / 1024);
         }
     }
     has(&read(&mut visitor, None), &["200 OK", &format!("bytes {}\n", 64 * MIB)]);

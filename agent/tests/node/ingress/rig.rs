@@ -3,7 +3,7 @@
 
 use super::task::Task;
 use disco_model::{
-    ingress::{IngressTable, Route, ServedCertificate},
+    ingress::{IngressTable, Route, ServedCertificate, VisitorLoad},
     public::PublicName,
     runner::Resident,
     secret::SecretValue,
@@ -109,6 +109,16 @@ impl Rig {
         (self.ask(&Message::Requests(Wanted { service: "web".into(), ..Wanted::default() })), self.ask(&Message::Counts))
     }
 
+    pub fn load(&self) -> VisitorLoad {
+        self.ask(&Message::Load { follow: false })
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the process runs");
+        let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB")?.parse::<usize>().ok());
+        kib.expect("Linux 4.5 and later report RssAnon") * 1024
+    }
+
     /// Starts a thread that simulates `discod links`: it answers the ingress process's requests for connections to tasks.
     fn give_links(&self) {
         let (ours, theirs) = UnixStream::pair().expect("there are free descriptors");
@@ -141,9 +151,15 @@ impl Rig {
     }
 
     pub fn serve_at(&self, tasks: &[SocketAddr]) {
+        self.serve_with(tasks, |_| {});
+    }
+
+    pub fn serve_with(&self, tasks: &[SocketAddr], change: impl FnOnce(&mut Vec<Route>)) {
         *self.tasks.lock().expect("no test panics with it") = tasks.to_vec();
         let name = |text: &str| PublicName::parse(text).expect("a public name");
         let route = |text: &str, logins: Option<&str>| Route {
+            options: None,
+            auth_tasks: None,
             name: name(text),
             service: "web".into(),
             port: 80,
@@ -152,13 +168,19 @@ impl Rig {
             timeout_ms: 10_000,
             tasks: tasks.iter().map(number).collect(),
         };
-        let routes = vec![
+        let mut routes = vec![
             route("example.org", None),
             route("www.example.org", None),
             route("closed.example.org", Some("anna:one\n")),
             route("plain.example.org", None),
         ];
-        self.tell(&Message::Table(IngressTable { routes, certificates: vec![self.certificate.clone()], thumbprint: THUMBPRINT.into() }));
+        change(&mut routes);
+        self.tell(&Message::Table(IngressTable {
+            routes,
+            certificates: vec![self.certificate.clone()],
+            thumbprint: THUMBPRINT.into(),
+            trusted_proxies: None,
+        }));
         self.look();
     }
 

@@ -271,6 +271,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         task_users: Default::default(),
         lacks_memory_controller: false,
         old_processes: Vec::new(),
+        network_limits: Vec::new(),
         time_zone: String::new(),
         name: String::new(),
         labels: Default::default(),

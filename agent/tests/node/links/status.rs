@@ -50,6 +50,8 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
             host: None,
             removed: None,
             merges: None,
+            address: None,
+            joins: None,
         }
     };
     let specs = [(1, ServiceSpec::default())].into();

@@ -155,7 +155,10 @@ fn tasks_outlive_a_killed_daemon_and_are_found_with_their_pids() {
     testkit::daemon::block_on(async |spawner| {
         let rig = Rig::open(folder.path(), node, &spawner);
         for (number, pid) in (1..).zip(&pids[..2]) {
-            assert_eq!(rig.event().await, (number, TaskEvent::Up { pid: *pid, ports: BTreeMap::new(), ready: true, limits: None }));
+            assert_eq!(
+                rig.event().await,
+                (number, TaskEvent::Up { pid: *pid, ports: BTreeMap::new(), ready: true, limits: None, attachment: None })
+            );
         }
         let mut third = rig.event().await;
         assert_eq!(rig.found().await, (1..=3).map(|number| shell(number, "echo up; exec sleep 1000")).collect::<Vec<_>>());

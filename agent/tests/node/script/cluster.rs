@@ -105,6 +105,21 @@ fn the_second_argument_of_stack_is_merged_into_its_services() {
 }
 
 #[test]
+fn the_second_argument_of_stack_drops_no_protection_of_a_route_in_silence() {
+    let declare = |public: &str| {
+        let options = format!("{{ web: {{ ports: [80], public: {public} }}, 'db.1': {{ public: null }} }}");
+        stack_with(&options, "compose: true, public: { names: 'a.org', allow: ['::1'] }").expect("the options are valid")
+    };
+    let kept = declare("{ routes: ['b.org'], auth: { service: 'db.1' }, headers: { response: { Server: null } } }");
+    let public =
+        json!({ "routes": ["b.org"], "allow": ["::1"], "auth": { "service": "app-db-1" }, "headers": { "response": { "server": "" } } });
+    let expected = disco_script::read_service("app-web", &json!({ "image": "web", "ports": [80], "public": public })).expect("it is valid");
+    assert_eq!((&kept.declaration.services["app-web"].public, kept.warnings.len()), (&expected.public, 0));
+    assert_eq!(declare("'b.org'").declaration.services, declare("{ names: 'b.org', allow: ['::1'] }").declaration.services);
+    assert!(declare("true").warnings[0].contains("replaces routes that app.yaml protects"));
+}
+
+#[test]
 fn modules_of_an_earlier_release_declare_what_they_did() {
     let declared = stack_with("{ web: { public: 'example.org' }, gone: 1 }", "").expect("that release ignored the options");
     assert!(declared.declaration.services["app-web"].public.is_none() && declared.warnings[0].contains("have no effect"));
@@ -112,6 +127,45 @@ fn modules_of_an_earlier_release_declare_what_they_did() {
     assert!(smol::block_on(misspelt.configure(&Session::default())).is_ok(), "stored modules keep running");
     let error = smol::block_on(misspelt.plan(&Session::default())).expect_err("a plan refuses them").in_words();
     assert!(error.contains("exports `confgure` but no `configure`"), "{error}");
+}
+
+/// The links of all services that these statements declare, like `a-web:db>a-db`.
+fn links_after(statements: &str) -> Vec<String> {
+    let source = format!("export function configure(cluster) {{ {statements} }}");
+    let (_, declared) = smol::block_on(host(&source).configure(&Session::default())).expect("the script succeeds");
+    let links = |(service, spec): (String, ServiceSpec)| {
+        spec.links.into_iter().flatten().map(move |(name, target)| format!("{service}:{name}>{target}"))
+    };
+    declared.declaration.services.into_iter().flat_map(links).collect()
+}
+
+#[test]
+fn stacks_get_links_only_where_networks_do_not_suffice() {
+    let of_f15b0fb3 = r#"for (const s of ["a", "b"])
+        cluster.stack({ stack: s, services: { [`${s}-web`]: { image: "i" } }, networks: { front: { [`${s}-web`]: [s] } } });"#;
+    assert_eq!(links_after(of_f15b0fb3), ["a-web:b>b-web", "b-web:a>a-web"]);
+    let stacks = r#"const at = (networks) => ({ image: "i", compose: true, networks });
+        const a = { stack: "a", services: { "a-web": at({ front: ["web"], own: ["web"] }), "a-db": at({ own: ["db"] }) } };
+        const b = { stack: "b", services: { "b-db": at({ front: ["db"] }) } };"#;
+    for (statements, expected) in [
+        ("cluster.stack(a, { db: { networks: ['front'] } })", &[][..]),
+        ("cluster.stack(a, { db: { network: 'service:web' } })", &[]),
+        ("cluster.stack(a); cluster.stack(b)", &["a-web:db>a-db"]),
+        ("cluster.stack(a, { db: { network: 'host' } })", &["a-db:web>a-web", "a-web:db>a-db"]),
+    ] {
+        assert_eq!(links_after(&format!("{stacks} {statements}")), expected, "{statements}");
+    }
+}
+
+#[test]
+fn the_range_of_the_network_is_a_setting() {
+    let read = |range: &str| {
+        let source = INIT.replace("name: 'c'", &format!("name: 'c', network_range: '{range}'"));
+        let declared = smol::block_on(ScriptHost::for_cluster(options(memory(&[("cluster.js", &source)]))).configure(&Session::default()));
+        declared.map(|(_, declared)| declared.declaration.settings.network_range.map(|range| range.to_string())).map_err(|e| e.in_words())
+    };
+    assert_eq!(read("10.88.0.0/16"), Ok(Some("10.88.0.0".into())));
+    assert!(read("10.88.0.0/24").expect_err("it is too small").contains("/16"));
 }
 
 #[test]

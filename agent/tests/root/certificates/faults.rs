@@ -107,7 +107,7 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
         authority: authority.clone(),
         account: account.clone(),
         thumbprint,
-        even_if_silent: false,
+        insists: false,
         dns: None,
     };
     let (url, key) = match with(None, &order) {

@@ -83,7 +83,7 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
                 authority: authority.clone(),
                 account: account.clone(),
                 thumbprint: thumbprint.clone(),
-                even_if_silent: false,
+                insists: false,
                 dns: None,
             };
             match acme::carry_out(&call, &no_script).1 {
@@ -143,7 +143,7 @@ fn an_authority_that_serves_only_its_customers_gets_their_credentials() {
             account: account.clone(),
             binding: binding.map(|text| SecretValue::new(text.into())),
             thumbprint: thumbprint.clone(),
-            even_if_silent: false,
+            insists: false,
             dns: None,
         };
         until("an answer", BOUND, || Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, Certified::Pending { .. })))
@@ -194,7 +194,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
         authority: authority_of,
         account: account_of,
         thumbprint,
-        even_if_silent: false,
+        insists: false,
         dns: dns.clone(),
     };
     let Certified::Ordered { url, key, .. } = acme::carry_out(&call, &script).1 else {
@@ -220,4 +220,38 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     let set = set.into_inner();
     assert_eq!(set.first(), Some(&("_acme-challenge.example.org".to_owned(), 1)));
     assert_eq!(set.last(), Some(&("_acme-challenge.example.org".to_owned(), 0)), "the record must be removed afterwards");
+}
+
+#[test]
+fn a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there() {
+    let name = "example.org".to_owned();
+    if !inside(
+        testkit::test_name!(a_name_gets_its_certificate_although_the_node_sees_a_routers_page_there),
+        &[format!("\n127.0.0.2 {name}")],
+    ) {
+        return;
+    }
+    let pebble = Pebble::start(LONG_SECS);
+    let issuer = until("pebble answers", BOUND, || pebble.issuer());
+    let step = |call: CertificateCall| {
+        until("an answer", BOUND, || Some(acme::carry_out(&call, &no_script).1).filter(|said| !matches!(said, Certified::Pending { .. })))
+    };
+    let Certified::AccountMade { key: account, thumbprint } = step(CertificateCall::MakeAccount) else { panic!("no account") };
+    answer_challenges(thumbprint.clone());
+    let router = TcpListener::bind("127.0.0.2:80").expect("port 80 is free in these namespaces");
+    thread::spawn(move || {
+        for mut stream in router.incoming().map_while(Result::ok) {
+            BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
+            let _ = write!(stream, "HTTP/1.1 302 Found\r\nLocation: /login\r\n\r\n");
+        }
+    });
+    let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
+    let [checked, insisted] = [false, true].map(|insists| {
+        let (name, authority, account, thumbprint) = (name.clone(), authority.clone(), account.clone(), thumbprint.clone());
+        step(CertificateCall::Order { name, authority, account, binding: None, thumbprint, insists, dns: None })
+    });
+    assert!(matches!(&checked, Certified::NotNow { why, .. } if why.contains("127.0.0.2, but that redirects")), "{checked:?}");
+    let Certified::Ordered { url, key, .. } = insisted else { panic!("{insisted:?}") };
+    let said = step(CertificateCall::Continue { name: name.clone(), authority, account, url, key: Some(key), dns: None });
+    assert!(matches!(&said, Certified::Issued { chain, .. } if is_accepted(&issuer, chain, &name)), "{said:?}");
 }

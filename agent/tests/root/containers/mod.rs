@@ -9,10 +9,12 @@ mod files;
 mod health;
 mod inside;
 mod network;
+mod relayed_names;
 mod rig;
 mod rootless;
 mod runners;
 mod sizes;
+mod switch;
 
 use disco_model::task::Exit;
 use rig::{Ground, HOST, busybox, order, port, shell};

@@ -1,6 +1,9 @@
 //! Tests the network of containers: outgoing connections, and connections to their ports.
 
-use crate::containers::rig::{Ground, HOST, Network, busybox, layer, order, port, shell};
+use crate::containers::{
+    rig::{Ground, HOST, Network, busybox, layer, order, port, shell},
+    switch::Way,
+};
 use disco_model::{
     container::{Mount, MountSource},
     service::PortSpec,
@@ -67,11 +70,10 @@ fn serve_at(network: &Network, address: &'static str, port: u16) {
     });
 }
 
-#[test]
-fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
+fn a_port_is_open_at_the_nodes_address_and_nowhere_else(way: Way) {
     let ground = Ground::new();
     let (image, other) = (busybox(&ground), neighbour(&ground));
-    let mut rig = ground.connect_as(NODE);
+    let mut rig = way.connect(&ground, NODE);
     let (_, ports) = rig.start(&server(1, vec![port(80, None, false)]), &image);
     let (_, public) = rig.start(&server(2, vec![port(80, Some(8080), false)]), &image);
     assert_eq!(public[&80], 8080);
@@ -89,7 +91,7 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
     let refused = rig.try_start(&server(3, vec![port(80, Some(8080), false)]), &image);
     assert!(refused.as_ref().is_err_and(|why| why.contains("8080 is in use")), "{refused:?}");
     // The runner chooses the hardware addresses of its interfaces, because udev would change them otherwise.
-    assert_eq!(ground.network.text("ip -o link").matches("link/ether 02:d1:5c:00:").count(), 2);
+    assert_eq!(ground.network.text("ip -o link").matches("link/ether 02:d1:5c:00:").count(), if way == Way::Switch { 1 } else { 2 });
     // Another machine must not reach the container at the container's own address, even if it knows that address.
     let find = "ip -4 -o addr show eth0 | tr -s ' ' | cut -d' ' -f4 | cut -d/ -f1";
     let (inside, _) = ground.exec(1, &["sh", "-c", find], None).expect("the process runs");
@@ -104,11 +106,10 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
         rig.stop(number, 9, 0);
     }
     assert_eq!(other.page(at(NODE, 8080)), None, "the port must be closed");
-    ground.assert_clean();
+    way.assert_clean(&[&ground]);
 }
 
-#[test]
-fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata_service() {
+fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata_service(way: Way) {
     let ground = Ground::new();
     let (image, other) = (busybox(&ground), neighbour(&ground));
     other.text("ip addr add 169.254.169.254/32 dev lo && ip addr add 203.0.113.9/32 dev lo");
@@ -116,7 +117,7 @@ fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata
     serve(&other, "203.0.113.9");
     serve(&other, "169.254.169.254");
     serve(&ground.network, "127.0.0.1");
-    let mut rig = ground.connect();
+    let mut rig = way.connect(&ground, HOST);
     let forbidden = visit("169.254.169.254", 80) + &visit("127.0.0.1", 80);
     let script = visit("203.0.113.9", 80) + "ping -c 1 -W 5 203.0.113.9 >/dev/null && echo ping; " + &forbidden;
     let output = rig.script(&shell(1, &script), &image);
@@ -152,8 +153,7 @@ fn cloud(ground: &Ground) -> Network {
     other
 }
 
-#[test]
-fn only_the_name_server_at_the_metadata_address_is_reached() {
+fn only_the_name_server_at_the_metadata_address_is_reached(way: Way) {
     let over_tcp = visit(METADATA, 53) + &visit(METADATA, 80);
     let over_both = format!("{over_tcp} busybox nslookup -type=a example.org {METADATA} | grep -o 192.0.2.7");
     let reached = |output: &str| output.matches("reached").count();
@@ -164,9 +164,12 @@ fn only_the_name_server_at_the_metadata_address_is_reached() {
     let strict = order(1, &["sh", "-c", &over_both], |_, container| {
         container.surroundings.get_or_insert_default().sysctls.insert("net.ipv4.conf.all.rp_filter".into(), "1".into());
     });
-    let output = ground.connect().script(&strict, &image).join("\n");
+    let output = way.connect(&ground, HOST).script(&strict, &image).join("\n");
     assert!(output.starts_with(METADATA) && reached(&output) == 1 && output.ends_with("192.0.2.7"), "{output}");
 
+    if way == Way::Switch {
+        return;
+    }
     // Tasks without a container: the rules that the runner's unit adds.
     for line in disco_provider::unit::setup().lines().filter_map(|line| line.strip_prefix("ExecStartPre=-")) {
         ground.network.text(&line.replace("\\\"", "\""));
@@ -192,14 +195,13 @@ fn only_the_name_server_at_the_metadata_address_is_reached() {
 const ECHO: &str = "use Socket; socket(S, PF_INET, SOCK_DGRAM, 0); bind(S, sockaddr_in(53, INADDR_ANY)); \
                     while (my $from = recv(S, my $text, 99, 0)) { send(S, \"$ENV{HOSTNAME}\\n\", 0, $from) }";
 
-#[test]
-fn datagrams_arrive_also_after_an_update() {
+fn datagrams_arrive_also_after_an_update(way: Way) {
     let ground = Ground::new();
     let (mut image, other) = (busybox(&ground), neighbour(&ground));
     image.layers.push(layer(&ground, 2, |root| {
         ["lib", "lib64"].iter().for_each(|name| symlink(format!("usr/{name}"), root.join(name)).expect("the disk works"));
     }));
-    let mut rig = ground.connect_as(NODE);
+    let mut rig = way.connect(&ground, NODE);
     // Use the same client socket for both containers. After the update, the kernel must not route that socket's datagrams to the old
     // container.
     let socket = other.inside(|| UdpSocket::bind((OTHER, 4000)).expect("the port is free"));
@@ -223,15 +225,14 @@ fn datagrams_arrive_also_after_an_update() {
     }
 }
 
-#[test]
-fn several_runners_share_a_machine_and_a_strict_firewall() {
+fn several_runners_share_a_machine_and_a_strict_firewall(way: Way) {
     let ground = Ground::new();
     let (image, _other) = (busybox(&ground), neighbour(&ground));
     // Set the firewall policy that ufw and Docker use.
     ground.network.text("nft 'table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }'");
     let second = ground.beside();
     busybox(&second);
-    let (mut one, mut two) = (ground.connect(), second.connect_as("127.0.5.2"));
+    let (mut one, mut two) = (way.connect(&ground, HOST), way.connect(&second, "127.0.5.2"));
     // Each of the two nodes has its own loopback address, so both can use the same public port.
     for rig in [&mut one, &mut two] {
         rig.start(&server(1, vec![port(80, Some(8000), false)]), &image);
@@ -245,27 +246,81 @@ fn several_runners_share_a_machine_and_a_strict_firewall() {
     // up.
     ground.network.text("nft 'chain ip filter FORWARD { policy accept; }'");
     two.stop(1, 9, 0);
-    ground.assert_ended();
+    way.assert_clean(&[&ground, &second]);
     let rules = ground.network.text("nft list table ip filter");
     assert!(!rules.contains("disco") && rules.contains("policy accept"), "{rules}");
     // The runner does not change a firewall table that it does not recognize. Instead, it writes instructions for the user to the task's
     // log.
     ground.network.text("nft 'table inet mine { chain routed { type filter hook forward priority 0; policy drop; }; }'");
-    let output = one.script(&shell(3, "true"), &image);
+    let output = way.connect(&ground, HOST).script(&shell(3, "true"), &image);
     assert!(output.first().is_some_and(|line| line.contains("`routed`") && line.contains("disco*")), "{output:?}");
 }
 
-#[test]
-fn containers_on_a_node_with_only_ipv6_reach_others_and_can_be_reached() {
+fn containers_on_a_node_with_only_ipv6_reach_others_and_can_be_reached(way: Way) {
     let ground = Ground::new();
     let (image, other) = (busybox(&ground), neighbour(&ground));
     other.text("ip addr add 2001:db8::9/128 dev lo");
     ground.network.text("ip -6 route add default via fd00:5::2");
-    let mut rig = ground.connect_as("fd00:5::1");
+    let mut rig = way.connect(&ground, "fd00:5::1");
     let (_, ports) = rig.start(&server(1, vec![port(80, None, false)]), &image);
     let visitor = answer(&other, "fd00:5::1", ports[&80]);
     assert!(visitor.contains("fd00:5::2"), "{visitor}");
     assert_eq!(rig.script(&shell(2, "busybox ping6 -c 1 -W 5 2001:db8::9 >/dev/null && echo ping"), &image), ["ping"]);
+    if way == Way::Switch {
+        let narrow = order(3, &["true"], |_, it| it.surroundings.get_or_insert_default().network.get_or_insert_default().mtu = Some(1279));
+        assert!(rig.try_start(&narrow, &image).is_err_and(|why| why.contains("`mtu` must be at least 1280")));
+    }
     rig.stop(1, 9, 0);
-    ground.assert_clean();
+    way.assert_clean(&[&ground]);
+}
+
+fn one_port_leads_to_two_services_at_two_addresses_also_after_a_firewall_reload(way: Way) {
+    let ground = Ground::new();
+    let (image, _other, mut rig) = (busybox(&ground), neighbour(&ground), way.connect(&ground, NODE));
+    let tasks = [(1, NODE), (2, "127.0.0.1")];
+    for (number, at) in tasks {
+        rig.start(&server(number, vec![PortSpec { at: Some(at.into()), ..port(80, Some(8080), false) }]), &image);
+    }
+    for step in ["true", "nft flush ruleset"] {
+        ground.network.text(step);
+        tasks.iter().for_each(|(number, at)| assert!(answer(&ground.network, at, 8080).ends_with(&format!("web-{number}")), "{at}"));
+    }
+}
+
+fn segments_fit_the_way_out(way: Way) {
+    let ground = Ground::new();
+    let (image, other, mut rig) = (busybox(&ground), neighbour(&ground), way.connect(&ground, NODE));
+    ground.network.text("ip link set wire mtu 1300");
+    // Only the other machine believes in 1500 bytes, and the cable drops its large packets without a word.
+    other.text("ip link set wire gso_max_segs 1");
+    let listener = other.inside(|| TcpListener::bind(at(OTHER, 80)).expect("the port is free"));
+    std::thread::spawn(move || listener.accept()?.0.write_all(&[0; 50_000]));
+    assert_eq!(rig.script(&shell(1, &format!("nc {OTHER} 80 | wc -c")), &image), ["50000"]);
+}
+
+macro_rules! in_both_ways {
+    ($($name:ident,)*) => {$(
+        mod $name {
+            #[test]
+            fn through_the_switch() {
+                super::$name(super::Way::Switch);
+            }
+
+            #[test]
+            fn without_an_address() {
+                super::$name(super::Way::Machine);
+            }
+        }
+    )*};
+}
+
+in_both_ways! {
+    a_port_is_open_at_the_nodes_address_and_nowhere_else,
+    a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata_service,
+    only_the_name_server_at_the_metadata_address_is_reached,
+    datagrams_arrive_also_after_an_update,
+    several_runners_share_a_machine_and_a_strict_firewall,
+    containers_on_a_node_with_only_ipv6_reach_others_and_can_be_reached,
+    one_port_leads_to_two_services_at_two_addresses_also_after_a_firewall_reload,
+    segments_fit_the_way_out,
 }

@@ -4,6 +4,7 @@ use disco_model::{
     container::{ContainerSpec, Image, ImageConfig},
     digest::Digest,
     ids::{ClusterId, NodeId},
+    network::Address,
     runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, RUNNER_PID, Reply, Request},
     secret::TaskSecrets,
     service::{PortSpec, ServiceSpec},
@@ -234,7 +235,7 @@ impl Ground {
         assert!(command.status().expect("the process runs").success());
         let stream = UnixStream::connect(self.tasks().join(disco_model::runner::SOCKET)).expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
-        let mut rig = Rig { stream, last: 0, logs: self.path().join("data/logs"), found: BTreeMap::new() };
+        let mut rig = Rig { stream, last: 0, logs: self.path().join("data/logs"), found: BTreeMap::new(), switch: None };
         let volumes_device = self.volumes_device.clone();
         rig.send(&Request::Hello(NodeInfo { node: self.node, name: "n1".into(), host: host.into(), cluster, volumes_device }));
         while let Reply::Found { order, event } = rig.receive() {
@@ -320,6 +321,8 @@ pub struct Rig {
     logs: PathBuf,
     /// The tasks that the runner reported when this connection was opened.
     pub found: BTreeMap<u64, TaskEvent>,
+    /// The connection that holds the switch. With it, each task gets its `address_of`.
+    pub switch: Option<UnixStream>,
 }
 
 impl Rig {
@@ -350,7 +353,11 @@ impl Rig {
     }
 
     pub fn call_start(&mut self, order: &TaskOrder, image: &ImageConfig) {
-        self.call(TaskCall::Start { order: Box::new(order.clone()), restarts: 0, secrets: TaskSecrets::new() }, Some(image));
+        let address = self.switch.as_ref().map(|_| address_of(order.number.0)).or(order.address);
+        self.call(
+            TaskCall::Start { order: Box::new(TaskOrder { address, ..order.clone() }), restarts: 0, secrets: TaskSecrets::new() },
+            Some(image),
+        );
     }
 
     /// Starts a container. Returns the process id and the ports, or why it did not start.
@@ -407,6 +414,11 @@ impl Rig {
     }
 }
 
+/// In a block of its own.
+pub fn address_of(task: u64) -> Address {
+    Address(0x0a4d_0402 + 16 * task as u32)
+}
+
 fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
@@ -460,7 +472,7 @@ pub fn shell(number: u64, script: &str) -> TaskOrder {
 }
 
 pub fn port(port: u16, public: Option<u16>, udp: bool) -> PortSpec {
-    PortSpec { port, public, udp }
+    PortSpec { port, public, udp, at: None }
 }
 
 pub fn lives(pid: u32) -> bool {

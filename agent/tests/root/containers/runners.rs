@@ -22,7 +22,7 @@ fn a_container_outlives_its_runner_with_its_port() {
     rig.start(&shell(2, "sleep 0.3; exit 7"), &image);
     ground.kill_runner();
     let mut rig = ground.connect();
-    assert_eq!(rig.found[&1], TaskEvent::Up { pid, ports: ports.clone(), ready: true, limits: None });
+    assert_eq!(rig.found[&1], TaskEvent::Up { pid, ports: ports.clone(), ready: true, limits: None, attachment: None });
     let page = format!("until busybox wget -q -O - http://{}:{}/; do sleep 0.05; done", crate::containers::rig::HOST, ports[&80]);
     assert_eq!(ground.network.text(&page), "fine\n");
     if matches!(rig.found[&2], TaskEvent::Up { .. }) {

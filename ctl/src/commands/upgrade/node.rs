@@ -247,9 +247,9 @@ async fn until_back(client: &mut Client, node: &v1::Node, sha256: &str, until: I
     false
 }
 
-/// The tasks that run on a node, and their process ids.
+/// The tasks that run on a node, and their process ids. Leaves out those that may fall asleep at any time.
 fn running(status: &v1::Status, node: &v1::Node) -> BTreeMap<String, u32> {
-    let tasks = status.services.iter().flat_map(|service| &service.tasks);
+    let tasks = status.services.iter().filter(|service| service.sleep_ms == 0).flat_map(|service| &service.tasks);
     let runs = tasks.filter(|task| task.node == node.id && task.wanted && task.state == "running" && task.pid != 0);
     runs.map(|task| (task.id.clone(), task.pid)).collect()
 }

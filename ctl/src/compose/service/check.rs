@@ -8,18 +8,20 @@ use serde_json::{Value as Json, json};
 use std::{collections::BTreeMap, iter::successors};
 
 /// The fields from which an option comes, unless the field has the option's name.
-const SOURCES: [(&str, &[&str]); 16] = [
-    ("after", &["depends_on", "links", "volumes_from"]),
+const SOURCES: [(&str, &[&str]); 18] = [
+    ("after", &["depends_on", "links", "volumes_from", "network_mode"]),
     ("capabilities", &["cap_add", "cap_drop"]),
     ("cwd", &["working_dir"]),
+    ("dns_options", &["dns_opt"]),
     ("env", &["environment", "env_file"]),
     ("files", &["configs", "secrets"]),
     ("groups", &["group_add"]),
     ("health", &["healthcheck"]),
     ("hosts", &["extra_hosts"]),
     ("limits", &["ulimits"]),
-    ("links", &["networks"]),
     ("memory", &["mem_limit", "deploy"]),
+    ("mtu", &["networks"]),
+    ("network", &["network_mode"]),
     ("public", &["labels"]),
     ("replicas", &["scale", "deploy"]),
     ("shm", &["shm_size"]),

@@ -11,10 +11,12 @@ mod given;
 mod health;
 mod mounts;
 mod network;
+mod order;
 mod own;
 mod ports;
 mod process;
 mod public;
+mod resolver;
 mod surroundings;
 
 use super::{
@@ -76,10 +78,10 @@ const FIELDS: &[(&str, Effect)] = &[
     ("develop", NoEffect),
     ("device_cgroup_rules", Refused("name the devices with `devices`")),
     ("devices", Read),
-    ("dns", Lost("containers ask the name servers of their node")),
-    ("dns_opt", Lost("containers ask the name servers of their node")),
-    ("dns_search", Lost("containers ask the name servers of their node")),
-    ("domainname", Lost("host names have no domain")),
+    ("dns", Read),
+    ("dns_opt", Read),
+    ("dns_search", Read),
+    ("domainname", Read),
     ("entrypoint", Read),
     ("env_file", Read),
     ("environment", Read),
@@ -170,30 +172,12 @@ pub struct Service<'a> {
     fields: &'a Map,
     /// The declaration, in the form that `cluster.service` expects.
     pub options: Options<String, Json>,
-    pub member: Member,
     /// The protections that the service asks for and does not get, as messages.
     pub unprotected: Vec<String>,
     /// See `Stack::mounts`.
     pub mounts: Vec<(String, String)>,
     /// See `Stack::build_values`.
     pub build_values: BTreeMap<String, String>,
-}
-
-/// The networks of a service, and the names under which other services reach it there.
-#[derive(Clone, Debug, Default)]
-pub struct Member {
-    pub networks: Vec<Network>,
-    /// Additional names under which this service reaches other services. Each pair is an alias and the target's name inside the stack.
-    pub calls: Vec<(String, String)>,
-}
-
-#[derive(Clone, Debug)]
-pub struct Network {
-    pub name: String,
-    /// Whether services of other stacks can be in it, too.
-    pub is_shared: bool,
-    /// The names of the service in this network.
-    pub names: Vec<String>,
 }
 
 /// # Errors
@@ -208,7 +192,6 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
         place: &entry.place,
         fields,
         options: Options::new(),
-        member: Member::default(),
         unprotected: Vec::new(),
         mounts: Vec::new(),
         build_values: Default::default(),
@@ -217,7 +200,9 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
     service.set("compose", true);
     process::read(&mut service)?;
     container::read(&mut service)?;
-    network::read(&mut service)?;
+    let owner = network::read(&mut service)?;
+    order::read(&mut service, owner)?;
+    resolver::read(&mut service)?;
     ports::read(&mut service)?;
     mounts::read(&mut service)?;
     given::read(&mut service)?;
@@ -225,16 +210,9 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
     health::read(&mut service)?;
     deploy::read(&mut service)?;
     public::read(&mut service)?;
+    own::read(&mut service)?;
+    check::declaration(&service)?;
     Ok(service)
-}
-
-/// Call this after the links have been set.
-///
-/// # Errors
-/// The cluster would refuse the declaration. The message names the file and line.
-pub fn finish(service: &mut Service) -> Result<(), String> {
-    own::read(service)?;
-    check::declaration(service)
 }
 
 impl<'a> Service<'a> {
@@ -285,6 +263,27 @@ impl<'a> Service<'a> {
     /// Sets one field of an option that is an object.
     fn set_in(&mut self, option: &str, field: &str, value: impl Into<Json>) {
         self.options.entry(option).or_insert_with(|| Options::new().into())[field] = value.into();
+    }
+
+    /// Call this after `network_mode` has been read.
+    fn is_on_host(&self) -> bool {
+        self.options.get("network").is_some_and(|network| network == "host")
+    }
+
+    /// Like `get`, for a field that has an effect only in the service's own network or that of its node. Warns of it otherwise.
+    fn network_field(&self, field: &str) -> Option<&'a Node> {
+        let node = self.get(field).filter(|node| !is_empty(node))?;
+        if self.options.contains_key("network") && !self.is_on_host() {
+            let why = format!("`{field}` of `{}` has no effect: with its `network_mode`, it has no network of its own", self.name);
+            self.shared.notes.warn(self.place_of(field), why);
+            return None;
+        }
+        Some(node)
+    }
+
+    /// All services of the file.
+    fn all(&self) -> &'a [Entry] {
+        self.shared.top.get("services").map_or(&[], entries)
     }
 
     /// Lets this service start after another one of the stack, unless `depends_on` says more. Returns whether that is new.
@@ -338,6 +337,11 @@ impl<'a> Service<'a> {
     }
 }
 
+/// The entries of a map. Any other value has none.
+fn entries(node: &Node) -> &[Entry] {
+    if let Value::Map(map) = &node.value { &map.0 } else { &[] }
+}
+
 /// Whether a field asks for nothing.
 fn is_empty(node: &Node) -> bool {
     match &node.value {
@@ -358,7 +362,7 @@ pub fn full_name(stack: &str, service: &str) -> String {
     fitting(format!("{stack}-{}", plain_name(service)))
 }
 
-/// Shortens the name of a service or volume if it is too long. A digest keeps it unique.
+/// Shortens the name of a service, volume or network if it is too long. A digest keeps it unique.
 fn fitting(name: String) -> String {
     if name.len() <= NAME_BYTES_MAX {
         return name;

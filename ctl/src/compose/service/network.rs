@@ -1,132 +1,135 @@
-//! A service's networks, its host names, and the services that it waits for.
+//! A service's networks and its host names there, or the network that it uses in their place.
 
-use super::{Network, Service};
-use crate::compose::fields::Pair;
-use crate::compose::yaml::{Entry, Map, Node, Place, Value};
-use serde_json::{Map as Options, json};
+use super::{Service, entries, fitting, full_name, is_empty};
+use crate::compose::yaml::{Entry, Node, Place, Value};
+use disco_model::link::is_link_name;
 
 /// The network for services that do not list any networks.
 const DEFAULT: &str = "default";
+const MTU: &str = "com.docker.network.driver.mtu";
 
-pub fn read(service: &mut Service) -> Result<(), String> {
-    let is_on_host = mode(service)?;
-    let host_name = service.get("hostname").map(Node::string).transpose()?;
-    if let Some(name) = &host_name {
-        service.set("hostname", name.clone());
-    }
-    if !is_on_host {
-        let mut names = vec![service.name.to_owned()];
-        let container_name = service.get("container_name").map(Node::string).transpose()?;
-        for name in container_name.into_iter().chain(host_name) {
-            if !names.contains(&name) {
-                names.push(name);
-            }
-        }
-        service.member.networks = networks(service, &names)?;
-    }
-    let mut with = after(service)?;
-    for (place, text) in service.get("links").map_or(Ok(Vec::new()), Node::texts)? {
-        let (target, alias) = text.text.split_once(':').unwrap_or((&text.text, &text.text));
-        service.must_run(target, place)?;
-        service.member.calls.push((alias.to_owned(), target.to_owned()));
-        // For Compose, a link is also `depends_on` with `restart: true`.
-        if target != service.name && service.start_after(target) {
-            with.push(super::full_name(service.shared.stack, target));
-        }
-    }
-    if !with.is_empty() {
-        service.set_in("restart", "with", with);
-    }
-    service.get("extra_hosts").map_or(Ok(()), |node| hosts(service, node))
+/// An entry of the file's `networks`.
+struct Network {
+    /// Stacks share a network by giving it the same name.
+    name: String,
+    is_internal: bool,
+    mtu: Option<u16>,
 }
 
-fn hosts(service: &mut Service, node: &Node) -> Result<(), String> {
-    let mut pairs = Vec::new();
-    if let Value::Map(names) = &node.value {
-        for Entry { name, value, .. } in &names.0 {
-            service.spend(name.len() * value.items().map_or(1, <[Node]>::len))?;
-            pairs.extend(value.texts()?.into_iter().map(|(place, text)| Pair {
-                name: name.clone(),
-                place: place.clone(),
-                value: Some(text.clone()),
-            }));
-        }
-    } else {
-        pairs = node.pairs(&['=', ':'])?;
+/// Returns the service that `network_mode` names.
+pub fn read<'a>(service: &mut Service<'a>) -> Result<Option<&'a str>, String> {
+    let Some(node) = service.get("network_mode") else { return join(service).map(|()| None) };
+    let mode = node.string()?;
+    match mode.as_str() {
+        "host" | "none" => service.set("network", mode),
+        // In Docker's default network, containers cannot find each other by name. In Disco they can, which does no harm.
+        "bridge" | "default" => join(service)?,
+        _ => return share(service, node).map(Some),
     }
-    let mut hosts = Options::new();
-    for Pair { name, place, value } in pairs {
-        let address = value.ok_or_else(|| place.error("this must be like \"name:10.0.0.9\""))?.text;
-        let address = if address == "host-gateway" { "node" } else { address.trim().trim_matches(['[', ']']) };
-        // Programs take the first address of a name.
-        if *hosts.entry(&name).or_insert(json!(address)) != address {
-            service.shared.notes.warn(&place, format!("{address} has no effect: `{name}` has an address already"));
-        }
+    Ok(None)
+}
+
+/// The named service may itself share a network, so this follows them to the one that has it.
+fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> {
+    let first = named(service, mode)?;
+    let mut owner = first;
+    for _ in service.all() {
+        let network = match owner.value.field("network_mode").map(|node| (node, node.string().unwrap_or_default())) {
+            Some((node, mode)) if mode.contains(':') => {
+                owner = named(service, node)?;
+                continue;
+            }
+            Some((_, mode)) if mode == "host" => mode,
+            _ => format!("service:{}", full_name(service.shared.stack, &owner.name)),
+        };
+        service.set("network", network);
+        return Ok(&first.name);
     }
-    service.set("hosts", hosts);
+    Err(mode.place.error(format!("`network_mode` of `{}` leads in a circle: one service must have the network", service.name)))
+}
+
+/// The service that `service:NAME` or `container:NAME` stands for.
+fn named<'a>(service: &Service<'a>, node: &Node) -> Result<&'a Entry, String> {
+    let (mode, stack) = (node.string()?, service.shared.stack);
+    service.spend(service.all().iter().map(|other| other.name.len()).sum())?;
+    let container = |other: &Entry| {
+        other.value.field("container_name").and_then(|name| name.string().ok()).unwrap_or_else(|| format!("{stack}-{}-1", other.name))
+    };
+    let found = match mode.split_once(':') {
+        Some(("service", name)) => service.all().iter().find(|other| other.name == name),
+        Some(("container", name)) => service.all().iter().find(|other| container(other) == name),
+        _ => return Err(node.place.error(format!("`network_mode: {mode}` is not supported: list that network in `networks`"))),
+    };
+    let owner = found.ok_or_else(|| node.place.error(format!("`network_mode: {mode}` names nothing in this stack: put both into one")))?;
+    service.must_run(&owner.name, &node.place).map(|()| owner)
+}
+
+fn join(service: &mut Service) -> Result<(), String> {
+    let listed: Vec<(&str, &Place, &[Entry])> = match service.get("networks").filter(|node| !is_empty(node)) {
+        None => vec![(DEFAULT, service.place, &[])],
+        Some(Node { value: Value::Map(map), .. }) => {
+            map.0.iter().map(|entry| (&*entry.name, &entry.place, entries(&entry.value))).collect()
+        }
+        Some(node) => node.texts()?.into_iter().map(|(place, name)| (&*name.text, place, &[][..])).collect(),
+    };
+    let mut networks = Vec::new();
+    for (name, place, options) in listed {
+        let network = network(service, name, place)?;
+        service.set_in("networks", &network.name, names(service, place, options)?);
+        networks.push(network);
+    }
+    // A container has one interface for all its networks.
+    if let Some(mtu) = networks.iter().filter_map(|network| network.mtu).min() {
+        service.set("mtu", mtu);
+    }
+    if networks.iter().all(|network| network.is_internal) {
+        service.set("internal", true);
+    }
     Ok(())
 }
 
-/// Whether the service uses the network of its node.
-fn mode(service: &mut Service) -> Result<bool, String> {
-    let Some(node) = service.get("network_mode") else { return Ok(false) };
-    let mode = node.string()?;
-    let why = match mode.as_str() {
-        "host" => {
-            service.set("network", "host");
-            return Ok(true);
-        }
-        // In Docker's default network, containers cannot find each other by name. In Disco they can, which does no harm.
-        "bridge" | "default" => return Ok(false),
-        "none" => "each container has a network",
-        _ => "containers do not share their networks",
-    };
-    Err(node.place.error(format!("`network_mode: {mode}` of `{}` is not supported: {why}", service.name)))
-}
-
-fn networks(service: &Service, names: &[String]) -> Result<Vec<Network>, String> {
-    let Some(node) = service.get("networks").filter(|node| !super::is_empty(node)) else {
-        return Ok(vec![network(service, DEFAULT, service.place, names.to_vec())?]);
-    };
-    let Value::Map(Map(entries)) = &node.value else {
-        let of = |(place, name): (&Place, &crate::compose::yaml::Text)| network(service, &name.text, place, names.to_vec());
-        return node.texts()?.into_iter().map(of).collect();
-    };
-    let mut networks = Vec::new();
-    for Entry { name, place, value } in entries {
-        let mut names = names.to_vec();
-        if let Value::Map(options) = &value.value {
-            for option in &options.0 {
-                match option.name.as_str() {
-                    "aliases" => names.extend(option.value.strings()?),
-                    "ipv4_address" | "ipv6_address" => {
-                        let why =
-                            format!("the address {} of `{}` has no effect: call it by its name", option.value.string()?, service.name);
-                        service.shared.notes.warn(&option.place, why);
-                    }
-                    name if name.starts_with("x-") => {}
-                    name => service.shared.notes.warn(&option.place, format!("`{name}` of a network has no effect")),
-                }
-            }
-        }
-        networks.push(network(service, name, place, names)?);
+/// The names of the service in a network that it joins with these options.
+fn names(service: &Service, place: &Place, options: &[Entry]) -> Result<Vec<String>, String> {
+    let (notes, mut names) = (service.shared.notes, vec![service.name.to_owned()]);
+    for field in ["container_name", "hostname"] {
+        names.extend(service.get(field).map(Node::string).transpose()?);
     }
-    Ok(networks)
+    for Entry { name, place, value } in options {
+        match name.as_str() {
+            "aliases" => names.extend(value.strings()?),
+            "ipv4_address" | "ipv6_address" => {
+                notes.warn(place, format!("the address {} of `{}` has no effect: call it by its name", value.string()?, service.name));
+            }
+            name if name.starts_with("x-") => {}
+            name => notes.warn(place, format!("`{name}` of a network has no effect")),
+        }
+    }
+    service.spend(names.iter().map(|name| names.len() + name.len()).sum())?;
+    let mut kept = Vec::new();
+    for name in names.into_iter().filter(|name| !name.is_empty()) {
+        if !is_link_name(&name) {
+            notes.warn_once(&format!("host {name}"), place, format!("other services cannot call `{name}`: choose another host name"));
+        } else if !kept.contains(&name) {
+            kept.push(name);
+        }
+    }
+    Ok(kept)
 }
 
-fn network(service: &Service, name: &str, place: &Place, names: Vec<String>) -> Result<Network, String> {
-    service.spend(names.iter().map(String::len).sum())?;
-    let own = Network { name: format!("{}_{name}", service.shared.stack), is_shared: false, names };
-    let node = match service.defined("networks", name, place) {
-        Ok(node) => node,
-        Err(_) if name == DEFAULT => return Ok(own),
+fn network(service: &Service, name: &str, place: &Place) -> Result<Network, String> {
+    let options = match service.defined("networks", name, place) {
+        Ok(node) => entries(node),
+        Err(_) if name == DEFAULT => &[],
         Err(why) => return Err(why),
     };
-    let Value::Map(options) = &node.value else { return Ok(own) };
-    let (mut is_external, mut named) = (false, None);
-    for Entry { name: option, place, value } in &options.0 {
+    let lost = |option: &str, place: &Place| {
+        let why = format!("`{option}` of the network `{name}` has no effect");
+        service.shared.notes.warn_once(&why, place, &why);
+    };
+    let (mut is_external, mut named, mut is_internal, mut mtu) = (false, None, false, None);
+    for Entry { name: option, place, value } in options {
         match option.as_str() {
-            _ if value.is_null() => {}
+            _ if is_empty(value) => {}
             "external" => {
                 let (external, name) = value.external()?;
                 (is_external, named) = (external, name.or(named));
@@ -136,74 +139,24 @@ fn network(service: &Service, name: &str, place: &Place, names: Vec<String>) -> 
                 let why = format!("the network `{name}` is not supported: containers have no address in the network of their node");
                 return Err(value.place.error(format!("{why}; `network_mode: host` uses the node's address")));
             }
+            "internal" => is_internal = value.boolean()?,
+            "driver_opts" => {
+                for option in entries(value) {
+                    match option.name.as_str() {
+                        MTU if !is_empty(&option.value) => mtu = Some(option.value.number()?).filter(|mtu| *mtu > 0),
+                        other => lost(other, &option.place),
+                    }
+                }
+            }
             // In Disco, each network spans all nodes, so these options change nothing.
             "driver" | "attachable" | "enable_ipv4" | "enable_ipv6" => {}
             option if option.starts_with("x-") => {}
-            "internal" if !value.boolean()? => {}
-            "internal" => service.shared.notes.warn_once(
-                &format!("network {name} internal"),
-                place,
-                format!("`internal` has no effect: the services in `{name}` can reach the internet"),
-            ),
-            option => {
-                let subject = format!("network {name} {option}");
-                service.shared.notes.warn_once(&subject, place, format!("`{option}` of the network `{name}` has no effect"));
-            }
+            option => lost(option, place),
         }
     }
-    let is_shared = is_external || named.is_some();
-    Ok(match named {
-        Some(named) => Network { name: named, is_shared, ..own },
-        None if is_external => Network { name: name.to_owned(), is_shared, ..own },
-        None => own,
-    })
-}
-
-/// Reads `depends_on`, and returns the services with which this one restarts.
-fn after(service: &mut Service) -> Result<Vec<String>, String> {
-    let Some(node) = service.get("depends_on") else { return Ok(Vec::new()) };
-    let is_kept = |name: &str| !service.shared.left_out.contains(name);
-    let (mut after, mut with) = (Options::new(), Vec::new());
-    let mut add = |name: &str, condition: &str| after.insert(super::full_name(service.shared.stack, name), json!(condition));
-    if let Value::Map(entries) = &node.value {
-        for Entry { name, place, value } in entries.0.iter().filter(|entry| is_kept(&entry.name)) {
-            let (mut condition, mut required, mut restarts) = ("started", true, false);
-            for (field, value) in if value.is_null() { Vec::new() } else { value.fields(&["condition", "required", "restart"])? } {
-                match field {
-                    "condition" => condition = self::condition(value)?,
-                    "required" => required = value.boolean()?,
-                    "restart" => restarts = value.boolean()?,
-                    _ => {}
-                }
-            }
-            match service.must_run(name, place) {
-                Err(_) if !required => {}
-                known => {
-                    known?;
-                    add(name, condition);
-                    with.extend(restarts.then(|| super::full_name(service.shared.stack, name)));
-                }
-            }
-        }
-    } else {
-        for (place, name) in node.texts()?.into_iter().filter(|(_, name)| is_kept(&name.text)) {
-            service.must_run(&name.text, place)?;
-            add(&name.text, "started");
-        }
-    }
-    if !after.is_empty() {
-        service.set("after", after);
-    }
-    Ok(with)
-}
-
-fn condition(node: &Node) -> Result<&'static str, String> {
-    match node.string()?.as_str() {
-        "service_started" => Ok("started"),
-        "service_healthy" => Ok("healthy"),
-        "service_completed_successfully" => Ok("done"),
-        other => Err(node
-            .place
-            .error(format!("`{other}` is not a condition: use one of service_started, service_healthy, service_completed_successfully"))),
-    }
+    let unnamed = || if is_external { name.to_owned() } else { format!("{}_{name}", service.shared.stack) };
+    let name = named.filter(|name| !name.is_empty()).unwrap_or_else(unnamed);
+    // Docker takes any name. The code of a character keeps different names apart.
+    let plain = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c.to_string() } else { format!(".{:x}.", u32::from(c)) };
+    Ok(Network { name: fitting(name.chars().map(plain).collect()), is_internal, mtu })
 }

@@ -23,6 +23,13 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         match (option, &value) {
             ("image", Json::String(_)) => _ = service.options.remove("build"),
             ("build", Json::String(_) | Json::Object(_)) => _ = service.options.remove("image"),
+            ("network", Json::String(network)) if network != "own" => {
+                service.options.retain(|option, _| option != "networks" && option != "mtu")
+            }
+            ("networks", Json::Array(networks)) if networks.iter().all(Json::is_string) => {
+                let is_new = |network: &&str| service.options.get("networks").is_none_or(|known| known.get(network).is_none());
+                value = networks.iter().filter_map(Json::as_str).filter(is_new).map(|network| (network, json!([]))).collect();
+            }
             ("restart", Json::String(policy)) => value = json!({ "policy": policy }),
             ("health", _) if ["http", "tcp"].iter().any(|check| value.get(check).is_some()) => {
                 service.options.get_mut("health").and_then(Json::as_object_mut).map(|health| health.remove("command"));
@@ -43,7 +50,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 /// `name` is the path to the value, for the name of a secret.
 fn json_of(service: &Service, node: &Node, option: &str, name: &str, is_text: bool) -> Json {
     let inner = |node: &Node, key: &str| {
-        let is_text = is_text || TEXTS.contains(&option) || option != "files" && TEXTS.contains(&key) || key == "mode";
+        let is_text = is_text || TEXTS.contains(&option) || option != "files" && TEXTS.contains(&key) || key == "mode" || key == "headers";
         json_of(service, node, option, &format!("{name}-{key}"), is_text)
     };
     match &node.value {
@@ -68,6 +75,13 @@ fn name_services(service: &Service, option: &str, value: &mut Json) {
             *all = std::mem::take(all).into_iter().map(|(name, state)| (full(&name), state)).collect();
             return;
         }
+        ("network", Json::String(network)) => {
+            if let Some(owner) = network.strip_prefix("service:") {
+                *network = format!("service:{}", full(owner));
+            }
+            return;
+        }
+        ("public", value) => return public::prepare(value, &full),
         ("links", Json::Object(all)) => all.values_mut().collect(),
         ("volumes_from", Json::Array(all)) => all.iter_mut().collect(),
         ("restart" | "place", Json::Object(all)) => all.values_mut().filter_map(Json::as_array_mut).flatten().collect(),

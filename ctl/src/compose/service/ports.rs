@@ -14,6 +14,9 @@ const PORT_BYTES: usize = 1024;
 /// With these for a port, the node chooses one.
 const ANY: [&str; 2] = ["", "0"];
 
+/// The UDP ports of SSDP, WS-Discovery and mDNS.
+const MULTICAST: [u16; 3] = [1900, 3702, 5353];
+
 /// One entry of `ports`.
 struct Published<'a> {
     place: &'a Place,
@@ -25,35 +28,26 @@ struct Published<'a> {
     is_udp: bool,
 }
 
+/// One port of a declaration.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Port {
+    inside: u16,
+    public: Option<u16>,
+    is_udp: bool,
+    at: Option<IpAddr>,
+}
+
 pub fn read(service: &mut Service) -> Result<(), String> {
-    let Some(node) = service.get("ports") else { return Ok(()) };
-    // The port in the container, the one on the node, and whether it is UDP.
+    let Some(node) = service.network_field("ports") else { return Ok(()) };
     let (mut ports, mut seen) = (Vec::new(), BTreeSet::new());
     for item in node.items()? {
         let entry = published(item)?;
-        if service.options.contains_key("network") && entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside) {
-            let why = format!("`ports` of `{}` has no effect: in the node's network, its own ports are the node's", service.name);
-            service.shared.notes.warn(entry.place, why);
-            continue;
-        }
         let address = entry.address.as_deref().map(|address| {
             address.trim_matches(['[', ']']).parse::<IpAddr>().map_err(|_| entry.place.error(format!("`{address}` is not an IP address")))
         });
-        match address.transpose()? {
-            Some(address) if address.is_loopback() => {
-                let why = format!("port {} is not published, because only programs on the node could use it", entry.inside.start());
-                service.shared.notes.warn(entry.place, why);
-                continue;
-            }
-            Some(address) if !address.is_unspecified() => {
-                let why = format!(
-                    "port {} of `{}` is open at all addresses of the nodes, not only at {address}",
-                    entry.inside.start(),
-                    service.name
-                );
-                service.unprotected.push(entry.place.error(why));
-            }
-            _ => {}
+        let at = address.transpose()?.filter(|address| !address.is_unspecified());
+        if !is_kept(service, &entry, at) {
+            continue;
         }
         let (inside, outside) = (entry.inside.clone(), entry.outside.clone());
         // For one port, Docker takes a free one of the range. We take the first.
@@ -66,22 +60,44 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 .error(format!("`{}` has more than {PORTS_PER_SERVICE_MAX} ports: use `network_mode: host`", service.name)));
         }
         service.spend(inside.len() * PORT_BYTES)?;
-        let all = inside.enumerate().map(|(at, port)| (port, outside.as_ref().map(|range| range.start() + at as u16), entry.is_udp));
+        let public = |inside: u16| outside.as_ref().map(|range| range.start() + (inside - entry.inside.start()));
+        let all = inside.map(|inside| Port { inside, public: public(inside), is_udp: entry.is_udp, at });
         ports.extend(all.filter(|port| seen.insert(*port)));
     }
     // A port that is not published says only that the service has it, so it counts once.
-    let mut named: BTreeSet<u16> = ports.iter().filter(|(_, public, _)| public.is_some()).map(|(port, ..)| *port).collect();
-    ports.retain(|(port, public, _)| public.is_some() || named.insert(*port));
-    let option = |(port, public, is_udp): (u16, Option<u16>, bool)| match (public, is_udp) {
-        (None, false) => json!(port),
-        (None, true) => json!({ "port": port, "protocol": "udp" }),
-        (Some(public), false) => json!({ "port": port, "public": public }),
-        (Some(public), true) => json!({ "port": port, "public": public, "protocol": "udp" }),
-    };
+    let mut named: BTreeSet<u16> = ports.iter().filter(|port| port.public.is_some()).map(|port| port.inside).collect();
+    ports.retain(|port| port.public.is_some() || named.insert(port.inside));
+    ports.retain(|port| port.at.is_none() || !seen.contains(&Port { at: None, ..*port }));
     if !ports.is_empty() {
         service.set("ports", ports.into_iter().map(option).collect::<Json>());
     }
     Ok(())
+}
+
+/// Warns of what the entry does not get. Returns false if that is everything.
+fn is_kept(service: &Service, entry: &Published, at: Option<IpAddr>) -> bool {
+    let (name, port, warn) = (service.name, entry.inside.start(), |why: String| service.shared.notes.warn(entry.place, why));
+    if service.is_on_host() && (at.is_some() || entry.outside.as_ref().is_some_and(|outside| *outside != entry.inside)) {
+        warn(format!("`ports` of `{name}` has no effect: in the node's network, its own ports are the node's"));
+        return false;
+    }
+    if let (Some(at), None) = (at, &entry.outside) {
+        warn(format!("port {port} of `{name}` is not published: name the port that it gets at {at}"));
+        return false;
+    }
+    if entry.is_udp && MULTICAST.contains(port) && !service.is_on_host() {
+        warn(format!("multicast does not reach port {port} of `{name}`: use `network_mode: host` if devices must discover it"));
+    }
+    true
+}
+
+fn option(Port { inside, public, is_udp, at }: Port) -> Json {
+    if public.is_none() && !is_udp {
+        return json!(inside);
+    }
+    let at = at.map(|at| at.to_string());
+    let fields = [("port", json!(inside)), ("public", json!(public)), ("protocol", json!(is_udp.then_some("udp"))), ("at", json!(at))];
+    fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }
 
 /// The TCP port in the container, if `expose` and `ports` name exactly one.

@@ -1,6 +1,7 @@
 //! How visitors reach a service: its labels for Traefik, and the port that they get.
 
-use super::{Service, ports};
+use super::{Service, full_name, ports};
+use crate::compose::traefik::Labelled;
 use serde_json::{Value as Json, json};
 
 /// Call this after `ports` has been read.
@@ -12,26 +13,54 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         notes.warn(place, format!("`labels` of `{name}` has no effect: labels have no effect"));
         return Ok(());
     }
+    let labelled = Labelled {
+        name: &full_name(service.shared.stack, name),
+        labels: &labels,
+        only_port: ports::only(service),
+        warn: &|place, why| notes.warn(place, why),
+        spend: &|bytes| service.spend(bytes),
+    };
     // What the user says for Disco replaces the labels.
     if service.get("x-disco").is_some_and(|options| options.field("public").is_some()) {
+        if service.shared.traefik.protects(&labelled)? {
+            notes.warn(place, format!("Traefik's middlewares do not protect `{name}`: `public` in `x-disco` replaces its labels"));
+        }
         return Ok(());
     }
     if let Some(why) = service.shared.traefik.unused {
         notes.warn(place, format!("Traefik's labels do not make `{name}` public: {why}"));
         return Ok(());
     }
-    let routes = service.shared.traefik.routes(&labels);
-    routes.warnings.iter().for_each(|(place, why)| notes.warn(place, why));
-    let names: Vec<String> = routes.names.iter().map(ToString::to_string).collect();
-    match (&names[..], routes.port.or_else(|| ports::only(service))) {
-        ([], _) => {}
-        ([first, ..], None) => notes.warn(place, format!("{first} is not published: no label names the port (`loadbalancer.server.port`)")),
-        (names, Some(port)) => {
-            service.set("public", if let [name] = names { json!(name) } else { json!(names) });
-            put_first(service, port);
-        }
+    let routes = service.shared.traefik.routes(&labelled)?;
+    let mut ports: Vec<u16> = routes.iter().filter_map(|route| route["port"].as_u64()?.try_into().ok()).collect();
+    ports.dedup();
+    ports.iter().rev().for_each(|port| put_first(service, *port));
+    let routes: Vec<Json> = routes.into_iter().map(|route| shortened(route, ports.first())).collect();
+    match &routes[..] {
+        [] => {}
+        // So `cluster.stack()` can give it another name, and keep its options.
+        [only] if only.get("redirect").is_none() => service.set("public", only.clone()),
+        _ => service.set("public", json!({ "routes": routes })),
     }
     Ok(())
+}
+
+fn shortened(mut route: Json, first_port: Option<&u16>) -> Json {
+    let Some(fields) = route.as_object_mut() else { return route };
+    fields.retain(|field, value| field != "port" || first_port.is_none_or(|port| *value != *port));
+    if fields.len() == 1 { route["names"].take() } else { route }
+}
+
+/// Prepares `public` of `x-disco`, or one of its routes. `full` gives the name of a service in the project.
+pub fn prepare(public: &mut Json, full: &dyn Fn(&str) -> String) {
+    if let Some(Json::String(service)) = public.pointer_mut("/auth/service") {
+        *service = full(service);
+    }
+    // Here a null removes the header from the message, so it must outlast the merge.
+    let sides = public.get_mut("headers").and_then(Json::as_object_mut).into_iter().flat_map(|sides| sides.values_mut());
+    let values = sides.filter_map(Json::as_object_mut).flat_map(|headers| headers.values_mut());
+    values.filter(|value| value.is_null()).for_each(|value| *value = json!(""));
+    public.get_mut("routes").and_then(Json::as_array_mut).into_iter().flatten().for_each(|route| prepare(route, full));
 }
 
 /// Visitors reach the first of `ports`.

@@ -19,7 +19,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         for pair in node.pairs(&['='])? {
             let value = pair.value.map(|value| value.text).filter(|value| !value.is_empty());
             let value = value.ok_or_else(|| node.place.error(format!("`{}` in `sysctls` needs a value", pair.name)))?;
-            match check_sysctl(&pair.name, service.options.contains_key("network")) {
+            match check_sysctl(&pair.name, service.is_on_host()) {
                 Ok(()) => service.set_in("sysctls", &pair.name, value),
                 Err(why) => service.shared.notes.warn(&node.place, format!("`{}` of `{}` has no effect: {why}", pair.name, service.name)),
             }

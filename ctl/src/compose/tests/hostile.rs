@@ -42,7 +42,6 @@ fn a_small_file_that_grows_is_refused_with_its_line() {
         (format!("include: [{}]\n{WEB}", "a.yaml,".repeat(99)), ("a.yaml", format!("include: [{}]", "b.yaml,".repeat(99))), GROWS),
         (services(3_000, ""), ("", String::new()), "but a cluster has at most"),
         (services(2_000, ""), ("", String::new()), GROWS),
-        (services(200, ""), ("", String::new()), "smaller `networks`"),
         (format!("x-a: [[{}]]\n{WEB}", "1,".repeat(300_000)), ("", String::new()), GROWS),
         (services(60, "env_file: e"), ("e", times(4_000, |n| format!("V{n}=\n#{:99}\n", ""))), GROWS),
         (with(format!("environment: {{ {} }}", times(49_000, |n| format!("K{n}: 1,")))), ("", String::new()), LONG),

@@ -3,7 +3,7 @@
 //! An empty line ends a case. A case begins with the text of a whole Compose file, or with only the fields of a service named `app`. The
 //! expected results follow:
 //! - `=>` the declaration; for a whole file, one line for each service. If the case has only fields, the result omits the default options
-//!   of `app`.
+//!   of `app`. A service that is only in the default network, under its own name, is shown without `networks`.
 //! - `$$` a secret and its value
 //! - `??` a warning, `!?` a missing protection, and `!!` the error. They begin with a line number in the case, or with `FILE:LINE` for another file.
 //!
@@ -15,7 +15,7 @@ mod stacks;
 
 use super::script::one_line;
 use super::{Stack, read, reading::Reading};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -110,6 +110,7 @@ impl<'a> Case<'a> {
         if self.is_whole_file() {
             let mut options = options.clone();
             assert_eq!(options.remove("compose"), Some(true.into()), "each service has Compose's defaults");
+            options.retain(|option, value| option != "networks" || *value != json!({ "s_default": [name.strip_prefix("s-")] }));
             return format!("=> {name}: {}", one_line(&options.into()));
         }
         let bare = Case::new("").read().expect("a service needs only an image");

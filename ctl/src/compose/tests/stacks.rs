@@ -36,7 +36,10 @@ fn what_the_stacks_ask_for_is_declared() {
                 ("filter", "capabilities", "{ add: [\"NET_ADMIN\"] }"),
             ],
         ),
-        ("blog", &[("site", "after", "{ \"blog-db\": \"healthy\" }"), ("site", "links", "{ db: \"blog-db\" }"), ("db", "ports", "")]),
+        (
+            "blog",
+            &[("site", "after", "{ \"blog-db\": \"healthy\" }"), ("site", "networks", "{ blog_default: [\"site\"] }"), ("db", "ports", "")],
+        ),
         (
             "code",
             &[
@@ -54,7 +57,7 @@ fn what_the_stacks_ask_for_is_declared() {
                 ("hello", "replicas", "2"),
                 ("pages", "read_only", "true"),
                 ("proxy", "volumes", "[\"./gateway/routes.yml:/etc/traefik/routes.yml:ro\"]"),
-                ("proxy", "links", "{ hello: \"gateway-hello\", pages: \"gateway-pages\" }"),
+                ("proxy", "networks", "{ front: [\"proxy\"] }"),
             ],
         ),
         (
@@ -108,7 +111,10 @@ fn the_stacks_warn_and_refuse_as_their_comments_say() {
         (code.secrets["code-POSTGRES_PASSWORD"].as_str(), code.secrets["code-GITEA__database__PASSWD"].as_str()),
         ("four$five", "four$five")
     );
-    let joined = |name: &str| stack(name, &[]).expect("the stack is valid").networks["front"].keys().cloned().collect::<Vec<_>>();
+    let joined = |name: &str| {
+        let services: BTreeMap<_, _> = stack(name, &[]).expect("the stack is valid").services.into_iter().collect();
+        services.into_iter().filter(|(_, options)| options["networks"].get("front").is_some()).map(|(name, _)| name).collect::<Vec<_>>()
+    };
     assert_eq!(joined("files.yaml"), ["files-cloud"]);
     assert_eq!(joined("gateway.yaml"), ["gateway-hello", "gateway-pages", "gateway-proxy"]);
 }

@@ -17,15 +17,21 @@ pub(super) fn gained(project: &Project, old: Option<&ServiceSpec>, new: &Service
 }
 
 fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
-    let ports = spec.ports.iter().filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
+    let ports = spec.ports.iter().filter(|port| !port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
     let names = spec.public.iter().flat_map(|public| &public.names);
     let names = names.map(|name| if name.host.is_empty() { "the nodes' addresses".to_owned() } else { name.to_string() });
     let foreign = spec.links.iter().flatten().filter(|(_, target)| !project.owns(target));
+    let local = spec.ports.iter().filter(|port| port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
+    let networks = spec.network_names().filter(|network| !project.owns(network));
     let secrets = spec.secrets().filter(|name| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
+    let auths: BTreeSet<&str> = spec.auth_services().filter(|auth| !project.owns(auth)).collect();
     let lists = [
         ("opens", ranges(ports)),
+        ("opens, for its nodes only,", ranges(local)),
         ("is public at", names.collect()),
         ("links to another project's", foreign.map(|(_, target)| project.short_name(target).into_owned()).collect()),
+        ("has its visitors checked by another project's", auths.iter().map(|auth| project.short_name(auth).into_owned()).collect()),
+        ("is in another project's network", networks.map(|network| project.short_name(network).into_owned()).collect()),
         ("reads the secret", secrets.collect::<BTreeSet<_>>().into_iter().map(|name| format!("`{name}`")).collect()),
     ];
     let lists = lists.into_iter().filter(|(_, items)| !items.is_empty()).map(|(words, items)| format!("{words} {}", items.join(", ")));

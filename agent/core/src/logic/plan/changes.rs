@@ -32,7 +32,12 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
     let short = |name: &str| project.short_name(name).into_owned();
     // Invalid settings are skipped here. They are reported when the script is applied.
     if let Ok(new) = state.with_settings(&declaration.settings) {
-        let (options, texts): (Vec<_>, _) = settings(&state.settings, &new).into_iter().unzip();
+        let (options, mut texts): (Vec<_>, Vec<_>) = settings(&state.settings, &new).into_iter().unzip();
+        if new.network_range.is_some_and(|range| state.tasks_outside(range).next().is_some())
+            && let Some(at) = options.iter().position(|option| option == "network_range")
+        {
+            texts[at].push_str(" (the containers of all projects restart at once)");
+        }
         if !options.is_empty() {
             changes.push(PlannedChange::ClusterChanged { options, changes: texts });
         }
@@ -46,7 +51,9 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
         let missing = spec.secrets().find(|secret| !secrets.set.contains_key(*secret) && state.secret(project, secret).is_none());
         let waits = missing.map(|secret| format!("it waits, because {}", SecretName::new(project.clone(), secret).missing()));
         let gained = || borders::gained(project, state.services.get(name).map(ServiceRecord::spec), spec, set);
-        let (service, notes) = (short(name), || gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name)).collect());
+        let relinked = relinked(state, name, spec);
+        let (service, notes) =
+            (short(name), || gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name)).chain(relinked).collect());
         let Some(known) = state.services.get(name) else {
             changes.push(PlannedChange::ServiceAdded {
                 service,
@@ -118,6 +125,22 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
     changes
 }
 
+/// Says what happens to the tasks if only links or networks concern them.
+fn relinked(state: &State, name: &str, next: &ServiceSpec) -> Option<String> {
+    let service = state.services.get(name)?;
+    if !next.has_address() || service.spec().runs_alike(next) || !service.spec().runs_alike_but_for_links(next) {
+        return None;
+    }
+    let tasks = state.tasks_of(name).filter(|task| task.wanted);
+    let (kept, replaced): (Vec<_>, Vec<_>) = tasks.partition(|task| task.version == service.version && task.outlasts(service.spec(), next));
+    match (kept.len(), replaced.len()) {
+        (0, 0) => None,
+        (_, 0) => Some("its tasks keep running".into()),
+        (0, _) => Some("its tasks are replaced".into()),
+        (kept, replaced) => Some(format!("it replaces {replaced} of its {} tasks", kept + replaced)),
+    }
+}
+
 /// The project's volumes that no declared service uses.
 fn unused_volumes<'a>(state: &'a State, project: &Project, declaration: &Declaration) -> impl Iterator<Item = &'a str> {
     let own = state.volumes().map(|(name, _)| name).filter(|name| !name.starts_with('/') && project.owns(name));
@@ -161,8 +184,19 @@ fn settings(old: &Settings, new: &Settings) -> Differences {
 
 fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
     // The pattern has no `..` on purpose, so that adding a field to `Settings` causes a compile error here.
-    let Settings { managers, min_nodes, max_nodes, max_launches_per_hour, replace_after_ms, below_min, notify, certificates, dns } =
-        settings;
+    let Settings {
+        managers,
+        min_nodes,
+        max_nodes,
+        max_launches_per_hour,
+        replace_after_ms,
+        below_min,
+        notify,
+        certificates,
+        dns,
+        network_range,
+        trusted_proxies,
+    } = settings;
     let below_min = match below_min {
         BelowMin::Stop => "stop",
         BelowMin::Pause => "pause",
@@ -179,7 +213,9 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
     ];
     let certificates = certificates.iter().map(|authority| ("certificates", authority.name().to_owned()));
     let dns = dns.iter().map(|provider| ("dns", provider.as_str().to_owned()));
-    fields.into_iter().chain(certificates).chain(dns).map(|(name, value)| (name.into(), vec![value])).collect()
+    let range = network_range.iter().map(|range| ("network_range", format!("{range}/16")));
+    let proxies = trusted_proxies.iter().map(|ranges| ("trusted_proxies".into(), ranges.iter().map(ToString::to_string).collect()));
+    fields.into_iter().chain(certificates).chain(dns).chain(range).map(|(name, value)| (name.into(), vec![value])).chain(proxies).collect()
 }
 
 fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {

@@ -243,6 +243,7 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         problems.push(Problem::NodeLost { node: node.name.clone(), why: node.reason.clone(), copied_volume, copy_age_ms, kept_because });
     }
     reach::problems(input, &mut problems);
+    problems.extend(input.state.address_problems());
     upgrade::problems(input, &mut problems);
     instances::problems(input, &mut problems);
     problems.extend(address::problem(input));

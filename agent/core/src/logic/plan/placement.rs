@@ -9,7 +9,8 @@ use disco_model::{
     ids::NodeId,
     limits::TASKS_PER_NODE_MAX,
     node::NodeRecord,
-    service::{Reserve, ServiceSpec},
+    project::Project,
+    service::{PortSpec, Reserve, ServiceSpec},
     task::{TaskRecord, TaskState},
     units::{cores, size},
 };
@@ -25,6 +26,8 @@ pub struct FreeCapacity<'a> {
     slots: BTreeMap<NodeId, Slot<'a>>,
     /// The node of each volume, including the volumes that this plan creates.
     volumes: BTreeMap<&'a str, NodeId>,
+    /// For a service whose network others share: the node with their volumes.
+    guests: BTreeMap<&'a str, NodeId>,
 }
 
 #[derive(Clone)]
@@ -33,8 +36,8 @@ struct Slot<'a> {
     /// Negative if the reservations of the node's tasks add up to more than the node has.
     memory_free: i128,
     cpus_free_milli: i128,
-    /// Fixed ports in use; the flag is true for UDP.
-    ports: Vec<(u16, bool)>,
+    /// Fixed ports in use.
+    ports: Vec<&'a PortSpec>,
     tasks: usize,
     /// The volumes that tasks on this node still use, as pairs of service name and volume name.
     volumes: Vec<(&'a str, &'a str)>,
@@ -62,7 +65,9 @@ impl<'a> FreeCapacity<'a> {
             runs: BTreeMap::new(),
         };
         let volumes = state.volumes().map(|(name, volume)| (name, volume.node)).collect();
-        let mut room = FreeCapacity { state, slots: open.map(|n| (n.id, slot(n))).collect(), volumes };
+        let of_guest = |spec: &'a ServiceSpec| Some((spec.network_owner()?, spec.data().find_map(|name| state.volume(name))?.node));
+        let guests = state.services.values().filter_map(|service| of_guest(service.spec())).collect();
+        let mut room = FreeCapacity { state, guests, slots: open.map(|n| (n.id, slot(n))).collect(), volumes };
         for task in state.tasks.values() {
             room.count(task);
         }
@@ -92,19 +97,22 @@ impl<'a> FreeCapacity<'a> {
     /// # Errors
     /// Why no node is suitable, as one sentence.
     pub fn place(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, among: Option<NodeId>) -> Result<NodeId, String> {
-        if let Some(why) = self.state.waits_for_nodes().or_else(|| self.state.waits_for_move(spec)) {
+        if let Some(why) =
+            self.state.waits_for_nodes().or_else(|| self.state.waits_for_move(spec)).or_else(|| self.state.lacks_address(service, spec))
+        {
             return Err(why);
         }
         if let Some(other) = self.state.fills_first(service, spec) {
             return Err(format!("the files of {other} must first move into their volume"));
         }
+        let choose = |among| self.choose(service, version, spec, self.candidates(spec, among)?);
         let node = match self.node_of_volumes(spec)? {
             None => {
+                let among = self.node_of_guests(service, version, spec).or(among);
                 let near = self.node_of_neighbours(spec).filter(|_| among.is_none());
-                near.and_then(|node| self.choose(service, version, spec, Some(node)).ok())
-                    .map_or_else(|| self.choose(service, version, spec, among), Ok)?
+                near.and_then(|node| choose(Some(node)).ok()).map_or_else(|| choose(among), Ok)?
             }
-            Some(node) => self.choose(service, version, spec, Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?,
+            Some(node) => choose(Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?,
         };
         let slot = self.slots.get_mut(&node).expect("it was chosen among the slots");
         slot.tasks += 1;
@@ -120,7 +128,7 @@ impl<'a> FreeCapacity<'a> {
     /// # Errors
     /// Why the node is not suitable.
     pub fn reserve(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, node: NodeId) -> Result<(), String> {
-        self.choose(service, version, spec, Some(node))?;
+        self.choose(service, version, spec, self.slots.get(&node).into_iter().collect())?;
         self.slots.entry(node).and_modify(|slot| slot.take(service, spec));
         Ok(())
     }
@@ -193,8 +201,32 @@ impl<'a> FreeCapacity<'a> {
         slot.volumes.iter().any(|used| blocks(used) || is_merged(used))
     }
 
-    fn choose(&self, service: &str, version: u64, spec: &ServiceSpec, among: Option<NodeId>) -> Result<NodeId, String> {
-        let mut fit: Vec<&Slot> = self.slots.values().filter(|s| among.is_none_or(|node| s.node.id == node)).collect();
+    /// Where the only task of this service belongs, because services in its network have their volumes there. `None` if it cannot go there.
+    pub(super) fn node_of_guests(&self, service: &str, version: u64, spec: &ServiceSpec) -> Option<NodeId> {
+        let slot = self.slots.get(self.guests.get(service)?)?;
+        let is_free =
+            spec.has_one_task() && self.state.desired(self.state.services.get(service)?) == 1 && self.node_of_neighbours(spec).is_none();
+        // Its old task may have to make room first.
+        let mut then = slot.clone();
+        for task in self.state.tasks_of(service).filter(|task| task.node == slot.node.id && !task.seen.state.ended()) {
+            self.state.spec_of(task).into_iter().for_each(|spec| then.give_back(service, spec));
+        }
+        (is_free && self.choose(service, version, spec, vec![&then]).is_ok()).then_some(slot.node.id)
+    }
+
+    /// The nodes that have the network for a task with this spec.
+    fn candidates(&self, spec: &ServiceSpec, among: Option<NodeId>) -> Result<Vec<&Slot<'a>>, String> {
+        let all = self.slots.values().filter(|s| among.is_none_or(|node| s.node.id == node));
+        let Some(owner) = spec.network_owner() else { return Ok(all.collect()) };
+        let newest = self.state.joinable(owner).filter(|task| among.is_none_or(|node| task.node == node)).map(|task| task.version).max();
+        let nodes: BTreeSet<NodeId> =
+            self.state.joinable(owner).filter(|task| Some(task.version) == newest).map(|task| task.node).collect();
+        let fit: Vec<&Slot> = all.filter(|s| nodes.contains(&s.node.id)).collect();
+        let owner = Project::of(owner).short_name(owner);
+        if fit.is_empty() { Err(format!("it needs the network of {owner}, which runs on no suitable node")) } else { Ok(fit) }
+    }
+
+    fn choose(&self, service: &str, version: u64, spec: &ServiceSpec, mut fit: Vec<&Slot>) -> Result<NodeId, String> {
         if fit.is_empty() {
             return Err("no node takes tasks".into());
         }
@@ -248,10 +280,10 @@ impl<'a> FreeCapacity<'a> {
                 return Err(format!("no node has {} cpus free (most is {}, on {name})", cores(u64::from(cpus)), cores(positive(free))));
             }
         }
-        for (port, udp) in fixed_ports(spec) {
-            fit.retain(|s| !s.ports.contains(&(port, udp)));
+        for port in fixed_ports(spec) {
+            fit.retain(|s| !s.ports.iter().any(|used| used.collides_with(port)));
             if fit.is_empty() {
-                return Err(format!("port {port} is in use on each suitable node"));
+                return Err(format!("port {} is in use on each suitable node", port.public.unwrap_or(port.port)));
             }
         }
         let fellows: BTreeSet<&str> = self.state.fellows(service, spec).map(|fellow| fellow.name.as_str()).collect();
@@ -311,6 +343,6 @@ fn positive(free: i128) -> u64 {
     free.try_into().unwrap_or(0)
 }
 
-fn fixed_ports(spec: &ServiceSpec) -> impl Iterator<Item = (u16, bool)> {
-    spec.ports.iter().filter_map(|p| p.public.map(|public| (public, p.udp)))
+fn fixed_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PortSpec> {
+    spec.ports.iter().filter(|port| port.public.is_some())
 }

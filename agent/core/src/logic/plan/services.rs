@@ -8,6 +8,7 @@
 //! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
 //! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
 //!   to return.
+//! - A task in another task's network stops with that task. The volumes of each tie both to their node.
 //! - A task that hands its files over (`state/hand_over.rs`) stops first, and its successor gets its node.
 
 use super::{
@@ -128,6 +129,7 @@ fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
             Some(node) if task.wanted && input.is_given_up(node) && !is_over(input.state, task) && bound(input.state, task).is_none() => {
                 Command::TaskStop(task.number)
             }
+            Some(_) if task.wanted && input.state.has_lost_its_owner(task) && !is_over(input.state, task) => Command::TaskStop(task.number),
             Some(_) => continue,
         };
         decisions.push(Decision::Propose(command));
@@ -169,7 +171,10 @@ impl<'a> ServicePlan<'a> {
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
         let target = if stopped { older.or(service.last_completed).filter(|v| service.specs.contains_key(v)) } else { None };
         let target = target.unwrap_or(service.version);
-        let stops_first = !service.spec().update.start_first || state.tasks_of(&service.name).any(|task| state.is_kept_for_successor(task));
+        // Two tasks in one network would need the same ports.
+        let stops_first = !service.spec().update.start_first
+            || service.spec().network_owner().is_some()
+            || state.tasks_of(&service.name).any(|task| state.is_kept_for_successor(task));
         let mut look = ServicePlan {
             input,
             service,
@@ -193,7 +198,8 @@ impl<'a> ServicePlan<'a> {
                 Some(node) if bound.is_some() || !input.is_given_up(node) => node.state == NodeState::Draining || state.is_leaving(node),
                 _ => continue,
             };
-            let must_move = emptied && bound.is_none();
+            let is_astray = !over && room.node_of_guests(&service.name, target, look.spec()).is_some_and(|node| node != task.node);
+            let must_move = (emptied || is_astray) && bound.is_none();
             look.unplaced.extend(bound.filter(|_| emptied));
             let failed_update = stopped && target != service.version && task.version == service.version && has_failed(task);
             // Stop the task now. It is not up, so its replacement does not have to start first.

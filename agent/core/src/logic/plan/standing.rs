@@ -22,9 +22,17 @@ pub(super) fn is_over(state: &State, task: &TaskRecord) -> bool {
 
 /// If a volume ties the task to its node, returns a text that says so. Returns `None` if the task can run elsewhere.
 pub(super) fn bound(state: &State, task: &TaskRecord) -> Option<String> {
-    let spec = state.services.get(&task.service)?.specs.get(&task.version)?;
-    let volume = spec.data().find(|name| state.volume(name).is_some_and(|volume| volume.node == task.node))?;
-    Some(format!("its volume {volume} is on {}", state.why_not_there(task.node)))
+    let volume_of = |task: &TaskRecord| {
+        let spec = state.services.get(&task.service)?.specs.get(&task.version)?;
+        spec.data().find(|name| state.volume(name).is_some_and(|volume| volume.node == task.node))
+    };
+    if let Some(volume) = volume_of(task) {
+        return Some(format!("its volume {volume} is on {}", state.why_not_there(task.node)));
+    }
+    // The search is long, and matters only for a task that would have to move.
+    state.nodes.get(&task.node).filter(|node| !state.takes_tasks(node))?;
+    let (other, volume) = state.sharing_with(task).find_map(|other| Some((&other.service, volume_of(other)?)))?;
+    Some(format!("it shares its network with {other}, whose volume {volume} is on {}", state.why_not_there(task.node)))
 }
 
 /// Why the task does not run, or is not healthy.

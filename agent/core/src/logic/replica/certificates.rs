@@ -1,7 +1,7 @@
 //! Runs on the leader and gets TLS certificates from a certificate authority. `plan/certificates.rs` decides on each step. This file
 //! decrypts the keys that the step needs, and turns the step's result into a log command.
 
-use super::{Config, Replica, config::authority, dns::dns_access, leading::Leading, sealed::open_named, time::Time};
+use super::{Config, Replica, config::authority, dns::dns_access, sealed::open_named, time::Time};
 use crate::logic::{
     plan,
     plan::{CallKey, CertificateStep, Decision},
@@ -24,9 +24,9 @@ use std::collections::BTreeSet;
 /// The name under which the ACME account's key is encrypted. It contains a space, so it cannot collide with a host name.
 const ACCOUNT: &str = "acme account";
 
-/// Before an order begins, the leader checks that the public name leads to this cluster. After this many checks (a few minutes), the order
-/// begins even if this node cannot connect to the name's addresses.
-const LOOKS_BEFORE_ORDER: u32 = 8;
+/// Before an order begins, the leader checks that the public name leads to this cluster. After this many checks (some seconds), the order
+/// begins anyway. That is before the status shows a problem, because behind a router or a CDN the check fails at each renewal.
+const LOOKS_BEFORE_ORDER: u32 = LOOKS_BEFORE_REPORT - 1;
 
 /// Once this many checks of a name have failed (after several seconds), the status shows the reason. The first failures are not shown,
 /// because in a new cluster the first checks come too early to succeed.
@@ -38,12 +38,26 @@ const EXPIRED_AGAIN_MS: u64 = 3_600_000;
 impl Replica {
     /// Performs the next step in obtaining a certificate.
     pub(super) fn ask_authority(&mut self, step: &CertificateStep) {
-        let (Some(call), Some(leading)) = (certificate_call(step, &self.state, &self.config, self.leading.as_ref()), &mut self.leading)
-        else {
+        let insists = matches!(step, CertificateStep::Order(name) if self.may_insist(name));
+        let (Some(call), Some(leading)) = (certificate_call(step, &self.state, &self.config, insists), &mut self.leading) else {
             return;
         };
+        if let CertificateStep::Order(name) = step {
+            leading.unchecked_orders.retain(|other| other != name && self.state.certificate(other).is_some());
+            leading.unchecked_orders.extend(insists.then(|| name.clone()));
+        }
         let id = leading.observed.begin(CallKey::Certificate, self.now.mono);
         self.outbox.push(Effect::Certify { id: leading.call_id(id), call });
+    }
+
+    /// Whether an order may begin although the check fails. Such orders have their growing waits here and not in the state, so that the
+    /// checks go on meanwhile, and a corrected DNS record need not wait for hours. They fail at most three times in an hour.
+    fn may_insist(&self, name: &str) -> bool {
+        let (waits_ms, now_ms) = (self.config.timings.order_waits_ms, self.time.reading(self.now.mono));
+        let problem = self.state.certificate(name).and_then(|record| record.problem.as_ref()).filter(|problem| problem.failed > 0);
+        let wait_ms = |failed: u32| waits_ms[(failed as usize).min(waits_ms.len() - 1)];
+        let is_due = problem.is_none_or(|problem| problem.not_before_ms.saturating_add(wait_ms(problem.failed)) <= now_ms);
+        is_due && self.leading.as_ref().is_some_and(|leading| leading.observed.order_tries(name) >= LOOKS_BEFORE_ORDER)
     }
 
     /// Handles the result of a step. The result is proposed as a log command at once, because the next plan depends on it.
@@ -123,6 +137,9 @@ impl Replica {
                 }
                 CertificateChange::Failed { name: name.into(), why, wait_ms: None }
             }
+            Certified::Refused { why, wait_ms: None } if self.leading.as_ref()?.unchecked_orders.contains(name) => {
+                CertificateChange::Failed { name: name.into(), why, wait_ms: Some(self.config.timings.order_waits_ms[0]) }
+            }
             Certified::Refused { why, wait_ms } => return failed(&why, wait_ms),
         };
         Some(Command::Certificate(change))
@@ -135,7 +152,7 @@ fn belongs_to(name: &str) -> Vec<u8> {
 }
 
 /// Builds the call for a step. Returns `None` if the state no longer has the data that the step needs.
-fn certificate_call(step: &CertificateStep, state: &State, config: &Config, leading: Option<&Leading>) -> Option<CertificateCall> {
+fn certificate_call(step: &CertificateStep, state: &State, config: &Config, insists: bool) -> Option<CertificateCall> {
     let name = match step {
         CertificateStep::MakeAccount => return Some(CertificateCall::MakeAccount),
         CertificateStep::Read(name) => {
@@ -153,11 +170,9 @@ fn certificate_call(step: &CertificateStep, state: &State, config: &Config, lead
     let (thumbprint, account) = (account.thumbprint.clone(), open_certificate_key(ACCOUNT, &account.key, config)?);
     let dns = if is_wildcard(&name) { Some(dns_access(state, config)?) } else { None };
     if matches!(step, CertificateStep::Order(_)) {
-        let looked = leading.map_or(0, |leading| leading.observed.order_tries(&name));
-        let even_if_silent = looked >= LOOKS_BEFORE_ORDER;
         let key = SecretName::new(Project::FIRST, BINDING);
         let binding = open_named(&key, state, config);
-        return Some(CertificateCall::Order { name, authority, account, binding, thumbprint, even_if_silent, dns });
+        return Some(CertificateCall::Order { name, authority, account, binding, thumbprint, insists, dns });
     }
     let order = state.certificate(&name)?.order_at(&authority.url)?;
     let key = if order.is_finalized { Some(open_certificate_key(&name, &order.key, config)?) } else { None };

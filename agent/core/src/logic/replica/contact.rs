@@ -8,8 +8,8 @@ use super::{
     Config, Replica,
     description::{Description, own_description, own_update},
     moved::Moved,
-    old_processes::OldProcesses,
     returning::{Returning, possible_managers},
+    told_list::ToldList,
 };
 use crate::logic::{raft::Membership, state::State};
 use disco_model::{
@@ -17,8 +17,10 @@ use disco_model::{
     ids::{MemberId, NodeId, Now},
     io::Effect,
     limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
+    network::NetworkLimit,
     node::TaskUsers,
     query::{ManagerAddress, Peer, Report},
+    runner::OldProcess,
     task::Orders,
 };
 use std::collections::BTreeMap;
@@ -62,7 +64,8 @@ pub(super) struct Contact {
     round_trip_ms: Option<u32>,
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
-    pub(super) old_processes: OldProcesses,
+    pub(super) old_processes: ToldList<OldProcess>,
+    pub(super) network_limits: ToldList<NetworkLimit>,
 }
 
 /// A node counts as unreachable for this long after a failure to reach it.
@@ -256,6 +259,7 @@ impl Replica {
             // An answer that lists no managers contains no orders: it only names the leader.
             if !managers.is_empty() {
                 self.contact.old_processes.handle_answer();
+                self.contact.network_limits.handle_answer();
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
                     self.monitors.moved.hear_leaders_address(leader, &address, &self.state, &self.seat);
@@ -300,6 +304,7 @@ impl Replica {
                     || must_warn
                     || self.config.lacks_memory_controller && !self.contact.old_processes.is_told(consensus.term())
                     || self.contact.old_processes.is_news(consensus.term())
+                    || self.contact.network_limits.is_news(consensus.term())
                     || own_update(&self.state, &self.config).is_some()
                     || own_description(&self.state, &self.config) != Description::default()
                     || self.trust.certificate_status_update(&self.state, &self.config).is_some();
@@ -340,6 +345,7 @@ impl Replica {
             leads: self.leading.is_some(),
             doubled: false,
             state: self.state_facts().map(Box::new),
+            network_limits: self.contact.network_limits.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
             old_processes: self.contact.old_processes.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
         };
         let try_in_order = if report.leads {

@@ -28,11 +28,12 @@ use disco_model::{
     ids::{MemberId, NodeId},
     instance::{InstanceDesired, InstanceState},
     io::{Effect, Level, Provided, ProviderCall},
+    network::NetworkLimit,
     node::{NodeRecord, NodeState, TaskUsers},
     runner::OldProcess,
     volume::VolumeChange,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const PLAN_EVERY_MS: u64 = 500;
 /// How long a plan is allowed to be delayed. The node usually wakes up within this time anyway to send heartbeats, which saves a separate
@@ -62,6 +63,9 @@ pub(super) struct Leading {
     pub(super) refused_labels: BTreeMap<NodeId, String>,
     /// What the other nodes have reported; no list is empty.
     pub(super) old_processes: BTreeMap<NodeId, Vec<OldProcess>>,
+    pub(super) network_limits: BTreeMap<NodeId, Vec<NetworkLimit>>,
+    /// The public names whose newest order did not depend on the check that they lead here.
+    pub(super) unchecked_orders: BTreeSet<String>,
     /// The other nodes whose memory controller is off.
     pub(super) without_memory_limits: Vec<NodeId>,
     /// Commands that other modules asked for. The next plan proposes them.
@@ -93,6 +97,8 @@ impl Leading {
             allowances: Allowances::default(),
             refused_labels: BTreeMap::new(),
             old_processes: BTreeMap::new(),
+            network_limits: BTreeMap::new(),
+            unchecked_orders: BTreeSet::new(),
             without_memory_limits: Vec::new(),
             queued: Vec::new(),
             notices: Notices::new(config.timings.notice_after_ms),

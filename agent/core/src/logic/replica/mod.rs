@@ -50,9 +50,9 @@ mod launch;
 mod leading;
 mod leases;
 mod moved;
+mod network_limits;
 mod notify;
 mod old_data;
-mod old_processes;
 mod outbox;
 mod own_seat;
 mod propose;
@@ -70,6 +70,7 @@ mod shutdown;
 mod stranded;
 mod tasks;
 mod time;
+mod told_list;
 mod verdicts;
 mod views;
 
@@ -294,6 +295,9 @@ impl Replica {
             Input::Invited { from, address } => self.monitors.stranded.handle_invitation(from, address),
             Input::CertificateStatus(certificate_status) => self.handle_certificate_status(certificate_status),
             Input::OldProcesses(list) => self.contact.old_processes.set(list),
+            Input::NetworkLimits(list) => self.handle_network_limits(list),
+            Input::VisitorTroubles(list) => self.handle_visitor_troubles(list),
+            Input::Demand(demand) => self.tasks.handle_demand(demand),
             Input::Removed => self.tasks.handle_removed(self.now.mono),
             Input::Shutdown => self.handle_shutdown(),
             Input::Restart => self.stop_within(0),

@@ -51,7 +51,9 @@ impl Allowances {
             Command::TaskSeen { node, .. } | Command::NodeCertificateStatus { node, .. } | Command::NodeDescribe { node, .. } => {
                 (*node, false)
             }
-            Command::Volume(VolumeChange::Zone { node, .. }) | Command::NodeDiffered { node, .. } => (*node, false),
+            Command::Volume(VolumeChange::Zone { node, .. }) | Command::NodeDiffered { node, .. } | Command::NodeVisitors { node, .. } => {
+                (*node, false)
+            }
             Command::NodeUpdate { node, .. } => (*node, true),
             _ => return true,
         };
@@ -123,7 +125,7 @@ impl Replica {
             .filter(|seat| report.member.is_none() && node.seated && has_left_group(*seat, &self.state, &self.seat, self.leads_settled()));
         let (reporter, round_trip_ms, wall_ms) = (report.node, report.round_trip_ms, report.wall_ms);
         let (task_users, old_processes) = (report.task_users, report.old_processes.clone());
-        let lacks_memory_controller = report.lacks_memory_controller;
+        let (lacks_memory_controller, network_limits) = (report.lacks_memory_controller, report.network_limits.clone());
         let has_way_back = !report.unreached.contains(&self.config.address);
         // The node does not count as heard yet, because the plan would then let it delete its data.
         if leave_seat.is_some() && self.check_former_member(&report) {
@@ -139,6 +141,7 @@ impl Replica {
             self.record_news(report, outdated);
         }
         self.heard(reporter);
+        self.record_network_limits(reporter, network_limits);
         if let Some(leading) = &mut self.leading {
             leading.record_report(reporter, round_trip_ms, task_users);
             leading.old_processes.insert(reporter, old_processes);

@@ -18,6 +18,7 @@ use disco_model::{
     io::{Effect, Level},
     lease::LAPSED,
     link::{LinkTable, PublishedPort},
+    sleep::{Demand, Supply},
     task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
 };
 
@@ -46,6 +47,7 @@ pub(super) struct Tasks {
     /// The tables that were last sent to the drivers. `None` until the first ones are sent.
     links: Option<LinkTable>,
     ingress: Option<IngressTable>,
+    supply: Supply,
     /// The content and time of the last report.
     reported: Vec<TaskSeen>,
     reported_at: u64,
@@ -70,6 +72,10 @@ impl Tasks {
             outbox.log(Level::Warn, format!("task {} was {LAPSED}", number.0));
         }
         self.supervisor.handle(number, event, now);
+    }
+
+    pub(super) fn handle_demand(&mut self, demand: Demand) {
+        self.supervisor.set_demand(demand);
     }
 
     pub(super) fn handle_found(&mut self, orders: Vec<TaskOrder>, now: u64) {
@@ -126,10 +132,12 @@ impl Tasks {
     /// Stops forwarding the public ports that a starting task needs, so that the task can use them.
     fn free_ports_for(&mut self, call: &TaskCall, outbox: &mut Outbox) {
         let (TaskCall::Start { order, .. }, Some(links)) = (call, &self.links) else { return };
-        let is_needed = |port: &PublishedPort| order.spec.ports.iter().any(|own| !own.udp && own.public == Some(port.public));
-        if links.published.iter().any(is_needed) {
-            let published = links.published.iter().filter(|port| !is_needed(port)).cloned().collect();
-            self.set_links(LinkTable { published, ..links.clone() }, outbox);
+        let is_needed = |port: &PublishedPort| order.spec.ports.iter().any(|own| own.collides_with(&port.as_declared()));
+        if links.all_published().any(is_needed) {
+            let mut links = links.clone();
+            links.published.retain(|port| !is_needed(port));
+            links.published_too.retain(|port| !is_needed(port));
+            self.set_links(links, outbox);
         }
     }
 
@@ -152,9 +160,11 @@ impl Tasks {
     /// take minutes to arrive. To bridge that gap, a port that is already open keeps forwarding to the service's other tasks until the
     /// local task starts (`free_ports_for`).
     fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
-        for port in self.links.iter().flat_map(|before| &before.published) {
-            if self.supervisor.awaits_image(&port.target) && links.published.iter().all(|other| other.public != port.public) {
-                links.published.push(port.clone());
+        for port in self.links.iter().flat_map(LinkTable::all_published) {
+            if self.supervisor.awaits_image(&port.target)
+                && !links.all_published().any(|other| other.as_declared().collides_with(&port.as_declared()))
+            {
+                links.publish(port.clone());
             }
         }
         links
@@ -251,6 +261,11 @@ impl Tasks {
         let calls = self.supervisor.poll(now);
         calls.iter().for_each(|call| self.free_ports_for(call, outbox));
         outbox.extend(calls.into_iter().map(Effect::Task));
+        let supply = self.supervisor.supply();
+        if supply != self.supply {
+            self.supply = supply.clone();
+            outbox.push(Effect::Supply(supply));
+        }
     }
 
     fn run_nothing(&mut self, now: u64, outbox: &mut Outbox) {

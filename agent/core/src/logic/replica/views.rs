@@ -86,6 +86,7 @@ impl Replica {
         problems.extend(self.time.clock_problems(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now));
         problems.extend(self.state_problems());
         problems.extend(self.label_problems());
+        problems.extend(self.network_problems());
         problems.extend(self.monitors.disks.full_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono));
         if let Some(leading) = &self.leading {
             problems.extend(leading.uploads.problem(&self.state));

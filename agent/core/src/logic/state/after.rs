@@ -4,7 +4,7 @@ use super::State;
 use disco_model::{
     health::Milestone,
     project::Project,
-    service::{RestartPolicy, Rollout, ServiceRecord, ServiceSpec},
+    service::{RestartPolicy, Rollout, ServiceRecord, ServiceSpec, single_of},
     task::{Exit, TaskRecord, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,8 +22,9 @@ impl State {
         if service.roll == Rollout::Done {
             return None;
         }
-        let mut after = service.spec().after.iter().flatten();
-        let (name, milestone) = after.find(|(name, milestone)| !self.has_reached(name, **milestone))?;
+        let after = service.spec().after.iter().flatten().map(|(name, milestone)| (name.as_str(), *milestone));
+        let owner = service.spec().network_owner().filter(|_| single_of(&service.name).is_none()).map(|owner| (owner, Milestone::Started));
+        let (name, milestone) = after.chain(owner).find(|(name, milestone)| !self.has_reached(name, *milestone))?;
         let name = Project::of(&service.name).short_name(name).into_owned();
         Some(match milestone {
             Milestone::Started => format!("it waits for {name} to start"),
@@ -77,6 +78,20 @@ impl State {
             if let Some(other) = spec.restart_with.iter().flatten().find(|other| !all.contains_key(other.as_str())) {
                 return Err(format!("service `{}`: `restart.with` names `{}`, which is no service", short(name), short(other)));
             }
+            if let Some(owner) = spec.network_owner().filter(|owner| !all.get(owner).is_some_and(|owner| owner.has_own_network())) {
+                return Err(format!(
+                    "service `{}`: `network` names `{}`, which is no service with a network of its own",
+                    short(name),
+                    short(owner)
+                ));
+            }
+            if let Some(owner) = spec.network_owner().filter(|owner| all.get(owner).is_some_and(|owner| owner.sleep_ms.is_some())) {
+                return Err(format!(
+                    "service `{}`: `{}` shares its network and would end with it: remove `sleep`",
+                    short(owner),
+                    short(name)
+                ));
+            }
             if let Some(circle) = circle(&all, name) {
                 let names: Vec<String> = circle.into_iter().map(short).collect();
                 return Err(format!("these services would wait for each other for ever: {}", names.join(" -> ")));
@@ -92,7 +107,7 @@ fn circle<'a>(all: &BTreeMap<&'a str, &'a ServiceSpec>, start: &'a str) -> Optio
     let mut came_from: BTreeMap<&str, &str> = BTreeMap::new();
     let (mut open, mut seen) = (vec![start], BTreeSet::new());
     while let Some(name) = open.pop() {
-        for next in all.get(name).iter().flat_map(|spec| &spec.after).flatten().map(|(next, _)| next.as_str()) {
+        for next in all.get(name).iter().flat_map(|spec| spec.awaited()) {
             if next == start {
                 let mut way = vec![start, name];
                 while *way.last()? != start {

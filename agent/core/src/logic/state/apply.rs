@@ -9,6 +9,7 @@ use disco_model::{
     command::{Command, Proposal},
     ids::{MemberId, NodeId},
     limits::{NODES_MAX, NOTIFY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX},
+    network::RANGE_RULE,
     node::{NodeState, Role, is_address},
     notice::{Posted, is_web_address},
     project::Project,
@@ -89,7 +90,12 @@ impl State {
             _ => {
                 let may_free_secrets = matches!(command.topic(), Topic::Declaration(_))
                     || matches!(command, Command::RolloutEnded { .. } | Command::Volume(_));
+                let is_frequent = matches!(command.topic(), Topic::Keys(_))
+                    || matches!(command, Command::TaskPlace { .. } | Command::TaskSeen { .. } | Command::TaskStop(_) | Command::StateCheck);
                 let outcome = self.carry_out(index, command);
+                if !is_frequent && !matches!(outcome, Outcome::Refused { .. }) {
+                    self.update_addresses();
+                }
                 if may_free_secrets && outcome == Outcome::Done {
                     self.drop_left_secrets();
                 }
@@ -166,6 +172,7 @@ impl State {
             Command::ImageSet { name, digest, bytes } => self.image_set(name, digest, bytes),
             Command::ImageRemove(name) => self.image_remove(&name),
             Command::StateCheck => Outcome::Done,
+            Command::NodeVisitors { node, trouble } => self.node_visitors(node, trouble),
             Command::NodeDiffered { node, had_writes } => self.node_differed(node, had_writes),
             Command::Piece { .. } => Outcome::refused("invalid", "the pieces make no command".into()),
             Command::Noticed(problems) => self.notice(problems),
@@ -263,6 +270,21 @@ impl State {
         if let Some(authority) = &change.certificates {
             authority.check()?;
             new.certificates = Some(authority.clone());
+        }
+        if change.network_range.is_some_and(|range| !range.is_range()) {
+            return Err(RANGE_RULE.into());
+        }
+        if let Some(node) =
+            change.network_range.filter(|range| Some(*range) != new.network_range).and_then(|range| self.nodes_in(range).next())
+        {
+            return Err(format!(
+                "`network_range` contains node {} at {}: choose a range that your machines do not use",
+                node.name, node.address
+            ));
+        }
+        new.network_range = change.network_range.or(new.network_range);
+        if let Some(proxies) = &change.trusted_proxies {
+            new.trusted_proxies.clone_from(&proxies.0);
         }
         new.dns = change.dns.or(new.dns);
         if let Some(url) = &change.notify {

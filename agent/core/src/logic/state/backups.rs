@@ -18,7 +18,7 @@ use disco_model::{
 use std::collections::BTreeSet;
 
 /// An image whose name contains one of these words counts as a database. Links cannot identify the database, because all services of a
-/// Compose file link to each other.
+/// Compose file can call each other.
 const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
 
 impl State {
@@ -37,16 +37,16 @@ impl State {
     }
 
     /// This volume and the volumes that are copied together with it, in the order of copying. These are the project's volumes whose
-    /// services are connected to this volume's services by links, in either direction. Volumes that are copied less often than this volume
-    /// are left out.
+    /// services are connected to this volume's services by networks, or by links in either direction. Volumes that are copied less often
+    /// than this volume are left out.
     pub(super) fn copied_with(&self, name: &str) -> Vec<(String, VolumeRecord)> {
         let project = self.project_of_volume(name);
         let own = || self.services.values().filter(|service| project.owns(&service.name));
-        let links: Vec<(&str, &str)> = own().flat_map(|service| linked(service.spec()).map(|to| (service.name.as_str(), to))).collect();
-        let services = reachable(self.users_of_volume(name), |one| {
+        let links: Vec<(Hop, Hop)> = own().flat_map(|service| hops(service.spec()).map(|to| (Hop::Service(&service.name), to))).collect();
+        let services = reachable(self.users_of_volume(name).map(Hop::Service), |one| {
             links.iter().filter(|(from, to)| *from == one || *to == one).flat_map(|(from, to)| [*from, *to]).collect()
         });
-        let mut services: Vec<_> = own().filter(|service| services.contains(service.name.as_str())).collect();
+        let mut services: Vec<_> = own().filter(|service| services.contains(&Hop::Service(&service.name))).collect();
         services.sort_by_cached_key(|service| self.rank_of(&service.name));
         let every_ms = self.backup_of(name).every_ms;
         let is_as_often = |other: &str| self.backup_of(other).every_ms.is_some_and(|other| Some(other) <= every_ms);
@@ -62,7 +62,13 @@ impl State {
         let spec = |name: &str| self.services.get(name).map(|service| service.spec());
         let image = spec(service).and_then(|spec| spec.container.as_ref()).map_or("", |container| container.image.name.as_str());
         let image = image.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();
-        let called = reachable([service], |one| spec(one).into_iter().flat_map(linked).collect());
+        let called = reachable([Hop::Service(service)], |one| match one {
+            Hop::Service(one) => spec(one).into_iter().flat_map(hops).collect(),
+            Hop::Network(_) => {
+                let members = self.services.values().filter(|other| hops(other.spec()).any(|hop| hop == one));
+                members.map(|member| Hop::Service(&member.name)).collect()
+            }
+        });
         let awaited = reachable([service], |one| {
             spec(one).into_iter().flat_map(|spec| spec.after.iter().flatten()).map(|(name, _)| name.as_str()).collect()
         });
@@ -99,12 +105,19 @@ fn is_rule(rule: &str) -> bool {
     rule.is_empty() || (rule.len() <= ZONE_BYTES_MAX && compat::is_rule(rule))
 }
 
-fn linked(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    spec.links.iter().flat_map(|links| links.values()).map(String::as_str)
+/// A step on the way from a service to those that it can call.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Hop<'a> {
+    Service(&'a str),
+    Network(&'a str),
+}
+
+fn hops(spec: &ServiceSpec) -> impl Iterator<Item = Hop<'_>> {
+    spec.linked().chain(spec.network_owner()).map(Hop::Service).chain(spec.network_names().map(Hop::Network))
 }
 
 /// Returns the names in `first`, and all names that can be reached from them by applying `next` any number of times.
-pub(super) fn reachable<'a>(first: impl IntoIterator<Item = &'a str>, next: impl Fn(&'a str) -> Vec<&'a str>) -> BTreeSet<&'a str> {
+pub(super) fn reachable<T: Copy + Ord>(first: impl IntoIterator<Item = T>, next: impl Fn(T) -> Vec<T>) -> BTreeSet<T> {
     let (mut found, mut open) = (BTreeSet::new(), Vec::from_iter(first));
     while let Some(name) = open.pop() {
         if found.insert(name) {

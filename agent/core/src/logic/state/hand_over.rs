@@ -38,7 +38,8 @@ impl State {
         // A change that replaces no task, like another number of copies, lets a restart go on.
         let goes_on = is_restart || service.renewed != Some(service.version);
         for task in self.tasks.values_mut().filter(|task| task.service == name) {
-            let is_alike = next.container.is_some() && service.specs.get(&task.version).is_some_and(|runs| runs.runs_alike(&next));
+            let is_alike =
+                next.container.is_some() && service.specs.get(&task.version).is_some_and(|runs| runs.runs_alike_but_for_links(&next));
             let begins = is_restart && task.wanted && (task.has_run() || task.follows.is_some());
             let restarts = is_alike && task.version != service.version && (begins || (goes_on && task.hands_over.is_some()));
             let is_donor = donor.is_some_and(|(number, _)| number == task.number);

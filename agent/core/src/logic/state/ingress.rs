@@ -4,12 +4,13 @@ use super::{State, apply::Outcome};
 use disco_model::{
     dns::DnsProvider,
     ids::NodeId,
-    ingress::{INGRESS_LABEL, IngressTable, Route},
+    ingress::{INGRESS_LABEL, IngressTable, Route, VisitorTrouble},
     project::Project,
-    public::{ANSWER_TIMEOUT_MS, Public, PublicName},
+    public::{ANSWER_TIMEOUT_MS, PublicName},
+    route_options::{ForwardAuth, RouteOptions},
     secret::{SecretName, SecretValue},
     service::ServiceSpec,
-    task::TaskNumber,
+    task::{TaskNumber, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,27 +26,70 @@ impl State {
         if !self.serves_public_names(node) {
             return IngressTable::default();
         }
-        let of_service = |(service, public, port): (&str, &Public, u16)| {
-            let logins = public.password.as_ref().map(|name| {
+        let mut routes = Vec::new();
+        for (service, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
+            let Some(public) = &spec.public else { continue };
+            for route in public.all_routes().iter() {
                 // If the password's secret is not set, use an empty list of logins. An empty list refuses every visitor, whereas no list
                 // would admit everybody.
-                open(&SecretName::new(Project::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()))
-            });
-            let target = self.target(service);
-            let listening = target.endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port));
-            let tasks: Vec<TaskNumber> = listening.map(|endpoint| endpoint.task).collect();
-            let route = |name: &PublicName| Route {
-                name: name.clone(),
-                service: service.to_owned(),
-                port,
-                redirect: public.names.first().filter(|first| *first != name).cloned(),
-                logins: logins.clone(),
-                tasks: tasks.clone(),
-                timeout_ms: public.timeout_ms.unwrap_or(ANSWER_TIMEOUT_MS),
-            };
-            public.names.iter().map(route).collect::<Vec<_>>()
+                let logins =
+                    |name: &String| open(&SecretName::new(Project::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()));
+                let logins = route.password.as_ref().map(logins);
+                let port = route.port.or_else(|| self.first_port(spec)).unwrap_or_default();
+                let tasks = self.listening(service, port);
+                let mut options = (route.options != RouteOptions::default()).then(|| Box::new(route.options.clone()));
+                // Another project may have removed the auth service. The route then stays, and lets nobody in.
+                let auth_tasks = options.as_mut().and_then(|options| options.auth.as_mut()).map(|auth| {
+                    auth.port = self.auth_port(auth).unwrap_or_default();
+                    self.listening(&auth.service, auth.port)
+                });
+                routes.extend(route.names.iter().map(|name| Route {
+                    name: name.clone(),
+                    service: service.clone(),
+                    port,
+                    redirect: route.redirect.clone(),
+                    logins: logins.clone(),
+                    tasks: tasks.clone(),
+                    options: options.clone(),
+                    auth_tasks: auth_tasks.clone(),
+                    timeout_ms: route.timeout_ms.unwrap_or(ANSWER_TIMEOUT_MS),
+                }));
+            }
+        }
+        let trusted_proxies = self.settings.trusted_proxies.clone().filter(|_| !routes.is_empty());
+        IngressTable { routes, trusted_proxies, ..IngressTable::default() }
+    }
+
+    /// The healthy tasks that take connections at this port.
+    fn listening(&self, service: &str, port: u16) -> Vec<TaskNumber> {
+        let endpoints = self.target(service).endpoints.into_iter().filter(|endpoint| endpoint.ports.contains_key(&port));
+        endpoints.map(|endpoint| endpoint.task).filter(|task| self.tasks[task].seen.state == TaskState::Running).collect()
+    }
+
+    fn auth_port(&self, auth: &ForwardAuth) -> Option<u16> {
+        let spec = self.services.get(&auth.service)?.spec();
+        if auth.port == 0 { self.first_port(spec) } else { Some(auth.port) }
+    }
+
+    /// The services that decide about visitors, with the ports at which they are asked.
+    pub(super) fn auth_ports(&self) -> BTreeMap<&str, BTreeSet<u16>> {
+        let auths = self.services.values().flat_map(|service| &service.spec().public).flat_map(|public| public.auths());
+        let mut ports: BTreeMap<&str, BTreeSet<u16>> = BTreeMap::new();
+        auths.for_each(|auth| ports.entry(&auth.service).or_default().extend(self.auth_port(auth)));
+        ports
+    }
+
+    pub(super) fn node_visitors(&mut self, id: NodeId, trouble: VisitorTrouble) -> Outcome {
+        let Some(node) = self.nodes.get(&id).map(|node| node.name.clone()) else {
+            return Outcome::refused("not_found", format!("no node {id}"));
         };
-        IngressTable { routes: self.public_services().flat_map(of_service).collect(), ..IngressTable::default() }
+        match trouble {
+            VisitorTrouble::Limit(limit) => self.event("ingress.full", &node, &limit.problem(node.clone()).to_string()),
+            VisitorTrouble::Restart => {
+                self.event("ingress.restarted", &node, "`discod ingress` has died and lost its connections: see the node's log")
+            }
+        }
+        Outcome::Done
     }
 
     /// Whether the cluster sets the DNS records of public names itself.
@@ -64,14 +108,6 @@ impl State {
         }
         names.insert(name);
         Outcome::Done
-    }
-
-    /// For each public service: its full name, its `public` option, and the port that receives the requests.
-    pub(crate) fn public_services(&self) -> impl Iterator<Item = (&str, &Public, u16)> {
-        self.services.values().filter_map(|service| {
-            let spec = service.spec();
-            Some((service.name.as_str(), spec.public.as_deref()?, self.first_port(spec)?))
-        })
     }
 
     /// Checks the public names of a declaration. `services` are all services that the project will have, with full names.
@@ -132,6 +168,6 @@ impl State {
                 hosts.len()
             ));
         }
-        Ok(())
+        self.check_routes(project, services)
     }
 }

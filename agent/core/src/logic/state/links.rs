@@ -2,11 +2,13 @@
 //! connections that the node must forward (`agent/model/src/link.rs`).
 
 use super::State;
+use crate::logic::kinds;
 use disco_model::{
     ids::NodeId,
     link::{Caller, Endpoint, Link, LinkTable, PublishedPort, Target},
-    service::{ServiceRecord, ServiceSpec},
-    task::TaskRecord,
+    network::Port,
+    service::{PortSpec, ServiceRecord, ServiceSpec},
+    task::{TaskRecord, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,98 +16,155 @@ impl State {
     /// What a node needs to know for the links of its tasks.
     pub fn links_of(&self, node: NodeId) -> LinkTable {
         let mut table = LinkTable::default();
-        let wanted = || self.tasks.values().filter(|task| task.wanted);
-        let serving = self.tasks.values().filter(|task| task.node == node && (task.wanted || self.lingers(task)));
-        let here: BTreeSet<&str> = serving.map(|task| task.service.as_str()).collect();
+        let serving = || self.tasks.values().filter(|task| task.node == node && self.serves(task));
+        let here: BTreeSet<&str> = serving().map(|task| task.service.as_str()).collect();
+        // Between tasks that have an attachment, `network` says it all.
+        let fixed: BTreeSet<&str> = serving().filter(|task| task.seen.attachment.is_none()).map(|task| task.service.as_str()).collect();
         let mut callers: BTreeMap<(&str, &str), BTreeSet<NodeId>> = BTreeMap::new();
         // A task that is told to stop keeps its links, because it may save its work in another service.
         for task in self.tasks.values().filter(|task| task.wanted || self.is_alive(task)) {
+            let is_fixed = task.seen.attachment.is_none();
             let links = self.spec_of(task).and_then(|spec| spec.links.as_ref());
             for (index, (name, target)) in links.into_iter().flatten().enumerate() {
-                if here.contains(target.as_str()) {
+                let target = self.reached_as(target);
+                if fixed.contains(target) || (is_fixed && here.contains(target)) {
                     callers.entry((&task.service, target)).or_default().insert(task.node);
                 }
                 // A task that has ended needs no links. Its network is gone, so its node could not open them.
-                if task.node == node && !task.seen.state.ended() {
-                    let (service, name, target) = (task.service.clone(), name.clone(), target.clone());
+                if is_fixed && task.node == node && !task.seen.state.ended() {
+                    let (service, name, target) = (task.service.clone(), name.clone(), target.to_owned());
                     // `check_service` limits the number of links.
                     table.links.push(Link { task: task.number, service, name, index: index as u8, target });
                 }
             }
         }
-        for service in self.services.values() {
-            let ports = service.spec().ports.iter().filter(|port| !port.udp);
-            let published =
-                ports.filter_map(|port| Some(PublishedPort { public: port.public?, target: service.name.clone(), port: port.port }));
-            let is_public = service.spec().public.is_some();
-            if is_public && self.serves_public_names(node) {
-                table.ingress.push(service.name.clone());
+        // Skip the ports that this node's own tasks occupy. If several services want a port, the first one gets it.
+        let mut used: BTreeMap<Option<u16>, Vec<&PortSpec>> = BTreeMap::new();
+        for port in serving().filter(|task| task.wanted).filter_map(|task| self.spec_of(task)).flat_map(|spec| &spec.ports) {
+            used.entry(port.public).or_default().push(port);
+        }
+        let auth_ports = self.auth_ports();
+        for (name, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
+            let is_visited = spec.public.is_some() || auth_ports.contains_key(name.as_str());
+            if is_visited && self.serves_public_names(node) {
+                table.ingress.push(name.clone());
             }
-            if here.contains(service.name.as_str()) {
+            if here.contains(name.as_str()) {
                 // The other nodes forward traffic to the tasks here: visitors' requests, and connections to the service's public ports.
-                if published.count() > 0 || is_public {
-                    callers.entry(("", &service.name)).or_default();
+                if is_visited || self.public_ports(spec).any(|port| !port.udp) {
+                    callers.entry(("", name)).or_default();
                 }
-            } else {
-                table.published.extend(published);
+                continue;
+            }
+            // The proxy carries no UDP.
+            for port in spec.ports.iter().filter(|port| !port.udp || self.tasks_of(name).any(TaskRecord::is_routed)) {
+                let Some(public) = port.public else { continue };
+                let rivals = used.entry(port.public).or_default();
+                if !rivals.iter().any(|rival| rival.collides_with(port)) {
+                    rivals.push(port);
+                    table.publish(PublishedPort { public, target: name.clone(), port: port.port, udp: port.udp, at: port.at.clone() });
+                }
             }
         }
-        // Skip the ports that this node's own tasks occupy. If several services want a port, the first one gets it.
-        let of_tasks = wanted().filter(|task| task.node == node).filter_map(|task| self.spec_of(task));
-        let mut used: BTreeSet<u16> =
-            of_tasks.flat_map(|spec| &spec.ports).filter(|port| !port.udp).filter_map(|port| port.public).collect();
-        table.published.retain(|port| used.insert(port.public));
+        let addresses = self.services.values().flat_map(|service| &service.spec().ports).filter_map(|port| port.at.as_ref());
+        table.port_addresses = BTreeSet::from_iter(addresses).into_iter().cloned().collect();
         let to_caller = |((service, target), nodes): ((&str, &str), BTreeSet<NodeId>)| Caller {
             service: service.to_owned(),
             target: target.to_owned(),
             nodes: nodes.into_iter().collect(),
         };
         table.callers = callers.into_iter().map(to_caller).collect();
-        let names = table.links.iter().map(|link| &link.target).chain(table.published.iter().map(|port| &port.target));
-        let names = names.chain(table.callers.iter().map(|caller| &caller.target)).chain(&table.ingress);
-        let names: BTreeSet<String> = names.cloned().collect();
-        table.targets = names.into_iter().map(|name| (name.clone(), self.target(&name))).collect();
-        table
+        let mut names: BTreeSet<&String> = table.all_published().map(|port| &port.target).chain(&table.ingress).collect();
+        let network = self.network_of(node, names.iter().map(|name| name.as_str()));
+        names.extend(table.links.iter().map(|link| &link.target).chain(table.callers.iter().map(|caller| &caller.target)));
+        names.extend(network.iter().flat_map(|network| network.members.keys()));
+        let sleepers = self.sleepers_of(node);
+        names.extend(sleepers.values().map(|sleeper| &sleeper.service));
+        let mut targets: BTreeMap<String, Target> = names.into_iter().map(|name| (name.clone(), self.target(name))).collect();
+        targets.iter_mut().for_each(|(name, target)| target.public_ports.extend(auth_ports.get(name.as_str()).into_iter().flatten()));
+        LinkTable { targets, network, sleepers, ..table }
     }
 
-    /// The ids and addresses of the nodes that may connect to this node's tasks. `table` is this node's link table.
-    pub(crate) fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
+    /// The ids and addresses of the nodes that may connect to this node's tasks, or send packets to it. `table` is this node's link table.
+    pub fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
         // A caller with an empty service name stands for visitors, whose connections any node may forward.
         let may_call = |other: &NodeId| table.callers.iter().any(|caller| caller.service.is_empty() || caller.nodes.contains(other));
-        let others = self.nodes.values().filter(|other| other.id != node && may_call(&other.id));
+        let is_peer = |other: &NodeId| table.network.iter().any(|network| network.peers.contains_key(other));
+        let others = self.nodes.values().filter(|other| other.id != node && (is_peer(&other.id) || may_call(&other.id)));
         others.map(|other| (other.id, other.address.clone())).collect()
     }
 
     /// Returns the current destinations for connections to the service.
     pub fn target(&self, service: &str) -> Target {
         let spec = self.services.get(service).map(ServiceRecord::spec);
-        let ports = spec.into_iter().flat_map(|spec| &spec.ports);
-        let published = ports.filter(|port| port.public.is_some() && !port.udp).map(|port| port.port);
-        let visited = spec.filter(|spec| spec.public.is_some()).and_then(|spec| self.first_port(spec));
-        let answering = |is_wanted| self.tasks_of(service).filter(move |task| (task.wanted || self.lingers(task)) == is_wanted);
-        let mut endpoints: Vec<Endpoint> = answering(true).filter_map(|task| self.endpoint(task)).collect();
-        // A new task may be running but not listening yet. Until it listens, visitors are sent to the tasks that it replaces.
-        if visited.is_some_and(|port| !endpoints.iter().any(|endpoint| endpoint.ports.contains_key(&port))) {
-            endpoints.extend(answering(false).filter_map(|task| self.endpoint(task)));
+        let public = spec.into_iter().flat_map(|spec| self.public_ports(spec));
+        let answering = self.answering(service);
+        Target {
+            is_starting: answering.iter().any(|task| task.seen.state == TaskState::Starting),
+            endpoints: answering.into_iter().filter_map(|task| self.endpoint(task)).collect(),
+            external: spec.and_then(|spec| spec.external.clone()),
+            public_ports: public.filter(|port| !port.udp).map(|port| port.number).collect(),
         }
-        Target { endpoints, external: spec.and_then(|spec| spec.external.clone()), public_ports: published.chain(visited).collect() }
     }
 
-    /// Returns the address and the ports of a task, or `None` if the task accepts no connections.
-    fn endpoint(&self, task: &TaskRecord) -> Option<Endpoint> {
-        let node = self.nodes.get(&task.node).filter(|node| task.still_answers(Some(node.state)))?;
-        let declared = self.spec_of(task)?.ports.iter().filter(|port| !port.udp);
-        let ports = match &task.seen.listening {
+    /// The declared ports that visitors may reach.
+    pub(super) fn public_ports(&self, spec: &ServiceSpec) -> impl Iterator<Item = Port> {
+        let published = spec.ports.iter().filter(|port| port.public.is_some()).map(|port| Port { number: port.port, udp: port.udp });
+        published.chain(self.visited_ports(spec).into_iter().map(|number| Port { number, udp: false }))
+    }
+
+    fn visited_ports(&self, spec: &ServiceSpec) -> BTreeSet<u16> {
+        spec.public.iter().flat_map(|public| public.ports()).filter_map(|port| port.or_else(|| self.first_port(spec))).collect()
+    }
+
+    pub(super) fn serves(&self, task: &TaskRecord) -> bool {
+        task.wanted || self.lingers(task)
+    }
+
+    /// The tasks that get the service's new connections.
+    pub(super) fn answering<'a>(&'a self, service: &'a str) -> Vec<&'a TaskRecord> {
+        let alive = || self.tasks_of(service).filter(|task| self.is_alive(task));
+        let healthy = alive().filter(|task| task.seen.state == TaskState::Running);
+        let (mut tasks, leaving): (Vec<_>, Vec<_>) = healthy.partition(|task| self.serves(task));
+        // A new task may be running but not listening yet. Until it listens, the tasks that it replaces stand in.
+        let ports = || tasks.iter().flat_map(|task| self.ports_of(task).into_keys());
+        let is_lost =
+            |visited: &u16| ports().all(|port| port != *visited) && leaving.iter().any(|task| self.ports_of(task).contains_key(visited));
+        let is_deaf = || match self.services.get(service).map(ServiceRecord::spec).filter(|spec| spec.public.is_some()) {
+            Some(spec) => tasks.is_empty() || self.visited_ports(spec).iter().any(is_lost),
+            None => !tasks.is_empty() && ports().next().is_none() && leaving.iter().any(|task| !self.ports_of(task).is_empty()),
+        };
+        if !leaving.is_empty() && is_deaf() {
+            tasks.extend(leaving);
+        }
+        // The members of a quorum become healthy only once they have reached each other.
+        if tasks.is_empty() && self.allows(kinds::NETWORK) {
+            tasks.extend(alive().filter(|task| self.serves(task) && task.seen.state == TaskState::Starting && task.seen.pid != 0));
+        }
+        tasks
+    }
+
+    /// See `Endpoint::ports`.
+    pub(super) fn ports_of(&self, task: &TaskRecord) -> BTreeMap<u16, u16> {
+        let declared = self.spec_of(task).into_iter().flat_map(|spec| &spec.ports).filter(|port| !port.udp);
+        match &task.seen.listening {
             Some(ports) => ports.iter().map(|port| (*port, *port)).collect(),
             None => declared.filter_map(|port| Some((port.port, *task.seen.ports.get(&port.port)?))).collect(),
-        };
-        let own_network = task.seen.listening.is_some();
-        Some(Endpoint { task: task.number, node: task.node, address: node.address.clone(), ports, own_network })
+        }
+    }
+
+    fn endpoint(&self, task: &TaskRecord) -> Option<Endpoint> {
+        let address = self.spec_of(task).and(self.nodes.get(&task.node))?.address.clone();
+        let (own_network, routed) = (task.seen.listening.is_some(), self.seat_address(task).filter(|_| task.is_routed()));
+        // Before the first scan, `ports_of` has the ports on the node, which are not those at the task's address.
+        let ports = if routed.is_some() && !own_network { BTreeMap::new() } else { self.ports_of(task) };
+        let routed = routed.filter(|_| !self.may_sleep(task));
+        Some(Endpoint { task: task.number, node: task.node, address, ports, own_network, routed })
     }
 
     /// Computes `TaskOrder::link_ports`: for each link, the first port of its target.
     pub(super) fn link_ports(&self, spec: &ServiceSpec) -> BTreeMap<String, u16> {
-        let port = |service: &String| self.first_port(self.services.get(service)?.spec());
+        let port = |service: &String| self.first_port(self.services.get(self.reached_as(service))?.spec());
         spec.links.iter().flatten().filter_map(|(name, service)| Some((name.clone(), port(service)?))).collect()
     }
 

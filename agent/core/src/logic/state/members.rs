@@ -20,7 +20,11 @@ impl State {
 
     /// The fellows that call this service, or that it calls.
     pub fn members<'a>(&'a self, service: &'a ServiceRecord) -> impl Iterator<Item = &'a ServiceRecord> {
-        let calls = |from: &ServiceRecord, to: &ServiceRecord| from.spec().links.iter().flatten().any(|(_, target)| *target == to.name);
+        let calls = |from: &ServiceRecord, to: &ServiceRecord| {
+            let is_shared = |network| to.spec().network_names().any(|other| other == network);
+            from.spec().linked().chain(from.spec().network_owner()).any(|target| target == to.name)
+                || from.spec().network_names().any(is_shared)
+        };
         self.fellows(&service.name, service.spec()).filter(move |other| calls(service, other) || calls(other, service))
     }
 

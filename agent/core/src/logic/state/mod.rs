@@ -3,6 +3,8 @@
 //! Only `apply.rs` and the files beside it change the state, one log command at a time. The state never reads a clock: its time is the time
 //! stamp in the log entry. The encoded state is the snapshot from which new members start.
 
+mod address_book;
+mod addresses;
 mod admins;
 mod after;
 mod apply;
@@ -32,6 +34,7 @@ mod local_volumes;
 mod losses;
 mod members;
 mod moves;
+mod network;
 mod own_bucket;
 mod pieces;
 mod projects;
@@ -40,12 +43,15 @@ mod removal;
 mod renamed;
 mod restore;
 mod rights;
+mod routes;
 mod schedules;
 mod script;
 mod secrets;
 mod services;
 mod shared_folders;
+mod shared_networks;
 mod sizes;
+mod sleep;
 mod stack_secrets;
 mod standbys;
 mod stranded;
@@ -57,6 +63,7 @@ mod users;
 mod versions;
 mod volumes;
 
+pub use address_book::AddressBook;
 pub(crate) use apply::BUSY;
 pub use apply::Outcome;
 pub use clients::Clients;
@@ -230,6 +237,9 @@ pub struct State {
     /// For each lost node, `next_member` at the time of its loss (kind 8); `None` if there is none.
     #[n(69)]
     pub lost_before: Option<BTreeMap<NodeId, u64>>,
+    /// `None` until kind 8 is allowed.
+    #[n(70)]
+    pub addresses: Option<Box<AddressBook>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -280,6 +290,7 @@ impl State {
         record.state = NodeState::Ready;
         state.event("node.joined", &record.name, "the first node of the cluster");
         state.nodes.insert(record.id, record);
+        state.update_addresses();
         state
     }
 

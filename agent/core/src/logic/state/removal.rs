@@ -41,9 +41,8 @@ impl State {
     fn dependents<'a>(&self, name: &'a str, among: &'a [String]) -> BTreeSet<&'a str> {
         let (mut found, mut open) = (BTreeSet::new(), vec![name]);
         while let Some(name) = open.pop() {
-            let waits = |other: &&String| {
-                self.services.get(*other).is_some_and(|other| other.spec().after.iter().any(|after| after.contains_key(name)))
-            };
+            let waits =
+                |other: &&String| self.services.get(*other).is_some_and(|other| other.spec().awaited().any(|awaited| awaited == name));
             open.extend(among.iter().filter(waits).map(String::as_str).filter(|other| found.insert(*other)));
         }
         // A rollback can bring back an `after` that closes a circle. Nobody could then go first.

@@ -218,7 +218,7 @@ impl State {
             // These belong to the old nodes and machines, or to the old CA. `disco restore` pushes the images again.
             ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
             clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
-            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _,
+            kinds_allowed: _, admins: _, images, noticed: _, origin: _, pieces: _, lineage: _, lost_before: _, addresses: _,
         } = backup.state;
         (self.settings, self.kv, self.kv_bytes, self.script, self.projects) = (settings, kv, kv_bytes, script, projects);
         (self.services, self.tasks, self.last_task, self.users, self.volumes) = (services, tasks, last_task, users, volumes);
@@ -227,6 +227,8 @@ impl State {
         self.origin = Some(Origin { cluster, index: backup.index, awaited_nodes: nodes });
         self.count_awaited_nodes(nodes);
         self.restore_services();
+        self.tasks.values_mut().for_each(|task| task.address = None);
+        self.update_addresses();
         self.forget_images_of_versions(|name| images.iter().any(|images| images.contains_key(name)));
         self.restore_volumes(cluster);
         self.event("cluster.recovered", "", &format!("restored from the backup of cluster {name} ({cluster}) of {}", utc(backup.at_ms)));

@@ -67,6 +67,11 @@ impl State {
     fn check_rights_of_service(&self, project: &Project, name: &str, spec: &ServiceSpec, rights: Rights) -> Result<(), String> {
         let (known, short) = (self.services.get(name), project.short_name(name));
         rights.check_service(name, spec, known.and_then(|known| known.spec().external.as_deref()))?;
+        // A guest gets all that the network of its owner reaches, and the owner's present tasks may be an administrator's.
+        if let Some(owner) = spec.network_owner().filter(|owner| known.is_none_or(|known| known.spec().network_owner() != Some(owner))) {
+            let mut in_use = self.tasks_of(owner).filter(|task| task.wanted).filter_map(|task| self.spec_of(task));
+            in_use.try_for_each(|spec| rights.check_service(owner, spec, None))?;
+        }
         let is_new = |new: &&PublicName| !known.is_some_and(|known| public_names(known.spec()).any(|old| old == *new));
         for new in public_names(spec).filter(is_new) {
             let mut others = self.services.values().filter(|other| !project.owns(&other.name));

@@ -72,7 +72,7 @@ impl State {
         if let Err(why) = self.check_service(project, &name, &spec) {
             return Outcome::refused("invalid", why);
         }
-        if spec.after.is_some() || spec.public.is_some() {
+        if spec.after.is_some() || spec.network_owner().is_some() || spec.public.is_some() {
             let own = self.services.values().filter(|service| project.owns(&service.name));
             let mut all: BTreeMap<String, ServiceSpec> = own.map(|service| (service.name.clone(), service.spec().clone())).collect();
             all.insert(name.clone(), spec.clone());
@@ -142,7 +142,7 @@ impl State {
         let next = service.version + 1;
         if cause == Cause::Change {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
-                if service.specs.get(&task.version).is_some_and(|runs| runs.runs_alike(&spec)) {
+                if service.specs.get(&task.version).is_some_and(|runs| task.outlasts(runs, &spec)) {
                     task.version = next;
                 }
             }
@@ -424,6 +424,8 @@ impl State {
         if spec.links.as_ref().is_some_and(|links| links.len() > links_max) {
             return Err(format!("service `{name}`: at most {links_max} links"));
         }
+        spec.check_sleep().map_err(|why| format!("service `{name}`: {why}"))?;
+        spec.check_network(name).map_err(|why| format!("service `{name}`: {why}"))?;
         for volume in spec.container.iter().flat_map(|container| container.volumes()) {
             if !project.owns(volume) || !service::is_name(&project.short_name(volume)) {
                 return Err(format!("service `{name}`: `{}` is no volume of its project", bounded(volume, NAME_BYTES_MAX)));

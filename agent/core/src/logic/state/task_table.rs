@@ -95,6 +95,8 @@ mod tests {
             host: None,
             removed: None,
             merges: None,
+            address: None,
+            joins: None,
         }
     }
 

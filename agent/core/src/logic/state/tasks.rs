@@ -36,6 +36,8 @@ impl State {
                 user,
                 volumes,
                 link_ports,
+                address: task.address,
+                joins: task.joins,
                 drains,
                 sizes,
                 disks,
@@ -58,7 +60,8 @@ impl State {
     fn drains(&self, task: &TaskRecord) -> bool {
         let is_public = || self.services.get(&task.service).is_some_and(|service| service.spec().public.is_some());
         let node = |task: &TaskRecord| self.nodes.get(&task.node).map(|node| node.state);
-        !task.wanted && is_public() && self.tasks_of(&task.service).any(|other| other.takes_connections(node(other)))
+        let is_auth = || self.auth_ports().contains_key(task.service.as_str());
+        !task.wanted && (is_public() || is_auth()) && self.tasks_of(&task.service).any(|other| other.takes_connections(node(other)))
     }
 
     /// The image that a task's node must have before an update stops the task. `None`: the update need not wait for an image, for example
@@ -77,10 +80,9 @@ impl State {
         let needs_room = next.reserved() != Reserve::default() || next.has_public_port();
         let runs = service.specs.get(&task.version)?;
         let is_here = image(runs).as_ref() == Some(&new);
-        let is_newer = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.needs_newer_runner());
-        let needs_newer_runner = (is_newer(next) || task.hands_over == Some(HandOver::Volumes)) && !is_newer(runs);
+        let needs_newer_runner = (next.needs_newer_runner() || task.hands_over == Some(HandOver::Volumes)) && !runs.needs_newer_runner();
         // Compose's services stop first. Their successors mostly get the same node, and should not wait there for a download.
-        let stops_first = !next.update.start_first && next.container.as_ref().is_some_and(|container| container.is_of_compose());
+        let stops_first = !next.update.start_first && next.is_of_compose();
         let next = NextImage { task: task.number, version: service.version, image: new, needs_newer_runner };
         (is_replaced && (needs_newer_runner || ((stays_here || needs_room || stops_first) && !is_here))).then_some(next)
     }
@@ -102,7 +104,13 @@ impl State {
     /// Filters a node's task reports down to those that differ from what the state has recorded.
     pub fn news_of(&self, node: NodeId, seen: &[TaskSeen]) -> Vec<TaskSeen> {
         let is_new = |seen: &TaskSeen| self.tasks.get(&seen.number).is_some_and(|t| t.node == node && t.seen != *seen);
-        seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new).collect()
+        let news = seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new);
+        news.map(|seen| TaskSeen { attachment: seen.attachment.filter(|_| self.takes_reports_of(kinds::NETWORK)), ..seen }).collect()
+    }
+
+    /// A report of a newer kind would not enter the log before the end of an upgrade, or while a member has missed one.
+    fn takes_reports_of(&self, kind: u32) -> bool {
+        self.allows(kind) && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kind)
     }
 
     /// Trims a node's task report to the part that the state stores. A node could send any amount of data, so only what the service needs
@@ -110,6 +118,7 @@ impl State {
     fn as_kept(&self, mut seen: TaskSeen) -> TaskSeen {
         let task = self.tasks.get(&seen.number);
         let spec = task.and_then(|task| self.services.get(&task.service)?.specs.get(&task.version));
+        self.keep_ports_for_sleep(&mut seen);
         seen.ports.retain(|declared, _| spec.is_some_and(|spec| spec.ports.iter().any(|port| port.port == *declared)));
         seen.listening = seen.listening.map(|ports| ports.into_iter().take(LISTENING_PORTS_MAX).collect());
         seen.error = super::events::bounded(&seen.error, EVENT_TEXT_BYTES_MAX);
@@ -119,10 +128,12 @@ impl State {
         }
         seen.held_files.iter_mut().for_each(|all| all.truncate(MOUNTS_MAX));
         seen.unhealthy = seen.unhealthy.map(|why| super::events::bounded(&why, EVENT_TEXT_BYTES_MAX));
-        // A report with a note is of kind 8. It would not enter the log before the end of an upgrade, or while a member has missed one.
-        seen.note = seen.note.filter(|_| {
-            self.allows(kinds::CODES) && self.nodes.values().all(|node| node.member.is_none() || node.commands_known >= kinds::CODES)
-        });
+        seen.note = seen.note.filter(|_| self.takes_reports_of(kinds::CODES));
+        // A daemon that has just started does not know how an ended process was connected.
+        let is_told = (seen.attachment.is_some() || seen.pid != 0) && task.is_some_and(|task| task.address.is_some());
+        if !is_told || !self.takes_reports_of(kinds::NETWORK) {
+            seen.attachment = task.and_then(|task| task.seen.attachment);
+        }
         seen
     }
 
@@ -144,6 +155,14 @@ impl State {
         }
         if self.tasks.len() >= tasks_max || self.tasks.values().filter(|t| t.node == node).count() >= TASKS_PER_NODE_MAX {
             return Outcome::refused("limit", format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"));
+        }
+        let spec = &service.specs[&version];
+        if let Some(why) = self.lacks_address(&name, spec) {
+            return Outcome::refused("limit", why);
+        }
+        let joins = spec.network_owner().and_then(|owner| self.task_to_join(&name, owner, node));
+        if let (Some(owner), None) = (spec.network_owner(), joins) {
+            return Outcome::refused("stale", format!("service `{owner}` does not run on node {node}"));
         }
         let merges = service.specs.get(&version).and_then(|spec| self.merges_into(spec).next()).map(|_| true);
         if let Some(spec) = service.specs.get(&version).cloned()
@@ -169,21 +188,29 @@ impl State {
             follows,
             host,
             removed,
+            address: None,
+            joins,
             merges,
         };
         self.tasks.insert(record);
+        self.give_address(number);
         Outcome::Done
     }
 
     pub(super) fn task_stop(&mut self, number: TaskNumber) -> Outcome {
-        let Some(task) = self.tasks.get_mut(&number) else {
+        if !self.tasks.contains_key(&number) {
             return Outcome::refused("not_found", format!("no task {}", number.0));
-        };
+        }
+        self.give_up_task(number);
+        self.update_service_health();
+        Outcome::Done
+    }
+
+    pub(super) fn give_up_task(&mut self, number: TaskNumber) {
+        let Some(task) = self.tasks.get_mut(&number) else { return };
         task.wanted = false;
         let (service, node) = (task.service.clone(), task.node);
         self.give_up_run(&service, number, node);
-        self.update_service_health();
-        Outcome::Done
     }
 
     pub(super) fn task_forget(&mut self, number: TaskNumber) -> Outcome {
@@ -197,6 +224,7 @@ impl State {
         let (service, node) = (task.service.clone(), task.node);
         self.give_up_run(&service, number, node);
         self.fix_host(&service);
+        self.take_address_back(number);
         self.tasks.remove(number);
         self.drop_unused_specs(&service);
         self.update_service_health();
@@ -215,6 +243,7 @@ impl State {
                 (has_ended(&before, &task.seen), task.seen.state == TaskState::Running && before.state != TaskState::Running);
             let (now, wanted, service) = (task.seen.clone(), task.wanted, task.service.clone());
             let version = task.version;
+            self.addresses.iter_mut().for_each(|book| book.end_doubts(node, now.number));
             if task.has_run() {
                 self.finish_hand_over(now.number);
                 self.finish_merges(now.number);

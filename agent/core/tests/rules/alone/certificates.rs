@@ -19,7 +19,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn public(names: &[&str]) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    ServiceSpec { public: Some(Box::new(Public { names, password: None, timeout_ms: None, certificate: None })), ..spec("a", 1) }
+    ServiceSpec { public: Some(Box::new(Public { names, ..Public::default() })), ..spec("a", 1) }
 }
 
 fn key(name: &str) -> SecretValue {
@@ -242,4 +242,26 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
     assert!(world.status(Query::Status).problem_texts().is_empty());
     world.skip(75 * 24 * HOUR_MS);
     assert!(world.status(Query::Status).problem_texts()[0].contains("set a new one"), "the certificate expires in two weeks");
+}
+
+#[test]
+fn orders_against_the_check_begin_soon_stay_rare_and_do_not_delay_a_corrected_record() {
+    let mut world = world(&[NAME]);
+    let (begun, mut minutes) = (world.now.mono, Vec::new());
+    while world.now.mono < begun + 2 * HOUR_MS {
+        match &world.certificate_call {
+            Some((_, CertificateCall::Order { insists: true, .. })) => {
+                assert_eq!(world.certificates()[0].problem.is_none(), minutes.is_empty(), "the first try comes before any alarm");
+                minutes.push((world.now.mono - begun) / 60_000);
+                world.certified(Certified::Ordered { authority: CertificateAuthority::lets_encrypt().url, url: "a".into(), key: key("a") });
+                world.certified(Certified::Refused { why: "no".into(), wait_ms: None });
+            }
+            Some(_) => world.certified(Certified::NotNow { why: "a router answers".into(), wait_ms: None }),
+            None => world.skip(5_000),
+        }
+    }
+    assert!(matches!(minutes[..], [0, 6..=9, 27..=33, 88..=97]), "{minutes:?}");
+    world.advance(121_000);
+    world.issue("first", 90 * 24 * HOUR_MS);
+    assert!(world.status(Query::Status).problem_texts().is_empty());
 }

@@ -43,7 +43,7 @@ fn privileged() -> ServiceSpec {
 
 fn public(name: &str) -> ServiceSpec {
     let names = vec![PublicName::parse(name).expect("the name is valid")];
-    ServiceSpec { public: Some(Public { names, password: None, timeout_ms: None, certificate: None }.into()), ..ordinary() }
+    ServiceSpec { public: Some(Public { names, ..Public::default() }.into()), ..ordinary() }
 }
 
 fn web(spec: ServiceSpec) -> Declaration {
@@ -108,6 +108,8 @@ fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_ap
     let around = |surroundings: Surroundings| container(|c| c.surroundings = Some(surroundings.into()));
     let external = |address: &str| ServiceSpec { external: Some(address.into()), replicas: Replicas::Count(0), ..ServiceSpec::default() };
     let link = |to: &str| ServiceSpec { links: Some([("db".into(), to.into())].into()), ..ordinary() };
+    let network = |name: &str| ServiceSpec { networks: Some([(name.into(), vec![])].into()), ..ordinary() };
+    let dns = |server: &str| container(|c| c.surroundings.get_or_insert_default().network.get_or_insert_default().dns.push(server.into()));
     let limit = Limit { soft: Some(9), hard: Some(9) };
     let table = [
         (ordinary(), ""),
@@ -130,6 +132,11 @@ fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_ap
         (around(Surroundings { limits: [("rtprio".into(), limit)].into(), ..Surroundings::default() }), "node"),
         (external("127.0.0.1:5432"), "node"),
         (external("localhost:5432"), "node"),
+        (network("back"), ""),
+        (dns("192.0.2.53"), ""),
+        (dns("127.0.0.53"), "node"),
+        (network("/back"), "projects"),
+        (network("shop/back"), "projects"),
         (link("/web"), "projects"),
         (link("shop/db"), "projects"),
         (container(|c| c.image.name = "shop/./app".into()), "projects"),
@@ -253,4 +260,18 @@ fn another_project_uses_the_role_of_the_nodes_only_for_the_bucket_of_the_first_o
     assert_eq!(apply(&mut world, &plain, &blog(), &with("other")), "");
     assert_eq!(world.replica.state().script_of(&blog()).and_then(|script| script.backups.clone()), with("own").backups);
     assert!(world.status(Query::Status).problem_texts().is_empty(), "no key is missing");
+}
+
+#[test]
+fn sharing_the_network_of_a_task_needs_the_permissions_of_that_task() {
+    let (mut world, project) = (World::new(), blog());
+    let linked = ServiceSpec { links: Some([("db".into(), "shop/db".into())].into()), command: vec!["a".into()], ..ordinary() };
+    assert_eq!(apply(&mut world, &Principal::Admin, &project, &web(linked)), "");
+    let mut declaration = web(ordinary());
+    let mode = Some(disco_model::network_options::NetworkMode::Service("web".into()));
+    declaration
+        .services
+        .insert("guest".into(), container(|c| c.surroundings.get_or_insert_default().network.get_or_insert_default().mode = mode));
+    let error = apply(&mut world, &deployer(&project, ""), &project, &declaration);
+    assert!(error.contains("--allow projects`"), "{error}");
 }

@@ -16,7 +16,7 @@ const HERE: &[IpAddr] = &[IpAddr::V4(Ipv4Addr::LOCALHOST)];
 
 fn public(names: &[&str]) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    ServiceSpec { public: Some(Box::new(Public { names, password: None, timeout_ms: None, certificate: None })), ..spec("a", 1) }
+    ServiceSpec { public: Some(Box::new(Public { names, ..Public::default() })), ..spec("a", 1) }
 }
 
 impl World {

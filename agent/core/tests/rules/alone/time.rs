@@ -5,9 +5,12 @@ use disco_core::logic::token::key_of;
 use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN},
     ids::{NodeId, RequestId, Ticket},
+    ingress::{VisitorLimit, VisitorTrouble},
     io::Input,
     limits::{ANSWERS_KEPT_MS, CLIENTS_MAX, SET_BACK_AFTER_MS},
+    network::NetworkLimit,
     node::Role,
+    problem::Problem,
     query::{Answer, Op, Principal, Query, Report, Request, StatusView, View, Written},
     token::ShownToken,
 };
@@ -54,11 +57,11 @@ fn join(world: &mut World, secret: &str, id: u64) -> Answer {
 }
 
 fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
-    report_of(world, id, memory, wall_ms, false);
+    report_of(world, id, memory, wall_ms, |_| ());
 }
 
-fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, lacks_memory_controller: bool) {
-    let report = Report {
+fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl FnOnce(&mut Report)) {
+    let mut report = Report {
         node: NodeId(id),
         boot: 1,
         applied: 0,
@@ -75,13 +78,15 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, lacks_memory
         certificate_status: Default::default(),
         wall_ms,
         task_users: Default::default(),
-        lacks_memory_controller,
+        lacks_memory_controller: false,
         old_processes: Vec::new(),
+        network_limits: Vec::new(),
         time_zone: String::new(),
         name: String::new(),
         labels: Default::default(),
         unreached: vec![],
     };
+    change(&mut report);
     let answer = ask(world, Principal::Node(NodeId(id)), Request::Report(report));
     assert!(matches!(answer, Answer::Reported { .. }), "{answer:?}");
 }
@@ -175,10 +180,44 @@ fn the_status_names_nodes_without_the_memory_controller_until_they_have_it() {
     join(&mut world, &secret, 2);
     for lacks in [true, true, false] {
         let wall = world.now.wall;
-        report_of(&mut world, 2, 1 << 30, wall, lacks);
+        report_of(&mut world, 2, 1 << 30, wall, |report| report.lacks_memory_controller = lacks);
         let notes = status(&mut world).notes;
         let is_said =
             notes.iter().any(|note| note.starts_with("`memory` is not enforced on n2: ") && note.contains("cgroup_enable=memory"));
         assert_eq!(is_said, lacks, "{notes:?}");
+    }
+}
+
+#[test]
+fn a_limit_of_a_nodes_network_is_a_problem_as_long_as_the_node_reports_it() {
+    let mut world = World::new();
+    let secret = token(&mut world, HOUR);
+    join(&mut world, &secret, 2);
+    for limits in [vec![NetworkLimit::Table { max: 8192 }], vec![]] {
+        let wall = world.now.wall;
+        report_of(&mut world, 2, 1 << 30, wall, |report| report.network_limits.clone_from(&limits));
+        world.input(disco_model::io::Input::NetworkLimits(limits.clone()));
+        let problems = status(&mut world).problems;
+        let full = problems.iter().filter(|problem| matches!(problem, Problem::ConnectionTableFull { max: 8192, .. }));
+        assert_eq!(full.count(), 2 * limits.len(), "{problems:?}");
+    }
+}
+
+#[test]
+fn a_limit_for_visitors_is_a_problem_while_it_lasts_and_one_event() {
+    let mut world = World::new();
+    let secret = token(&mut world, HOUR);
+    join(&mut world, &secret, 2);
+    for (addresses, events) in [(&["192.0.2.1"][..], 2), (&["192.0.2.2", "192.0.2.3"], 2), (&[], 2), (&["192.0.2.1"], 4)] {
+        let troubles = || addresses.iter().map(|address| VisitorTrouble::Limit(VisitorLimit::Address((*address).into())));
+        let wall = world.now.wall;
+        report_of(&mut world, 2, 1 << 30, wall, |report| report.network_limits = troubles().map(NetworkLimit::Visitors).collect());
+        world.input(disco_model::io::Input::VisitorTroubles(troubles().collect()));
+        world.input(disco_model::io::Input::NetworkLimits(Vec::new()));
+        world.advance(1_000);
+        let status = status(&mut world);
+        let full = status.problems.iter().filter(|problem| matches!(problem, Problem::VisitorAddressFull { .. }));
+        assert_eq!(full.count(), 2 * addresses.len(), "{:?}", status.problems);
+        assert_eq!(status.events.iter().filter(|event| event.name == "ingress.full").count(), events, "{:?}", status.events);
     }
 }

@@ -139,7 +139,10 @@ impl World {
         };
         world.drain();
         for number in world.running.keys().copied().collect::<Vec<_>>() {
-            world.input(Input::Task { number, event: TaskEvent::Up { pid: 5, ports: BTreeMap::new(), ready: true, limits: None } });
+            world.input(Input::Task {
+                number,
+                event: TaskEvent::Up { pid: 5, ports: BTreeMap::new(), ready: true, limits: None, attachment: None },
+            });
         }
         let orders = world.running.values().cloned().collect();
         world.input(Input::TasksFound { orders });
@@ -217,7 +220,10 @@ impl World {
                 let number = order.number;
                 let broken = self.broken.filter(|(program, _)| order.command() == *program);
                 self.replica.handle(
-                    Input::Task { number, event: TaskEvent::Up { pid: 5, ports: BTreeMap::new(), ready: false, limits: None } },
+                    Input::Task {
+                        number,
+                        event: TaskEvent::Up { pid: 5, ports: BTreeMap::new(), ready: false, limits: None, attachment: None },
+                    },
                     self.now,
                 );
                 match broken {

@@ -17,6 +17,7 @@ use disco_model::{
     dns::DnsProvider,
     health::{Check, HttpCheck, Milestone},
     ids::{ClusterId, NodeId, OperationId, RequestId},
+    ingress::{VisitorLimit, VisitorTrouble},
     instance::{EndReason, InstanceDesired, InstanceState},
     node::{NodeState, Role},
     project::Project,
@@ -53,7 +54,8 @@ fn distinct(mut samples: Vec<Command>) -> Vec<Command> {
 
 samples! {
     Scale: [Command::Scale(3)],
-    Configure: [Command::Configure(settings(None)), Command::Configure(settings(Some(texts("type")))), Command::Configure(notifying())],
+    Configure: [Command::Configure(settings(None)), Command::Configure(settings(Some(texts("type")))), Command::Configure(notifying()),
+        Command::Configure(with_range())],
     KvSet: [Command::KvSet { key: "colour".into(), value: vec![1, 2] }],
     KvDelete: [Command::KvDelete("colour".into())],
     TokenCreate: [token(Role::Manager), labelled_token()],
@@ -74,7 +76,7 @@ samples! {
     Leading: [Command::Leading(NodeId(1))],
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
-    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), notifying())],
+    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range())],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
     ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec())],
@@ -106,6 +108,7 @@ samples! {
     ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],
     ServiceDue: [Command::ServiceDue { service: "web".into(), due_ms: Some(1_000), next_ms: 2_000, node: Some(NodeId(2)) }],
     NodeDescribe: [Command::NodeDescribe { node: NodeId(2), name: "n2".into(), labels: texts("zone") }],
+    NodeVisitors: [Command::NodeVisitors { node: NodeId(1), trouble: VisitorTrouble::Limit(VisitorLimit::Share("web".into())) }],
     NodeDiffered: [Command::NodeDiffered { node: NodeId(1), had_writes: true }],
     Noticed: [Command::Noticed(texts("node n2 lost"))],
     ServiceRun: [Command::ServiceRun("web".into())],
@@ -309,6 +312,8 @@ fn settings(launch: Option<BTreeMap<String, String>>) -> SettingsChange {
         certificates: None,
         notify: None,
         dns: None,
+        network_range: None,
+        trusted_proxies: None,
     }
 }
 
@@ -319,6 +324,11 @@ fn notifying() -> SettingsChange {
         dns: Some(DnsProvider::Route53),
         ..settings(Some(texts("type")))
     }
+}
+
+fn with_range() -> SettingsChange {
+    let trusted_proxies = Some(disco_model::settings::TrustedProxies(Some(super::specs::ranges())));
+    SettingsChange { trusted_proxies, network_range: Some(disco_model::network::Address(0x0a58_0000)), ..notifying() }
 }
 
 fn token(role: Role) -> Command {
@@ -411,6 +421,7 @@ fn task_seen(state: TaskState, exit: Exit, fetched: Option<u8>) -> Command {
         unhealthy: fetched.map(|_| "exit code 1".into()),
         held_files: None,
         note: None,
+        attachment: None,
     };
     Command::TaskSeen { node: NodeId(2), tasks: vec![task] }
 }
@@ -419,6 +430,7 @@ fn holding_files() -> Command {
     let mut command = task_seen(TaskState::Starting, Exit::Code(1), Some(40));
     if let Command::TaskSeen { tasks, .. } = &mut command {
         tasks[0].held_files = Some(vec![HeldFiles { path: "./rows".into(), count: 2, names: vec!["./rows/a".into()] }]);
+        tasks[0].attachment = Some(disco_model::network::Attachment::Routed);
         tasks[0].note = Some(disco_model::task_note::TaskNote::Exited { exit_code: 1 });
     }
     command

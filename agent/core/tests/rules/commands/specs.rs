@@ -2,10 +2,13 @@
 
 use super::samples::texts;
 use disco_model::{
+    address_range::AddressRange,
     container::{Agreement, ContainerSpec, Content, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, Packed, Part},
     digest::Digest,
     health::{Check, Health, HttpCheck, Milestone},
-    public::{Public, PublicName},
+    network_options::{NetworkMode, NetworkOptions},
+    public::{Public, PublicName, PublicRoute},
+    route_options::{ForwardAuth, RouteOptions, TaskProtocol},
     schedule::{ClockChange, DeclaredZone, Schedule},
     service::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, ServiceSpec, Update},
     surroundings::{FileRights, Limit, Surroundings},
@@ -15,6 +18,15 @@ use std::collections::BTreeMap;
 /// A spec that fills every field.
 pub fn full_spec() -> ServiceSpec {
     let surroundings = Surroundings {
+        network: Some(NetworkOptions {
+            mode: Some(NetworkMode::Off),
+            dns: vec!["192.0.2.53".into()],
+            dns_search: vec!["example.org".into()],
+            dns_options: vec!["ndots:2".into()],
+            domain: Some("example.org".into()),
+            mtu: Some(1400),
+            internal: true,
+        }),
         compose: true,
         sysctls: texts("net.core.somaxconn"),
         limits: [("core".into(), Limit { soft: Some(1), hard: Some(2) })].into(),
@@ -56,6 +68,10 @@ pub fn full_spec() -> ServiceSpec {
         reserve,
         restart_with: Some(vec!["db".into()]),
         spread_zones: Some(true),
+        public: Some(routed().into()),
+        sleep_ms: Some(900_000),
+        networks: Some([("back".into(), vec!["web".into()])].into()),
+        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: Some("127.0.0.1".into()) }],
         ..spec_of_kind_7()
     }
 }
@@ -63,6 +79,7 @@ pub fn full_spec() -> ServiceSpec {
 /// A spec that fills every field up to kind 7.
 pub fn spec_of_kind_7() -> ServiceSpec {
     ServiceSpec {
+        networks: None,
         command: vec!["/bin/web".into()],
         cwd: Some("/srv".into()),
         user: Some("web".into()),
@@ -70,7 +87,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         stop_timeout_ms: 5_000,
         env: texts("MODE"),
         replicas: Replicas::Count(1),
-        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false }],
+        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None }],
         memory: Some(1 << 20),
         cpus_milli: Some(500),
         labels: texts("zone"),
@@ -90,6 +107,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         reserve: None,
         restart_with: None,
         spread_zones: None,
+        sleep_ms: None,
     }
 }
 
@@ -104,7 +122,29 @@ pub fn health(check: Check) -> Health {
 
 fn public() -> Public {
     let names = vec![PublicName { host: "example.org".into(), path: "/api".into() }];
-    Public { names, password: Some("db".into()), timeout_ms: Some(5_000), certificate: Some("db".into()) }
+    Public { names, password: Some("db".into()), timeout_ms: Some(5_000), certificate: Some("db".into()), routes: None }
+}
+
+pub fn ranges() -> Vec<AddressRange> {
+    AddressRange::parse("192.0.2.0/24").into_iter().collect()
+}
+
+fn routed() -> Public {
+    let options = RouteOptions {
+        strip: true,
+        protocol: TaskProtocol::H2c,
+        sticky: Some("task".into()),
+        compress: true,
+        request_headers: vec![("x-a".into(), "1".into())],
+        response_headers: vec![("server".into(), "web".into())],
+        allow: ranges(),
+        deny: ranges(),
+        auth: Some(ForwardAuth { service: "web".into(), port: 80, path: "/check".into(), headers: vec!["x-user".into()] }),
+        down_page: Some("<p>Back soon".into()),
+    };
+    let Public { names, password, timeout_ms, .. } = public();
+    let route = PublicRoute { names, port: Some(80), redirect: PublicName::parse("example.net").ok(), password, timeout_ms, options };
+    Public { routes: Some(vec![route]), ..public() }
 }
 
 fn schedule() -> Schedule {

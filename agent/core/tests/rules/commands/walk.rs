@@ -229,7 +229,8 @@ impl Walker {
             Command::ModulesPut(files) => files.values_mut().for_each(|text| *text = format!("// {}", number % 7)),
             Command::Declare { version, declaration } => {
                 *version = self.state.script.version + u64::from(one_in(10));
-                let spec = declaration.services.pop_first().expect("the sample has one").1;
+                let mut spec = declaration.services.pop_first().expect("the sample has one").1;
+                give_own_network(&mut spec);
                 declaration.services = (0..3 + number % 3).map(|n| (format!("s{n}"), spec.clone())).collect();
                 declaration.services.values_mut().for_each(|spec| spec.command.push(format!("{}", number % 3)));
                 for (name, spec) in &mut declaration.services {
@@ -242,6 +243,7 @@ impl Walker {
             Command::ServiceSet { name, spec } => {
                 *name = format!("s{}", number % 6);
                 spec.grace_ms += number as u64 % 2;
+                give_own_network(spec);
                 let other = self.service();
                 spec.after = spec.after.take().map(|after| after.into_values().map(|milestone| (other.clone(), milestone)).collect());
                 spec.command.push(format!("{}", number % 3));
@@ -373,4 +375,10 @@ impl Walker {
             _ => {}
         }
     }
+}
+
+/// The newest sample fills every field, but a service with a network mode can have no links.
+fn give_own_network(spec: &mut disco_model::service::ServiceSpec) {
+    let options = spec.container.as_mut().and_then(|container| container.surroundings.as_mut()?.network.as_mut());
+    options.into_iter().for_each(|options| options.mode = None);
 }

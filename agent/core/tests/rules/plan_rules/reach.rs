@@ -81,8 +81,8 @@ fn lost_large_packets_are_named() {
 fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_ones() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, None)], &[1], &[]);
     let names = vec![PublicName::parse("a.org").expect("a public name")];
-    let public = Some(Box::new(Public { names, password: None, timeout_ms: None, certificate: None }));
-    let spec = ServiceSpec { public, ports: vec![PortSpec { port: 80, public: None, udp: false }], ..ServiceSpec::default() };
+    let public = Some(Box::new(Public { names, ..Public::default() }));
+    let spec = ServiceSpec { public, ports: vec![PortSpec { port: 80, public: None, udp: false, at: None }], ..ServiceSpec::default() };
     let service = ServiceRecord {
         name: "web".into(),
         version: 1,

@@ -9,9 +9,11 @@ use disco_core::logic::{
 };
 use disco_model::{
     command::{Command, Joiner, KINDS_KNOWN, Proposal},
+    container::{ContainerSpec, Image},
     copies::CopyRecord,
     ids::{ClusterId, MemberId, NodeId, Now},
     limits::ORDER_WAITS_MS,
+    network::Attachment,
     node::NodeState,
     service::{Replicas, ServiceRecord, ServiceSpec},
     task::{Exit, TaskNumber, TaskRecord, TaskSeen, TaskState},
@@ -44,6 +46,10 @@ fn joiner(id: u64, memory: u64) -> Joiner {
 
 pub fn spec(program: &str, copies: u32) -> ServiceSpec {
     ServiceSpec { command: vec![program.into()], replicas: Replicas::Count(copies), ..ServiceSpec::default() }
+}
+
+pub fn container(program: &str, copies: u32) -> ServiceSpec {
+    ServiceSpec { container: Some(ContainerSpec::new(Image { name: "box".into(), digest: None }).into()), ..spec(program, copies) }
 }
 
 pub fn copy(at_ms: u64) -> CopyRecord {
@@ -152,8 +158,36 @@ impl Cluster {
     pub fn report(&mut self, number: TaskNumber, state: TaskState, restarts: u32, error: &str) {
         let Some(node) = self.state.tasks.get(&number).map(|t| t.node) else { return };
         let exit = (!error.is_empty()).then_some(Exit::Code(1));
-        let seen = TaskSeen { state, exit, error: error.into(), restarts, pid: 1, ..TaskSeen::pending(number) };
+        let task = &self.state.tasks[&number];
+        // A process stays connected as it was started.
+        let attachment = if task.seen.pid == 0 { task.address.map(|_| Attachment::Routed) } else { task.seen.attachment };
+        let seen = TaskSeen { state, exit, attachment, error: error.into(), restarts, pid: 1, ..TaskSeen::pending(number) };
         self.apply(Command::TaskSeen { node, tasks: vec![seen] });
+    }
+
+    /// Simulates a report that differs from the last one.
+    pub fn report_change(&mut self, number: TaskNumber, change: impl FnOnce(&mut TaskSeen)) {
+        let TaskRecord { node, mut seen, .. } = self.state.tasks[&number].clone();
+        change(&mut seen);
+        self.apply(Command::TaskSeen { node, tasks: self.state.news_of(node, &[seen]) });
+    }
+
+    /// Declares a service, and settles.
+    pub fn run(&mut self, name: &str, spec: ServiceSpec) {
+        self.set(name, spec);
+        self.settle();
+    }
+
+    /// Loses a node for so long that its tasks move.
+    pub fn lose(&mut self, node: NodeId) {
+        self.mark_lost(node.0);
+        self.advance(6_000);
+        self.settle();
+    }
+
+    /// The service's newest wanted task.
+    pub fn newest(&self, name: &str) -> TaskRecord {
+        self.state.tasks_of(name).filter(|task| task.wanted).last().expect("the service has a task").clone()
     }
 
     /// Simulates the nodes that are not lost. They report wanted tasks as running and all other tasks as ended. A wanted task whose program

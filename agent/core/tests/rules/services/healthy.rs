@@ -41,6 +41,8 @@ fn the_three_definitions_of_healthy_differ_for_lost_nodes_and_paused_tasks() {
             host: None,
             removed: None,
             merges: None,
+            address: None,
+            joins: None,
         };
         assert_eq!([task.is_up(), task.is_up_on(node), task.is_healthy(node)], expected, "{state:?} on {node:?}");
         let coming = matches!(state, TaskState::Pending | TaskState::Starting);

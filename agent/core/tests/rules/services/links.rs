@@ -38,7 +38,7 @@ fn ports(table: &LinkTable) -> Vec<u16> {
 fn a_link_leads_to_a_task_only_while_it_runs_and_listens() {
     let mut cluster = linked();
     for (state, listening, expected) in [
-        (TaskState::Starting, &[5432][..], &[][..]),
+        (TaskState::Starting, &[5432][..], &[5432][..]),
         (TaskState::Running, &[], &[]),
         (TaskState::Running, &[5432, 9187], &[5432, 9187]),
         (TaskState::Stopping, &[5432], &[]),
@@ -76,13 +76,16 @@ fn only_the_node_of_a_called_task_knows_its_callers() {
 #[test]
 fn the_nodes_without_a_task_of_a_service_open_its_public_ports() {
     let mut cluster = Cluster::new(2);
-    let port = |port, public, udp| PortSpec { port, public, udp };
+    let port = |port, public, udp| PortSpec { port, public, udp, at: None };
     cluster.set(
         "page",
         ServiceSpec { ports: vec![port(80, Some(8080), false), port(53, Some(53), true), port(81, None, false)], ..spec("a", 1) },
     );
     cluster.settle();
     let (here, other) = (cluster.state.links_of(NodeId(1)), cluster.state.links_of(NodeId(2)));
-    assert_eq!((here.published, other.published), (vec![], vec![PublishedPort { public: 8080, target: "page".into(), port: 80 }]));
+    assert_eq!(
+        (here.published, other.published),
+        (vec![], vec![PublishedPort { public: 8080, target: "page".into(), port: 80, udp: false, at: None }])
+    );
     assert_eq!(here.callers, vec![Caller { service: String::new(), target: "page".into(), nodes: vec![] }]);
 }

@@ -1,5 +1,6 @@
 //! Tests services without network, disk or real clocks: the rules of the state and the decisions of the plan, command by command.
 
+mod addresses;
 mod after;
 mod cluster;
 mod copies;
@@ -14,14 +15,17 @@ mod images;
 mod links;
 mod losses;
 mod moves;
+mod network;
 mod order;
 mod placement;
 mod public;
 mod restored;
 mod rolls;
 mod schedules;
+mod shared_networks;
 mod single;
 mod sizes;
+mod sleep;
 mod state;
 mod update_copies;
 mod volumes;

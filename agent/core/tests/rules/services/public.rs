@@ -6,7 +6,9 @@ use disco_model::{
     ids::NodeId,
     ingress::Route,
     project::Project,
-    public::{Public, PublicName},
+    public::{Public, PublicName, PublicRoute},
+    rights::Rights,
+    route_options::{ForwardAuth, RouteOptions},
     secret::{SecretName, SecretValue},
     service::{PortSpec, ServiceSpec},
     task::{TaskNumber, TaskSeen, TaskState},
@@ -15,8 +17,8 @@ use std::collections::BTreeMap;
 
 fn public(names: &[&str], password: Option<&str>) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
-    let public = Public { names, password: password.map(str::to_owned), timeout_ms: None, certificate: None };
-    ServiceSpec { public: Some(Box::new(public)), ports: vec![PortSpec { port: 8080, public: None, udp: false }], ..spec("a", 1) }
+    let public = Public { names, password: password.map(str::to_owned), ..Public::default() };
+    ServiceSpec { public: Some(Box::new(public)), ports: vec![PortSpec { port: 8080, public: None, udp: false, at: None }], ..spec("a", 1) }
 }
 
 fn routes(cluster: &Cluster, node: u64) -> Vec<Route> {
@@ -119,5 +121,81 @@ fn a_name_with_an_asterisk_belongs_to_one_project() {
         cluster.set("web", public(&[first, "www.a.org"], None));
         let all = BTreeMap::from([("blog/page".to_owned(), public(&[other], None))]);
         assert_eq!(cluster.state.check_public(&Project::parse("blog").expect("a name"), &all).is_ok(), is_allowed, "{first}, {other}");
+    }
+}
+
+fn route(name: &str, redirect: &str) -> PublicRoute {
+    PublicRoute {
+        names: vec![PublicName::parse(name).expect("a name")],
+        redirect: PublicName::parse(redirect).ok(),
+        ..PublicRoute::default()
+    }
+}
+
+fn behind(service: &str, port: u16) -> PublicRoute {
+    let auth = Some(ForwardAuth { service: service.into(), port, path: "/".into(), headers: Vec::new() });
+    PublicRoute { options: RouteOptions { auth, ..RouteOptions::default() }, ..route("a.org", "") }
+}
+
+fn routed(routes: Vec<PublicRoute>) -> ServiceSpec {
+    let ports = [8080, 9000, 9001].map(|port| PortSpec { port, public: None, udp: false, at: None }).into();
+    ServiceSpec { public: (!routes.is_empty()).then(|| Public::of_routes(routes).into()), ports, ..spec("a", 1) }
+}
+
+#[test]
+fn new_routes_restart_no_task_and_open_only_their_ports_and_that_of_the_login() {
+    let mut cluster = Cluster::new(1);
+    let run = |cluster: &mut Cluster, number| {
+        cluster.plan();
+        let seen =
+            TaskSeen { state: TaskState::Running, pid: 1, listening: Some(vec![8080, 9000]), ..TaskSeen::pending(TaskNumber(number)) };
+        cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
+        cluster.plan();
+    };
+    for (name, number) in [("login", 1), ("web", 2)] {
+        cluster.set(name, routed(Vec::new()));
+        run(&mut cluster, number);
+    }
+    cluster.set("web", routed(vec![behind("login", 0), PublicRoute { port: Some(9000), ..route("b.org", "") }]));
+    cluster.plan();
+    let served: Vec<_> = routes(&cluster, 1).into_iter().map(|route| (route.port, route.tasks, route.auth_tasks)).collect();
+    assert_eq!(served, [(8080, vec![TaskNumber(2)], Some(vec![TaskNumber(1)])), (9000, vec![TaskNumber(2)], None)]);
+    let links = cluster.state.links_of(NodeId(1));
+    assert_eq!(links.ingress, ["login", "web"]);
+    assert_eq!(["login", "web"].map(|name| links.targets[name].public_ports.clone()), [vec![8080], vec![8080, 9000]]);
+    assert_eq!(cluster.state.public_hosts(), ["a.org", "b.org"].into());
+    cluster.apply(Command::ServiceRestart("login".into()));
+    run(&mut cluster, 3);
+    let orders: Vec<_> = cluster.state.orders_of(NodeId(1)).iter().map(|order| (order.number.0, order.wanted, order.drains)).collect();
+    assert_eq!(orders, [(1, false, true), (2, true, false), (3, true, false)]);
+}
+
+#[test]
+fn a_route_must_lead_somewhere_and_fit_into_the_table() {
+    let cluster = Cluster::new(1);
+    let check = |routes| cluster.state.check_public(&Project::FIRST, &[("web".to_owned(), routed(routes))].into());
+    assert_eq!(check(vec![route("a.org", "a.org/app"), route("a.org/app", ""), route("b.org", "elsewhere.org")]), Ok(()));
+    let options = RouteOptions { down_page: Some("x".repeat(30_000)), ..RouteOptions::default() };
+    let names = (0..100).flat_map(|n| route(&format!("n{n}.org"), "").names).collect();
+    for (routes, expected) in [
+        (vec![behind("login", 0)], "`login`, which is no service"),
+        (vec![behind("web", 1)], "`auth.port` is 1"),
+        (vec![PublicRoute { port: Some(1), ..route("a.org", "") }], "leads to port 1"),
+        (vec![route("a.org", "a.org/app")], "never end"),
+        (vec![route("a.org", "www.a.org"), route("*.a.org", "a.org")], "never end"),
+        (vec![PublicRoute { names, options, ..PublicRoute::default() }], "once for each name"),
+    ] {
+        let why = check(routes).expect_err(expected);
+        assert!(why.contains(expected), "{why}");
+    }
+}
+
+#[test]
+fn a_login_of_another_project_needs_the_permission_of_a_link() {
+    for (written, is_allowed) in [("login", true), ("/login", false), ("sso/login", false)] {
+        let mut spec = ServiceSpec { external: Some("192.0.2.1:80".into()), command: Vec::new(), ..routed(vec![behind(written, 0)]) };
+        Project::parse("blog").expect("a name").use_full_names(&mut spec);
+        let checked = Rights::default().check_service("blog/web", &spec, None);
+        assert_eq!(checked.is_ok(), is_allowed, "{written}: {checked:?}");
     }
 }

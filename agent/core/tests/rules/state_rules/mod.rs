@@ -411,8 +411,11 @@ fn a_stored_answer_has_a_limited_length_and_lifetime() {
 #[test]
 fn the_state_keeps_only_what_it_needs_of_a_report_about_a_task() {
     let mut log = Log::new();
-    let spec =
-        ServiceSpec { command: vec!["a".into()], ports: vec![PortSpec { port: 80, public: None, udp: false }], ..ServiceSpec::default() };
+    let spec = ServiceSpec {
+        command: vec!["a".into()],
+        ports: vec![PortSpec { port: 80, public: None, udp: false, at: None }],
+        ..ServiceSpec::default()
+    };
     log.apply(Command::NodeState { node: NodeId(1), state: NodeState::Ready, reason: String::new() });
     log.apply(Command::ServiceSet { name: "web".into(), spec: Box::new(spec) });
     let version = log.state.services["web"].version;

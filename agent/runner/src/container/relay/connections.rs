@@ -2,7 +2,11 @@
 //! namespaces, and runs `pass_on` with listening sockets from the other namespace. The outgoing sockets that a thread creates belong to the
 //! thread's own namespace.
 
-use super::{datagrams, target::Target};
+use super::{
+    super::channel::Member,
+    datagrams, names,
+    target::{Route, Target},
+};
 use async_io::Timer;
 use futures_lite::{
     future::{block_on, try_zip},
@@ -26,6 +30,7 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 pub(super) enum Way {
     Connections(TcpListener, Target),
     Datagrams(UdpSocket, Target),
+    Questions(UdpSocket, &'static Member),
 }
 
 /// Forwards all traffic until the future `end` completes.
@@ -37,6 +42,7 @@ pub(super) fn pass_on(ways: Vec<Way>, end: impl Future<Output = ()>) {
             let failed = match way {
                 Way::Connections(listener, target) => accept(listener, target, &passing).await,
                 Way::Datagrams(socket, target) => datagrams::pass_on(socket, target, &passing).await,
+                Way::Questions(socket, member) => names::serve_datagrams(socket, member, &passing).await,
             };
             let _ = failed;
         };
@@ -66,7 +72,11 @@ async fn accept(listener: TcpListener, target: Target, executor: &LocalExecutor<
 }
 
 async fn connect(visitor: &Async<TcpStream>, target: Target) -> io::Result<()> {
-    let to = target.of(visitor.get_ref()).ok_or(io::ErrorKind::PermissionDenied)?;
+    let to = match target.of(visitor.get_ref()).ok_or(io::ErrorKind::PermissionDenied)? {
+        Route::To(address) => address,
+        Route::Names(member) => return names::serve_connection(visitor, member).await,
+        Route::Cluster(member, to) => return member.call(visitor, to).await,
+    };
     let server = Async::<TcpStream>::connect(to).await?;
     // The programs at both ends decide whether to gather small pieces. The relay must not hold them back again.
     visitor.get_ref().set_nodelay(true).and(server.get_ref().set_nodelay(true))?;

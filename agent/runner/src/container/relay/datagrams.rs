@@ -1,7 +1,6 @@
 //! Forwards UDP datagrams between the container's network and the node's network, and forwards the answers back.
 
-use super::target::Target;
-use async_io::Timer;
+use super::{member::late, target::Target};
 use futures_lite::FutureExt;
 use smol::{Async, LocalExecutor};
 use std::{
@@ -44,7 +43,7 @@ pub(super) async fn pass_on(socket: UdpSocket, target: Target, executor: &LocalE
     }
 }
 
-fn connect(to: SocketAddr) -> io::Result<Rc<Async<UdpSocket>>> {
+pub(super) fn connect(to: SocketAddr) -> io::Result<Rc<Async<UdpSocket>>> {
     let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
     socket.connect(to)?;
@@ -53,11 +52,7 @@ fn connect(to: SocketAddr) -> io::Result<Rc<Async<UdpSocket>>> {
 
 /// Sends the answers back until none has come for a while.
 async fn answer(way: Rc<Async<UdpSocket>>, back: Rc<Async<UdpSocket>>, sender: SocketAddr, senders: Senders) {
-    let late = async || {
-        Timer::after(ANSWERS_WITHIN).await;
-        Err(ErrorKind::TimedOut.into())
-    };
-    while way.readable().or(late()).await.is_ok() {
+    while way.readable().or(late(ANSWERS_WITHIN)).await.is_ok() {
         // Allocate the buffer only when an answer has arrived: most of the time, there is none.
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         match way.get_ref().recv(&mut buffer) {

@@ -7,13 +7,15 @@
 //!
 //! - The thread in the container's network accepts connections at the ports of the node, and forwards them to the ports of the container.
 //! - The thread in the node's network accepts all connections that the container opens to other addresses (`inside`), and makes the same
-//!   connections from the node's network.
+//!   connections from the node's network. It hands those to other services to `discod links` (`member`), and answers DNS (`names`).
 //!
 //! The relay ends together with the container.
 
 mod connections;
 mod datagrams;
 mod inside;
+mod member;
+mod names;
 mod target;
 
 pub(crate) use inside::GATEWAY;
@@ -21,12 +23,13 @@ pub(super) use inside::OWN;
 
 use self::{connections::Way, target::Target};
 use super::{
-    channel::{self, Errand, RelayOrder, RelayPort},
+    channel::{self, Errand, Member, RelayOrder, RelayPort},
     helper,
     tables::Door,
     trouble::cannot,
 };
 use crate::stage::Stage;
+use disco_model::task::TaskOrder;
 use disco_os::{
     syscall,
     syscall::{Fork, ProcessHandle, Resource, wait_for},
@@ -49,9 +52,10 @@ use std::{
 const FILES_MAX: u64 = 4096;
 
 /// Connects the network of the process `first`, which must be in a user namespace of this user. When this returns, the ports are open.
-pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Result<(), String> {
+pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door], task: &TaskOrder) -> Result<(), String> {
     let port = |door: &Door| RelayPort { at: SocketAddr::new(door.address, door.port).to_string(), udp: door.udp, inside: door.inside };
-    let order = RelayOrder { first, host: host.to_string(), ports: doors.iter().map(port).collect() };
+    let order =
+        RelayOrder { first, host: host.to_string(), ports: doors.iter().map(port).collect(), member: Member::of(task, &stage.folder) };
     let (program, control) = helper::beside()?;
     let child = stage.fork_beside(&program, None)?;
     let pid = child.pid;
@@ -77,13 +81,16 @@ pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible
     syscall::set_soft_limit(Resource::Nofile, Some(most)).map_err(cannot("raise the number of open files"))?;
     let container = ProcessHandle::of_child(order.first).map_err(cannot("find the container"))?;
     let host: IpAddr = order.host.parse().map_err(|_| format!("`{}` is not an address", order.host))?;
-    let at_ports = order.ports.iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    // Each connection uses it, until the process ends.
+    let member = order.member.clone().map(|member| &*Box::leak(Box::new(member)));
+    let own = member.map_or(OWN, |member| member.address.ip());
+    let at_ports = order.ports.iter().map(|port| open(port, own.into())).collect::<Result<Vec<_>, _>>()?;
     // Do this before starting the second thread: only a single-threaded process may enter a user namespace.
     enter(&container, ThreadNameSpaceType::USER)?;
     let (ready, inside) = mpsc::sync_channel(1);
     let namespace = container.as_fd().try_clone_to_owned().map_err(cannot("find the container's network"))?;
     let connect_inside = move || {
-        let entered = enter(&namespace, ThreadNameSpaceType::NETWORK).and_then(|()| inside::set_up());
+        let entered = enter(&namespace, ThreadNameSpaceType::NETWORK).and_then(|()| inside::set_up(own));
         let is_ready = entered.is_ok();
         let _ = ready.send(entered.and_then(|sockets| give_up_rights().map(|()| sockets)));
         if is_ready {
@@ -98,7 +105,11 @@ pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible
     (0..3).try_for_each(|number| syscall::replace_stdio(&null, number)).map_err(cannot("close the task's output"))?;
     control.shutdown(Shutdown::Both).map_err(cannot("report that the relay is ready"))?;
     syscall::give_back_memory();
-    let from_container = vec![Way::Connections(connections, Target::Outside { host }), Way::Datagrams(names, Target::NameServer)];
+    let names = match member {
+        Some(member) => Way::Questions(names, member),
+        None => Way::Datagrams(names, Target::NameServer),
+    };
+    let from_container = vec![Way::Connections(connections, Target::Outside { host, member }), names];
     let container = Async::new_nonblocking(container).map_err(cannot("watch the container"))?;
     connections::pass_on(from_container, async {
         let _ = container.readable().await;
@@ -107,9 +118,9 @@ pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible
 }
 
 /// Opens a port of the node.
-fn open(port: &RelayPort) -> Result<Way, String> {
+fn open(port: &RelayPort, own: IpAddr) -> Result<Way, String> {
     let at: SocketAddr = port.at.parse().map_err(|_| format!("`{}` is not an address with a port", port.at))?;
-    let target = Target::Inside(SocketAddr::new(OWN.into(), port.inside));
+    let target = Target::Inside(SocketAddr::new(own, port.inside));
     let opened = match port.udp {
         true => UdpSocket::bind(at).map(|socket| Way::Datagrams(socket, target)),
         false => TcpListener::bind(at).map(|socket| Way::Connections(socket, target)),

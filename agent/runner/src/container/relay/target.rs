@@ -1,13 +1,15 @@
 //! Where the connections and datagrams of a container go.
 
 use super::{
+    super::channel::Member,
     super::veth::{METADATA, NAMES},
     inside::GATEWAY,
 };
+use disco_model::network;
 use disco_os::syscall::socket_option;
 use std::{
     fs, io,
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream},
 };
 
 /// The name server to use if /etc/resolv.conf lists none (resolv.conf(5)).
@@ -18,17 +20,28 @@ pub(super) enum Target {
     /// A port of the container.
     Inside(SocketAddr),
     /// The address that the container wanted to reach. `host`: the node's own address.
-    Outside { host: IpAddr },
+    Outside { host: IpAddr, member: Option<&'static Member> },
     /// The name server of the node.
     NameServer,
 }
 
+/// Where one connection goes.
+pub(super) enum Route {
+    To(SocketAddr),
+    Names(&'static Member),
+    Cluster(&'static Member, SocketAddrV4),
+}
+
 impl Target {
     /// Where a connection goes. `None`: the container may not go there.
-    pub(super) fn of(self, visitor: &TcpStream) -> Option<SocketAddr> {
-        match self {
-            Target::Outside { host } => beyond(original(visitor).ok()?, host),
-            _ => Some(self.fixed()),
+    pub(super) fn of(self, visitor: &TcpStream) -> Option<Route> {
+        let Target::Outside { host, member } = self else { return Some(Route::To(self.fixed())) };
+        let wanted = original(visitor).ok()?;
+        match member {
+            Some(member) if wanted.port() == NAMES && [network::NAME_SERVER, GATEWAY].contains(wanted.ip()) => Some(Route::Names(member)),
+            Some(member) if member.is_in_cluster(wanted) => Some(Route::Cluster(member, wanted)),
+            Some(member) if member.is_internal => None,
+            _ => beyond(wanted.into(), host).map(Route::To),
         }
     }
 
@@ -36,15 +49,22 @@ impl Target {
     pub(super) fn fixed(self) -> SocketAddr {
         match self {
             Target::Inside(port) => port,
-            // Read the file each time, because the name servers change, for example when a laptop moves to another network.
-            Target::NameServer | Target::Outside { .. } => name_server(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default()),
+            Target::NameServer | Target::Outside { .. } => node_name_servers()[0],
         }
     }
 }
 
-fn name_server(settings: &str) -> SocketAddr {
-    let named = settings.lines().find_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok());
-    SocketAddr::new(named.unwrap_or(NAME_SERVER), NAMES)
+/// At least one. Reads the file each time, because the name servers change, for example when a laptop moves to another network.
+pub(super) fn node_name_servers() -> Vec<SocketAddr> {
+    name_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+}
+
+fn name_servers(settings: &str) -> Vec<SocketAddr> {
+    let mut named: Vec<IpAddr> = settings.lines().filter_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok()).collect();
+    if named.is_empty() {
+        named.push(NAME_SERVER);
+    }
+    named.into_iter().map(|server| SocketAddr::new(server, NAMES)).collect()
 }
 
 /// Translates an address from the container's view to the real address.
@@ -60,14 +80,14 @@ fn beyond(wanted: SocketAddr, host: IpAddr) -> Option<SocketAddr> {
 }
 
 /// The address that a connection had before nftables changed it.
-fn original(visitor: &TcpStream) -> io::Result<SocketAddr> {
+fn original(visitor: &TcpStream) -> io::Result<SocketAddrV4> {
     const LEVEL_IP: i32 = 0;
     const ORIGINAL: i32 = 80;
     // `struct sockaddr_in`.
     let mut address = [0; 16];
     socket_option(visitor, LEVEL_IP, ORIGINAL, &mut address)?;
     let [_, _, high, low, a, b, c, d, ..] = address;
-    Ok(SocketAddr::new(Ipv4Addr::new(a, b, c, d).into(), u16::from_be_bytes([high, low])))
+    Ok(SocketAddrV4::new(Ipv4Addr::new(a, b, c, d), u16::from_be_bytes([high, low])))
 }
 
 #[cfg(test)]
@@ -83,7 +103,7 @@ mod tests {
         assert_eq!(beyond(at("169.254.77.1:8080"), at("0.0.0.0:0").ip()), None);
         assert_eq!(beyond(at("169.254.169.254:80"), host), None);
         assert_eq!(beyond(at("169.254.169.254:53"), host), Some(at("169.254.169.254:53")));
-        assert_eq!(name_server("# none\n"), at("127.0.0.1:53"));
-        assert_eq!(name_server("search x\nnameserver 127.0.0.53\nnameserver 9.9.9.9\n"), at("127.0.0.53:53"));
+        assert_eq!(name_servers("# none\n"), [at("127.0.0.1:53")]);
+        assert_eq!(name_servers("search x\nnameserver 127.0.0.53\nnameserver 9.9.9.9\n"), [at("127.0.0.53:53"), at("9.9.9.9:53")]);
     }
 }

@@ -8,6 +8,7 @@ use disco_model::{
     query::Principal,
     runner::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
     service::single_of,
+    sleep::ASLEEP,
     task::{Exit, TaskNumber},
 };
 use futures_lite::{Stream, StreamExt, stream};
@@ -128,13 +129,18 @@ async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<(v1::ExecStart
 pub(crate) async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found, Status> {
     let status = api.leaders_status(principal).await?;
     let tasks = status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (&service.name, task)));
-    let running = tasks.filter(|(service, task)| (task.id == wanted || *service == wanted) && task.pid != 0);
+    let running = tasks.filter(|(service, task)| (task.id == wanted || *service == wanted) && (task.pid != 0 || task.state == ASLEEP));
     let (_, task) = running
-        .min_by_key(|(_, task)| task.healthy == Some(false))
+        .min_by_key(|(_, task)| (task.healthy == Some(false), task.pid == 0))
         .ok_or_else(|| refuse("not_found", format!("no task of `{wanted}` runs")))?;
     let node = status.nodes.iter().find(|node| node.id == task.node).ok_or_else(|| refuse("not_found", "the task's node was removed"))?;
     let unreachable = (node.state == UNREACHABLE).then(|| node.reason.clone());
     Ok(Found { task: task.id.clone(), node: from_proto::node_id(&task.node)?, address: node.address.clone(), unreachable })
+}
+
+/// Wakes the task if it sleeps. It stays awake until the result is dropped.
+pub(super) async fn keep_awake(api: &Api, task: TaskNumber) -> Result<impl Send + use<>, Status> {
+    api.links.keep_awake(task).await.map_err(|why| refuse("unavailable", format!("task {} does not wake: {why}", task.0)))
 }
 
 async fn run(
@@ -145,6 +151,7 @@ async fn run(
 ) -> Result<Outputs, Status> {
     let number = start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let task = number.ok_or_else(|| invalid("task", &start.task))?;
+    let awake = keep_awake(api, task).await?;
     let order = ExecOrder {
         task,
         command: start.command,
@@ -177,7 +184,7 @@ async fn run(
         writer.end();
     });
     // The stream owns the async task `inputs`, so dropping the stream cancels `inputs`.
-    Ok(Box::pin(stream::unfold((beside, inputs), |(beside, inputs)| async move {
+    Ok(Box::pin(stream::unfold((beside, (inputs, awake)), |(beside, kept)| async move {
         let output = match beside.read().await {
             Ok(Some(ExecOutput::Out(data))) => Ok(Out::Out(data)),
             Ok(Some(ExecOutput::Err(data))) => Ok(Out::Err(data)),
@@ -186,7 +193,7 @@ async fn run(
             Ok(Some(ExecOutput::Ended(Exit::Unknown) | ExecOutput::Started | ExecOutput::Refused(_)) | None) => return None,
             Err(error) => Err(refuse("unavailable", format!("the runner (the process that runs tasks) has ended: {error}"))),
         };
-        Some((output.map(|output| v1::ExecOutput { output: Some(output) }), (beside, inputs)))
+        Some((output.map(|output| v1::ExecOutput { output: Some(output) }), (beside, kept)))
     })))
 }
 

@@ -86,6 +86,9 @@ impl Reading {
                 status: request.status.into(),
                 took_ms: request.took_ms,
                 missed,
+                address: request.address,
+                host: request.host,
+                bytes: request.bytes,
             }),
         }
     }

@@ -1,7 +1,7 @@
 //! `disco forward`: carries a connection from the user's machine to a port of a task.
 
 use super::{
-    exec::{Found, explain, find},
+    exec::{Found, explain, find, keep_awake},
     logs::Replies,
 };
 use crate::drivers::{api::Api, peers::keeping};
@@ -74,12 +74,14 @@ async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v
     let number = number.ok_or_else(|| invalid("task", &start.task))?;
     let port = u16::try_from(start.port).map_err(|_| invalid("port", &start.port.to_string()))?;
     let place = place(api)?;
+    let awake = keep_awake(api, number).await?;
     let task = api.links.connect_inside(number, port).await.map_err(|why| refuse("not_found", format!("task {}: {why}", start.task)))?;
     // Ignore an error: this option only improves speed.
     let _ = task.get_ref().set_nodelay(true);
     let task = Arc::new(task);
     let to = task.clone();
     let writing = api.peers.spawner().0.spawn(async move {
+        let _awake = awake;
         while let Some(Ok(piece)) = input.next().await {
             let written = match piece.data.is_empty() {
                 true => to.get_ref().shutdown(Shutdown::Write),

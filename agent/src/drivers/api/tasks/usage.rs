@@ -2,6 +2,7 @@
 //! lets one service connect to another).
 
 use crate::drivers::api::Api;
+use disco_model::ingress::{VisitorLimit, VisitorLoad};
 use disco_model::runner::TaskUsage;
 use disco_net::{ingress, links::LinkFacts};
 use disco_os::{helpers, machine, room, wall_clock};
@@ -53,7 +54,11 @@ pub(crate) async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
     let tasks = usage.tasks.into_iter().map(task).collect();
     let visitors = api.ingress.counts().await.into_iter().map(visitors).collect();
     let (links, public) = (links.into_iter().map(link).collect(), Some(public(api.ingress.facts())));
-    Ok(v1::NodeUsage { tasks, links, public, visitors, ..machine })
+    Ok(v1::NodeUsage { tasks, links, public, visitors, visitor_load: api.ingress.load().await.map(load), ..machine })
+}
+
+fn load(VisitorLoad { connections, bytes, bytes_max, refused, .. }: VisitorLoad) -> v1::VisitorLoad {
+    v1::VisitorLoad { connections, bytes, bytes_max, refused: VisitorLimit::NAMES.map(String::from).into_iter().zip(refused).collect() }
 }
 
 fn visitors(count: ingress::Count) -> v1::VisitorCount {

@@ -1,12 +1,10 @@
-//! Tells the leader which of this node's processes still run an old program, so that the status can name them.
+//! Tells the leader a list of facts about this node, such as its processes that still run an old program, for the status.
 //!
 //! The list is not in the replicated state, and a manager reports only when it has news. So it must know which leader has its list.
 
-use disco_model::runner::OldProcess;
-
-#[derive(Debug, Default)]
-pub(super) struct OldProcesses {
-    list: Vec<OldProcess>,
+#[derive(Debug)]
+pub(super) struct ToldList<T> {
+    list: Vec<T>,
     /// Whether the list has changed since a leader got it. After a start, the leader may still have the list of the previous daemon.
     has_changed: bool,
     /// The term in which the awaited report was sent, if that has today's list.
@@ -15,13 +13,19 @@ pub(super) struct OldProcesses {
     told_in: Option<u64>,
 }
 
-impl OldProcesses {
-    pub(super) fn list(&self) -> &[OldProcess] {
+impl<T> Default for ToldList<T> {
+    fn default() -> Self {
+        ToldList { list: Vec::new(), has_changed: false, sent_in: None, told_in: None }
+    }
+}
+
+impl<T: Clone> ToldList<T> {
+    pub(super) fn list(&self) -> &[T] {
         &self.list
     }
 
-    pub(super) fn set(&mut self, list: Vec<OldProcess>) {
-        *self = OldProcesses { list, has_changed: true, sent_in: None, told_in: None };
+    pub(super) fn set(&mut self, list: Vec<T>) {
+        *self = ToldList { list, has_changed: true, sent_in: None, told_in: None };
     }
 
     pub(super) fn is_news(&self, term: u64) -> bool {
@@ -33,7 +37,7 @@ impl OldProcesses {
         self.told_in == Some(term)
     }
 
-    pub(super) fn send(&mut self, term: u64) -> Vec<OldProcess> {
+    pub(super) fn send(&mut self, term: u64) -> Vec<T> {
         self.sent_in = Some(term);
         self.list.clone()
     }
@@ -48,11 +52,11 @@ impl OldProcesses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::runner::{Resident, WhyOld};
+    use disco_model::runner::{OldProcess, Resident, WhyOld};
 
     #[test]
     fn each_change_and_each_new_leader_need_one_report() {
-        let mut old = OldProcesses::default();
+        let mut old = ToldList::default();
         old.send(1);
         old.set(vec![OldProcess { role: Resident::Runner, pid: 0, why: WhyOld::NeedsRoot }]);
         old.handle_answer();

@@ -1,0 +1,60 @@
+//! What `discod links` and the runner tell each other about the switch: the network namespace in which a node routes and checks the
+//! packets of its containers.
+
+use super::{
+    ids::NodeId,
+    network::{Address, NetworkTable, Port},
+};
+use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
+
+/// What the switch must do from now on. Connections to and from addresses that have no seat in it are ended.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct SwitchOrder {
+    #[n(0)]
+    pub node: NodeId,
+    #[n(1)]
+    pub table: NetworkTable,
+    /// By the full name of a member: the TCP ports at which the proxy takes its connections.
+    #[n(2)]
+    pub proxied: BTreeMap<String, Vec<u16>>,
+    #[n(3)]
+    pub forwarded: Vec<ForwardedPort>,
+}
+
+/// A public port of this node that leads to tasks on other nodes. The sender has bound it, so no other program loses its visitors.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ForwardedPort {
+    /// 0.0.0.0: all addresses of the machine.
+    #[n(0)]
+    pub at: Address,
+    #[n(1)]
+    pub public: Port,
+    /// The full name of a member.
+    #[n(2)]
+    pub target: String,
+    #[n(3)]
+    pub port: u16,
+}
+
+/// What the switch has seen of the TCP connections from this node to a block. The proxy counts its own connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Traffic {
+    /// The caller's block. `None`: visitors of forwarded ports; `open` also counts the sockets that the ingress was handed.
+    #[n(0)]
+    pub from: Option<Address>,
+    #[n(1)]
+    pub to: Address,
+    #[n(2)]
+    pub open: u64,
+    #[n(3)]
+    pub opened: u64,
+    #[n(4)]
+    pub refused: u64,
+    /// The port of the newest refusal, and how many milliseconds ago that was.
+    #[n(5)]
+    pub last_refusal: Option<(u16, u64)>,
+    /// For how many milliseconds all connections have been refused.
+    #[n(6)]
+    pub refused_for_ms: Option<u64>,
+}

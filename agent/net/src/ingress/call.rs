@@ -1,0 +1,231 @@
+//! Sends one request to a task, and passes its answer on. All of it happens inside the visitor's own async task.
+
+use super::{
+    protocol::{
+        body::{Pump, Sink, Source, Stage},
+        framing::Framing,
+        head::{Answer, Arrival, Flaw, Length, Request},
+        http2,
+        responder::Responder,
+    },
+    shared::Shared,
+    tasks::{Goal, Lease, Line, NoLine},
+    wire::{
+        Wire,
+        events::{Alarm, now_ms, within},
+    },
+};
+use disco_model::task::TaskNumber;
+use futures_lite::FutureExt;
+use h2::client::ResponseFuture;
+use http::{Method, StatusCode, Version};
+use rustix::io::Errno;
+use std::{
+    future::poll_fn,
+    io::ErrorKind,
+    pin::pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+
+const TRIES: usize = 3;
+/// A sleeping service may need this long to start, however short its time for an answer is.
+const CONNECT_MS_MIN: u64 = 60_000;
+
+/// Why there is no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// No task accepts a connection.
+    NoTask,
+    /// `discod links` carries as many connections as it can.
+    LinksFull,
+    NoFiles,
+    /// The task did not begin to answer in time.
+    Late,
+    /// The task has closed the connection without a byte of an answer. It may or may not have carried out the request.
+    Closed,
+    Unreadable(Flaw),
+    BadRequest,
+    /// The visitor has stopped sending the body.
+    UploadStuck,
+    VisitorGone,
+}
+
+/// A request whose answer has begun.
+pub(super) struct Call {
+    pub body: Source,
+    lease: Lease,
+    upload: Upload,
+    /// Whether the task keeps the connection open.
+    stays: bool,
+    status: StatusCode,
+}
+
+/// An upload has no time limit as long as it moves.
+struct Upload {
+    pump: Pump,
+    moved_ms: u64,
+    timeout_ms: u64,
+}
+
+enum Awaited {
+    Http1(Rc<Wire>, Arrival),
+    Http2(ResponseFuture),
+}
+
+impl Call {
+    /// Waits for the head of the answer. Sets `task` as soon as it is known.
+    ///
+    /// # Errors
+    /// There is no answer.
+    pub(super) async fn begin(
+        shared: &Shared,
+        goal: &Goal<'_>,
+        request: &Request,
+        visitor: &mut Responder,
+        task: &mut Option<TaskNumber>,
+    ) -> Result<(Answer, Call), Failure> {
+        // A server may close a kept connection just as a request is sent on it.
+        let is_repeatable = matches!(request.method, Method::GET | Method::HEAD | Method::OPTIONS) && !request.has_body();
+        for _ in 0..TRIES {
+            let mut lease = connect(shared, goal, !is_repeatable, visitor).await?;
+            *task = lease.task;
+            if request.has_body() {
+                visitor.invite().await;
+            }
+            let (sink, mut awaited) = match send(lease.line(), request, goal.door.is_secure) {
+                Err(Failure::Closed) => continue,
+                sent => sent?,
+            };
+            let mut upload = Upload { pump: Pump::new(sink, request.has_body()), moved_ms: now_ms(), timeout_ms: goal.timeout_ms };
+            let mut alarm = Alarm::default();
+            let head = poll_fn(|cx| {
+                // If the task stops reading, it may still have said why.
+                if upload.poll(cx, visitor) == Poll::Ready(Stage::SourceBroke) {
+                    return Poll::Ready(Err(Failure::BadRequest));
+                }
+                if let Poll::Ready(head) = awaited.poll(cx, request.method == Method::HEAD) {
+                    return Poll::Ready(head);
+                }
+                if (upload.is_over() || request.version == Version::HTTP_2) && visitor.poll_gone(cx).is_ready() {
+                    return Poll::Ready(Err(Failure::VisitorGone));
+                }
+                ready!(alarm.poll(cx, upload.deadline_ms()));
+                Poll::Ready(Err(if upload.pump.stage == Stage::Reading { Failure::UploadStuck } else { Failure::Late }))
+            });
+            match head.await {
+                Ok((answer, body, stays)) => {
+                    let status = answer.status;
+                    return Ok((answer, Call { body, lease, upload, stays, status }));
+                }
+                Err(Failure::Closed) if is_repeatable => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+        Err(Failure::Closed)
+    }
+
+    /// Passes on the rest of both bodies. After status 101, that goes on until either side closes.
+    pub(super) async fn finish(&mut self, visitor: &mut Responder, download: &mut Pump) {
+        let is_tunnel = self.status == StatusCode::SWITCHING_PROTOCOLS;
+        if is_tunnel && let Line::Http1(wire) = self.lease.line() {
+            self.upload.pump = Pump::new(Sink::Http1(wire.clone(), Length::Unsaid), true);
+        }
+        // Some servers accept an upload before they have read it.
+        let awaits_upload = self.status.is_success() && matches!(self.lease.line(), Line::Http1(_));
+        let mut alarm = Alarm::default();
+        poll_fn(|cx| match (self.upload.poll(cx, visitor), download.poll(cx, &mut self.body)) {
+            (Poll::Pending, Poll::Ready(Stage::Done)) if awaits_upload => alarm.poll(cx, self.upload.deadline_ms()),
+            (_, Poll::Ready(_)) | (Poll::Ready(Stage::SourceBroke), _) => Poll::Ready(()),
+            (Poll::Ready(Stage::Done), _) if is_tunnel => Poll::Ready(()),
+            (upload, _) => download.poll_gone(cx, upload.is_ready()),
+        })
+        .await;
+    }
+
+    /// Keeps the connection, if it is in step.
+    pub(super) fn end(self) {
+        if self.stays && self.upload.pump.stage == Stage::Done && self.body.has_ended() {
+            self.lease.give_back();
+        }
+    }
+}
+
+async fn connect(shared: &Shared, goal: &Goal<'_>, is_careful: bool, visitor: &mut Responder) -> Result<Lease, Failure> {
+    let explain = |why| match why {
+        NoLine::WrongProtocol => Failure::Unreadable(Flaw::Malformed),
+        NoLine::Unreachable(error) if error.kind() == ErrorKind::QuotaExceeded => Failure::LinksFull,
+        NoLine::Unreachable(error) if matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE)) => Failure::NoFiles,
+        NoLine::Unreachable(error) => {
+            log::debug!("no task of {} can accept the request: {error}", goal.service);
+            Failure::NoTask
+        }
+    };
+    let mut leasing = pin!(shared.tasks.lease(goal, is_careful, &shared.executor));
+    let leased = within(goal.timeout_ms.max(CONNECT_MS_MIN), |cx| match leasing.as_mut().poll(cx) {
+        Poll::Pending => visitor.poll_gone(cx).map(|()| Err(Failure::VisitorGone)),
+        leased => leased.map_err(explain),
+    });
+    leased.await.unwrap_or(Err(Failure::Late))
+}
+
+fn send(line: &mut Line, request: &Request, is_secure: bool) -> Result<(Sink, Awaited), Failure> {
+    match line {
+        Line::Http1(wire) => {
+            request.write(&mut wire.output.borrow_mut());
+            Ok((Sink::Http1(wire.clone(), request.length), Awaited::Http1(wire.clone(), Arrival::default())))
+        }
+        Line::Http2(sender, _) => {
+            let head = http2::write_request(request, is_secure).ok_or(Failure::BadRequest)?;
+            let (answer, stream) = sender.send_request(head, !request.has_body()).map_err(|_| Failure::Closed)?;
+            Ok((Sink::Http2(stream), Awaited::Http2(answer)))
+        }
+    }
+}
+
+impl Upload {
+    fn poll(&mut self, cx: &mut Context<'_>, visitor: &mut Responder) -> Poll<Stage> {
+        let before = self.pump.sent_bytes;
+        let stage = self.pump.poll(cx, &mut visitor.upload);
+        if self.pump.sent_bytes > before {
+            self.moved_ms = now_ms();
+        }
+        stage
+    }
+
+    fn is_over(&self) -> bool {
+        matches!(self.pump.stage, Stage::Done | Stage::SinkBroke)
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        self.moved_ms.saturating_add(self.timeout_ms)
+    }
+}
+
+impl Awaited {
+    /// Gives the head, the body, and whether the task keeps the connection open.
+    fn poll(&mut self, cx: &mut Context<'_>, is_for_head: bool) -> Poll<Result<(Answer, Source, bool), Failure>> {
+        match self {
+            Awaited::Http1(wire, arrival) => loop {
+                if !ready!(wire.poll_fill(cx)).unwrap_or(false) {
+                    let has_begun = !wire.input.borrow().is_empty();
+                    return Poll::Ready(Err(if has_begun { Failure::Unreadable(Flaw::Malformed) } else { Failure::Closed }));
+                }
+                if let Some((answer, stays)) = arrival.answer(&mut wire.input.borrow_mut()).map_err(Failure::Unreadable)? {
+                    let framing = match answer.status {
+                        StatusCode::SWITCHING_PROTOCOLS => Framing::UntilClosed,
+                        _ if answer.may_have_body(is_for_head) => answer.length.framing(Framing::UntilClosed),
+                        _ => Framing::Length(0),
+                    };
+                    return Poll::Ready(Ok((answer, Source::Http1(wire.clone(), framing), stays)));
+                }
+            },
+            Awaited::Http2(answer) => {
+                let explain = |error: h2::Error| if error.is_library() { Failure::Unreadable(Flaw::Malformed) } else { Failure::Closed };
+                let (head, body) = ready!(answer.poll(cx)).map_err(explain)?.into_parts();
+                let answer = http2::read_answer(&head, body.is_end_stream()).map_err(Failure::Unreadable)?;
+                Poll::Ready(Ok((answer, Source::Http2(body), true)))
+            }
+        }
+    }
+}

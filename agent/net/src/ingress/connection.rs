@@ -1,0 +1,187 @@
+//! Takes the requests from a visitor's connection, and decides when that ends.
+
+use super::{
+    protocol::{
+        head::{Arrival, Flaw, Request},
+        http2::{self, Frames, SMALL_FRAMES_BYTES, UNSENT_BYTES},
+        responder::Responder,
+    },
+    proxy::Front,
+    reply::Reply,
+    room::{Comfort, Price},
+    wire::{
+        Wire,
+        buffer::Buffer,
+        events::{Alarm, now_ms, within},
+    },
+};
+use disco_model::limits::{HEAD_BYTES_MAX, REQUESTS_PER_VISITOR_MAX};
+use futures_lite::FutureExt;
+use std::{
+    future::poll_fn,
+    rc::Rc,
+    task::{Poll, ready},
+};
+
+/// The time for a request's head, from its first byte on.
+const HEAD_MS: u64 = 30_000;
+/// A proxy in front must be the one that closes, or it may send a request just then. AWS's load balancers close after 60 s, Cloudflare
+/// after 900 s.
+pub(super) const IDLE_MS: u64 = 75_000;
+const IDLE_MS_OF_PROXY: u64 = 960_000;
+const IDLE_MS_WHEN_RETIRED: u64 = 30_000;
+const IDLE_MS_WHEN_CROWDED: u64 = 5_000;
+/// How long requests may still arrive after GOAWAY, and the rest of an upload after its answer.
+const FAREWELL_MS: u64 = 2_000;
+/// A connection's price includes a head of this size.
+const SMALL_HEAD_BYTES: usize = 4096;
+/// Less than the connection's wide window, so that one stream cannot block the others.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+/// A connection gets the wide window once this much has arrived since its last request with a body.
+const SMALL_UPLOAD_BYTES: usize = 32 << 10;
+
+fn idle_ms(front: &Front, was_answered: bool) -> u64 {
+    match () {
+        () if was_answered && front.shared.room().is_crowded() => IDLE_MS_WHEN_CROWDED,
+        () if front.shared.is_retired.get() => IDLE_MS_WHEN_RETIRED,
+        () if front.peer.is_proxy => IDLE_MS_OF_PROXY,
+        () => IDLE_MS,
+    }
+}
+
+pub(super) async fn serve_http1(front: &Front, wire: &Rc<Wire>) {
+    let mut was_answered = false;
+    while let Some(request) = next_request(front, wire, was_answered).await {
+        let mut visitor = Responder::http1(wire, request.as_ref().ok());
+        answer(front, request, &mut visitor).await;
+        if !visitor.stays {
+            let may_still_send = !visitor.upload.has_ended() || !wire.input.borrow().is_empty();
+            return wire.close(may_still_send).await;
+        }
+        was_answered = true;
+    }
+    wire.close(false).await;
+}
+
+/// `None`: the visitor has left, or has been silent for too long.
+async fn next_request(front: &Front, wire: &Wire, was_answered: bool) -> Option<Result<Request, Flaw>> {
+    let (idle_since_ms, mut begun_ms, mut large_head) = (now_ms(), None, None);
+    let (mut arrival, mut alarm) = (Arrival::default(), Alarm::default());
+    poll_fn(|cx| {
+        loop {
+            if let Some(request) = arrival.request(&mut wire.input.borrow_mut()).transpose() {
+                return Poll::Ready(Some(request));
+            }
+            match wire.poll_fill(cx) {
+                Poll::Ready(Ok(true)) => {}
+                Poll::Ready(_) => return Poll::Ready(None),
+                Poll::Pending => break,
+            }
+        }
+        let arrived = wire.input.borrow().len();
+        if arrived > SMALL_HEAD_BYTES && large_head.get_or_insert_with(|| front.shared.connect(Price::WINDOW, front.peer.address)).is_none()
+        {
+            return Poll::Ready(None);
+        }
+        let end_ms =
+            if arrived > 0 { *begun_ms.get_or_insert_with(now_ms) + HEAD_MS } else { idle_since_ms + idle_ms(front, was_answered) };
+        alarm.poll(cx, end_ms).map(|()| None)
+    })
+    .await
+}
+
+pub(super) async fn serve_http2(front: &Rc<Front>, wire: &Rc<Wire>) {
+    front.ticket.borrow_mut().raise(Price::HTTP2);
+    let Some(mut connection) = Box::pin(begin_http2(wire)).await else { return };
+    let (mut alarm, mut idle_since_ms, mut was_answered, mut has_said_goodbye) = (Alarm::default(), None, false, false);
+    let (mut upload_begin, mut wide_window, mut is_blocked, mut unsent_heads) = (None, None, false, Vec::new());
+    poll_fn(|cx| {
+        loop {
+            while let Poll::Ready(accepted) = connection.poll_accept(cx) {
+                let Some(Ok((request, stream))) = accepted else { return Poll::Ready(()) };
+                let (head, upload) = request.into_parts();
+                let request = http2::read_request(head, upload.is_end_stream());
+                if !upload.is_end_stream() {
+                    upload_begin = Some(wire.received_bytes.get());
+                }
+                // A redirect repeats the target, and h2 keeps it after the request has ended.
+                if is_blocked
+                    && let Ok(request) = &request
+                    && request.target.len() > UNSENT_BYTES
+                {
+                    let Some(ticket) = front.shared.connect(Price::of(request.target.len()), front.peer.address) else {
+                        return Poll::Ready(());
+                    };
+                    unsent_heads.push(ticket);
+                }
+                let (own, mut visitor) = (front.clone(), Responder::http2(stream, upload, request.as_ref().ok()));
+                let serve = async move {
+                    answer(&own, request, &mut visitor).await;
+                    // Dropping an unfinished upload resets the stream, and curl loses an answer that arrives together with the reset.
+                    within(FAREWELL_MS, |cx| visitor.upload.poll_drain(cx)).await;
+                };
+                front.shared.executor.spawn(serve).detach();
+                (was_answered, idle_since_ms) = (true, None);
+            }
+            if wide_window.is_none() && upload_begin.is_some_and(|begin| wire.received_bytes.get() > begin + SMALL_UPLOAD_BYTES) {
+                // h2 wakes this task to announce it.
+                wide_window = front
+                    .shared
+                    .room()
+                    .comfort(Comfort::WideWindow)
+                    .inspect(|_| connection.set_target_window_size(Comfort::WideWindow.bytes() as u32));
+            }
+            is_blocked = match wire.poll_flush(cx) {
+                Poll::Ready(Err(_)) => return Poll::Ready(()),
+                flushed => flushed.is_pending(),
+            };
+            if !is_blocked {
+                unsent_heads.clear();
+            }
+            // A visitor who reads slowly is alive, so the connection is not idle while bytes wait.
+            let is_busy = is_blocked || connection.has_streams();
+            upload_begin = upload_begin.filter(|_| is_busy);
+            idle_since_ms = (!is_busy).then(|| idle_since_ms.unwrap_or_else(now_ms));
+            let end_ms = |wait_ms| idle_since_ms.map_or(u64::MAX, |since_ms| since_ms + wait_ms);
+            if has_said_goodbye {
+                return alarm.poll(cx, end_ms(FAREWELL_MS));
+            }
+            if !front.is_leaving() {
+                // A window cannot be taken back, so only the connection's end frees it for the next upload.
+                ready!(alarm.poll(cx, end_ms(if wide_window.is_some() { IDLE_MS_WHEN_CROWDED } else { idle_ms(front, was_answered) })));
+            }
+            // GOAWAY tells the visitor which requests were taken, so it can send the others again.
+            connection.graceful_shutdown();
+            (has_said_goodbye, idle_since_ms) = (true, None);
+        }
+    })
+    .await;
+    drop(connection);
+    wire.close(true).await;
+}
+
+async fn begin_http2(wire: &Rc<Wire>) -> Option<h2::server::Connection<Frames, Buffer>> {
+    let mut handshake = h2::server::Builder::new()
+        .max_concurrent_streams(REQUESTS_PER_VISITOR_MAX)
+        // A browser that leaves a page cancels all its requests at once.
+        .max_pending_accept_reset_streams(REQUESTS_PER_VISITOR_MAX as usize)
+        .max_header_list_size(HEAD_BYTES_MAX as u32)
+        .initial_window_size(STREAM_WINDOW_BYTES)
+        .max_send_buffer_size(UNSENT_BYTES)
+        .data_frame_budget(SMALL_FRAMES_BYTES)
+        .handshake(Frames(wire.clone()));
+    let begun = within(HEAD_MS, |cx| {
+        let begun = handshake.poll(cx);
+        // If this fails, so does the next read.
+        let _ = wire.poll_flush(cx);
+        begun
+    });
+    begun.await?.ok()
+}
+
+async fn answer(front: &Front, request: Result<Request, Flaw>, visitor: &mut Responder) {
+    match request {
+        Ok(request) => front.answer(request, visitor).await,
+        Err(flaw) => Reply::of_flaw(flaw).send(visitor).await,
+    }
+}

@@ -1,0 +1,151 @@
+//! Carries out the daemon's messages.
+
+use super::{
+    accept::{accept, prepare},
+    messages::{Message, Seen},
+    shared::Shared,
+    table::Table,
+    wire::events::{self, Socket},
+};
+use crate::life::{self, About};
+use async_channel::Sender;
+use disco_os::{descriptor, frame};
+use futures_lite::{AsyncReadExt, FutureExt};
+use smol::{Async, Task};
+use std::{
+    cell::RefCell,
+    io,
+    net::{SocketAddr, TcpListener},
+    os::unix::net::{UnixListener, UnixStream},
+    rc::Rc,
+};
+
+const ACCEPT_AGAIN_MS: u64 = 2_000;
+
+pub(super) struct Control {
+    shared: Rc<Shared>,
+    /// The SHA-256 of this process's program.
+    program: String,
+    /// For HTTP, and for HTTPS.
+    listeners: RefCell<[Option<Listener>; 2]>,
+    followers: RefCell<Vec<Sender<()>>>,
+}
+
+struct Listener {
+    socket: Rc<Socket>,
+    address: SocketAddr,
+    _accepting: Task<()>,
+}
+
+impl Control {
+    pub(super) fn new(shared: Rc<Shared>, program: String) -> Rc<Control> {
+        Rc::new(Control { shared, program, listeners: RefCell::default(), followers: RefCell::default() })
+    }
+
+    pub(super) async fn accept(self: Rc<Control>, listener: Async<UnixListener>) {
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                events::pause(ACCEPT_AGAIN_MS).await;
+                continue;
+            };
+            let control = self.clone();
+            let serve = async move {
+                if let Err(error) = control.serve(stream).await {
+                    log::debug!("the connection to the daemon broke: {error}");
+                }
+            };
+            self.shared.executor.spawn(serve).detach();
+        }
+    }
+
+    /// Sends the load to all who follow it.
+    pub(super) fn announce_load(&self) {
+        for follower in &*self.followers.borrow() {
+            let _ = follower.try_send(());
+        }
+    }
+
+    /// If this process loses its connection to `discod links`, it closes the daemon's. The daemon then reconnects, asks which sockets are
+    /// missing, and sends them.
+    async fn serve(&self, stream: Async<UnixStream>) -> io::Result<()> {
+        let (shared, links) = (&self.shared, &self.shared.tasks.links);
+        // That loss must close the daemon's main connection, but no other. Queries arrive as the first message on separate connections, so
+        // do not watch for it until after the first message.
+        let mut received = frame::receive(&mut &stream).await?;
+        while let Some(message) = received {
+            match message {
+                Message::Requests(wanted) => return frame::send(&mut &stream, &shared.requests.find(&wanted)).await,
+                Message::Counts => return frame::send(&mut &stream, &shared.requests.counts()).await,
+                Message::Load { follow: false } => return frame::send(&mut &stream, &shared.load()).await,
+                Message::Load { follow: true } => return self.tell_loads(&stream).await,
+                Message::Table(table) => self.set(Table::new(table)),
+                Message::Links => {
+                    let socket = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
+                    shared.executor.spawn(links.set(socket)).detach();
+                    // Today's connections may lead through a `discod links` that waits for their end.
+                    shared.tasks.keep(|_| false);
+                }
+                Message::Listener { secure } => self.listen(descriptor::receive(&stream).await?.into(), secure)?,
+                Message::Retire => {
+                    self.listeners.take();
+                    self.followers.take();
+                    shared.is_retired.set(true);
+                    events::review_deadlines();
+                }
+                Message::About => {
+                    let about = About { pid: std::process::id(), program: self.program.clone(), is_ready: !shared.live.now().is_empty() };
+                    return frame::send(&mut &stream, &about).await;
+                }
+                Message::Listeners => {
+                    let open: Vec<_> = self.listeners.borrow().iter().flatten().map(|listener| listener.socket.clone()).collect();
+                    life::send_listeners(&stream, &open).await?;
+                }
+                Message::Look => {
+                    let [http, https] = self.listeners.borrow().each_ref().map(|listener| Some(listener.as_ref()?.address.to_string()));
+                    frame::send(&mut &stream, &Seen { has_links: links.is_there(), http, https, knows_options: Some(true) }).await?;
+                }
+            }
+            let lost = async {
+                links.until_lost().await;
+                Ok(None)
+            };
+            received = frame::receive(&mut &stream).or(lost).await?;
+        }
+        Ok(())
+    }
+
+    fn set(&self, table: Table) {
+        self.shared.requests.keep(|service| table.has_service(service));
+        self.shared.tasks.keep(|service| table.has_service(service));
+        if table.is_empty() {
+            // Close the sockets, so that other programs can use the ports.
+            self.listeners.take();
+            self.shared.secure_port.set(0);
+        }
+        self.shared.live.set(table);
+    }
+
+    fn listen(&self, socket: TcpListener, is_secure: bool) -> io::Result<()> {
+        let (address, socket) = (socket.local_addr()?, Rc::new(prepare(socket)?));
+        if is_secure {
+            self.shared.secure_port.set(address.port());
+        }
+        let _accepting = self.shared.executor.spawn(accept(self.shared.clone(), socket.clone(), is_secure));
+        self.listeners.borrow_mut()[usize::from(is_secure)] = Some(Listener { socket, address, _accepting });
+        Ok(())
+    }
+
+    /// Ends when the daemon closes the connection, or must follow the successor.
+    async fn tell_loads(&self, mut stream: &Async<UnixStream>) -> io::Result<()> {
+        let (follower, changes) = async_channel::bounded(1);
+        self.followers.borrow_mut().retain(|follower| !follower.is_closed());
+        self.followers.borrow_mut().push(follower);
+        loop {
+            frame::send(&mut stream, &self.shared.load()).await?;
+            let is_open = async { stream.read(&mut [0]).await.is_ok_and(|count| count > 0) };
+            if !is_open.or(async { changes.recv().await.is_ok() }).await {
+                return Ok(());
+            }
+        }
+    }
+}

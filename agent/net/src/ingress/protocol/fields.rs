@@ -1,0 +1,133 @@
+//! The header lines of a message, in their order and in one buffer. Names are in lower case.
+
+use crate::ingress::wire::buffer::Buffer;
+use std::iter;
+
+/// Each line begins with the lengths of its name and its value.
+const LENGTHS_BYTES: usize = 8;
+/// Further names in `Connection` are ignored, because each is compared with all lines.
+const NAMED_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct Fields(Buffer);
+
+impl Clone for Fields {
+    fn clone(&self) -> Fields {
+        Fields(Buffer::of(&self.0))
+    }
+}
+
+impl Fields {
+    pub(crate) fn add(&mut self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
+        let (name, value) = (name.as_ref(), value.as_ref());
+        let start = self.0.len() + LENGTHS_BYTES;
+        self.0.push(&((name.len() as u64) << 32 | value.len() as u64).to_ne_bytes()).push(name).push(value);
+        self.0[start..start + name.len()].make_ascii_lowercase();
+    }
+
+    /// Replaces the lines with this name. An empty value only removes them.
+    pub(crate) fn set(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        self.retain(|known| !is_alike(known, name));
+        if !value.as_ref().is_empty() {
+            self.add(name, value);
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut rest = &self.0[..];
+        iter::from_fn(move || {
+            let (name, value) = first(rest)?;
+            rest = &rest[LENGTHS_BYTES + name.len() + value.len()..];
+            Some((name, value))
+        })
+    }
+
+    #[inline]
+    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+        self.iter().filter(move |(known, _)| *known == name.as_bytes()).map(|(_, value)| value)
+    }
+
+    #[inline]
+    pub(crate) fn get<'a>(&'a self, name: &'a str) -> Option<&'a [u8]> {
+        self.all(name).next()
+    }
+
+    /// The items of all lines with this name, for a header that is a list with commas.
+    #[inline]
+    pub(crate) fn items<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+        self.all(name).flat_map(|value| value.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+    }
+
+    #[inline]
+    pub(crate) fn lists(&self, name: &str, item: &str) -> bool {
+        self.items(name).any(|known| known.eq_ignore_ascii_case(item.as_bytes()))
+    }
+
+    /// The value of a cookie. Browsers send the one with the longest path first.
+    pub(crate) fn cookie(&self, name: &str) -> Option<&[u8]> {
+        let mut cookies = self.all("cookie").flat_map(|value| value.split(|byte| *byte == b';'));
+        cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+    }
+
+    pub(crate) fn retain(&mut self, stays: impl Fn(&[u8]) -> bool) {
+        let (mut read, mut written) = (0, 0);
+        while let Some((name, value)) = first(&self.0[read..]) {
+            let length = LENGTHS_BYTES + name.len() + value.len();
+            if stays(name) {
+                if written < read {
+                    self.0.copy_within(read..read + length, written);
+                }
+                written += length;
+            }
+            read += length;
+        }
+        self.0.truncate(written);
+    }
+
+    /// Removes the lines that describe one connection (RFC 9110, 7.6.1), or how the body ends.
+    pub(crate) fn leave_connection(&mut self) {
+        // `Connection: cookie` must not remove a header on which the task relies.
+        let is_ignored =
+            |name: &[u8]| ["keep-alive", "host", "cookie", "authorization", "content-type"].iter().any(|it| is_alike(name, it));
+        let named: Vec<_> =
+            self.items("connection").take(NAMED_MAX).filter(|name| !is_ignored(name)).map(<[u8]>::to_ascii_lowercase).collect();
+        self.retain(|name| match name {
+            b"connection" | b"keep-alive" | b"proxy-connection" | b"proxy-authorization" | b"te" | b"upgrade" | b"expect" => false,
+            b"transfer-encoding" | b"content-length" => false,
+            _ => !named.iter().any(|named| named == name),
+        });
+    }
+
+    /// Writes the lines as HTTP/1.1 has them.
+    pub(super) fn write(&self, to: &mut Buffer) {
+        for (name, value) in self.iter() {
+            to.push(name).push(b": ").push(value).push(b"\r\n");
+        }
+    }
+}
+
+impl From<&[httparse::Header<'_>]> for Fields {
+    fn from(headers: &[httparse::Header<'_>]) -> Fields {
+        let mut fields = Fields::default();
+        headers.iter().for_each(|header| fields.add(header.name, header.value));
+        fields
+    }
+}
+
+#[inline]
+fn first(lines: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (lengths, rest) = lines.split_first_chunk()?;
+    let lengths = u64::from_ne_bytes(*lengths);
+    let (name, rest) = rest.split_at((lengths >> 32) as usize);
+    Some((name, &rest[..lengths as u32 as usize]))
+}
+
+/// Whether a task may take one name for the other. Many frameworks read `X_Real_IP` as `X-Real-IP`, and PHP also `X.Real.IP`.
+pub(crate) fn is_alike(name: &[u8], other: &str) -> bool {
+    let plain = |byte: u8| if matches!(byte, b'_' | b'.') { b'-' } else { byte.to_ascii_lowercase() };
+    name.len() == other.len() && name.iter().zip(other.bytes()).all(|(one, other)| plain(*one) == plain(other))
+}

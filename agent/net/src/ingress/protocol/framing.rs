@@ -1,0 +1,120 @@
+//! Finds the end of a body in HTTP/1.1 (RFC 9112, 6.3 and 7.1).
+
+use super::fields::Fields;
+use crate::ingress::wire::buffer::Buffer;
+use httparse::Status;
+use std::io::{self, ErrorKind};
+
+/// The limit for a chunk's first line, and for all trailers.
+const LINES_BYTES_MAX: usize = 16 * 1024;
+const TRAILERS_MAX: usize = 100;
+
+pub(crate) enum Piece {
+    Data(Buffer),
+    /// With the trailers.
+    End(Fields),
+}
+
+/// What comes next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Framing {
+    /// This many bytes, and then the end.
+    Length(u64),
+    UntilClosed,
+    ChunkSize,
+    /// This many bytes, and then the line's end.
+    Chunk(u64),
+    Trailers,
+}
+
+impl Framing {
+    /// Takes all of the body that has arrived. `None`: more must arrive first.
+    ///
+    /// # Errors
+    /// A chunk is malformed.
+    pub(super) fn take(&mut self, input: &mut Buffer) -> io::Result<Option<Piece>> {
+        let mut data = Buffer::default();
+        while !input.is_empty() {
+            let (used, next) = match self {
+                Framing::Length(0) => break,
+                Framing::UntilClosed => return Ok(Some(Piece::Data(input.split(u64::MAX)))),
+                Framing::Chunk(0) | Framing::Trailers if input.len() < 2 => break,
+                Framing::Chunk(0) if input.starts_with(b"\r\n") => (2, Framing::ChunkSize),
+                Framing::Chunk(0) => return Err(ErrorKind::InvalidData.into()),
+                Framing::Length(left) | Framing::Chunk(left) => {
+                    let part = input.split(*left);
+                    *left -= part.len() as u64;
+                    data.append(part);
+                    continue;
+                }
+                Framing::ChunkSize => match httparse::parse_chunk_size(input) {
+                    // httparse also accepts an empty size, and a line break inside an extension.
+                    Ok(Status::Complete((used, size))) if input[0].is_ascii_hexdigit() && !input[..used - 1].contains(&b'\n') => {
+                        (used, if size == 0 { Framing::Trailers } else { Framing::Chunk(size) })
+                    }
+                    Ok(Status::Partial) if input.len() < LINES_BYTES_MAX => break,
+                    _ => return Err(ErrorKind::InvalidData.into()),
+                },
+                Framing::Trailers if input.starts_with(b"\r\n") => (2, Framing::Length(0)),
+                Framing::Trailers if data.is_empty() => return self.take_trailers(input),
+                Framing::Trailers => break,
+            };
+            input.skip(used);
+            *self = next;
+        }
+        Ok(if data.is_empty() { (*self == Framing::Length(0)).then(|| Piece::End(Fields::default())) } else { Some(Piece::Data(data)) })
+    }
+
+    #[cold]
+    fn take_trailers(&mut self, input: &mut Buffer) -> io::Result<Option<Piece>> {
+        let (used, trailers) = match httparse::parse_headers(input, &mut [httparse::EMPTY_HEADER; TRAILERS_MAX]) {
+            Ok(Status::Complete((used, lines))) if input[..used].ends_with(b"\r\n\r\n") => (used, Fields::from(lines)),
+            Ok(Status::Partial) if input.len() < LINES_BYTES_MAX => return Ok(None),
+            _ => return Err(ErrorKind::InvalidData.into()),
+        };
+        input.skip(used);
+        *self = Framing::Length(0);
+        Ok(Some(Piece::End(trailers)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The body, its trailers and what is left, if the text arrives in steps of this size.
+    fn read(text: &str, step: usize) -> io::Result<String> {
+        let (mut framing, mut input, mut got) = (Framing::ChunkSize, Buffer::default(), Buffer::default());
+        for part in text.as_bytes().chunks(step) {
+            input.push(part);
+            while framing != Framing::Length(0) {
+                match framing.take(&mut input)? {
+                    Some(Piece::Data(data)) => got.append(data),
+                    Some(Piece::End(trailers)) => trailers.write(&mut got),
+                    None => break,
+                }
+            }
+        }
+        Ok(String::from_utf8_lossy(got.push(b"|").push(&input)).into_owned())
+    }
+
+    #[test]
+    fn chunks_give_the_same_body_however_they_arrive() {
+        for (text, expected) in [
+            ("3\r\nabc\r\nA;x=1\r\n0123456789\r\n0\r\n\r\nGET", Some("abc0123456789|GET")),
+            ("1\r\na\r\n0\r\nSum: 7\r\n\r\nGET", Some("asum: 7\r\n|GET")),
+            ("0\r\n\r\n", Some("|")),
+            ("\r\n\r\n", None),
+            ("1\r\nabc0\r\n\r\n", None),
+            ("1;\nx\r\na\r\n0\r\n\r\n", None),
+            ("1\na\n0\n\n", None),
+            ("0\r\n\nGET", None),
+            ("-1\r\n", None),
+            ("10000000000000001\r\na\r\n", None),
+        ] {
+            for step in 1..=text.len() {
+                assert_eq!(read(text, step).ok().as_deref(), expected, "{text:?} in steps of {step}");
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Compresses answers, piece by piece.
+
+use super::{
+    fields::Fields,
+    head::{Answer, Length},
+};
+use crate::ingress::wire::buffer::Buffer;
+use flate2::{Compression, write::GzEncoder};
+use http::StatusCode;
+use std::{
+    io::{self, Write},
+    mem,
+};
+
+/// A shorter answer fits into one packet anyway.
+const BYTES_MIN: u64 = 1024;
+/// One thread serves all visitors, and higher levels gain little for much time.
+const LEVEL: u32 = 2;
+
+pub(crate) fn is_accepted(request: &Fields) -> bool {
+    request.items("accept-encoding").any(|item| {
+        let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
+        let is_zero = |part: &[u8]| part.strip_prefix(b"q=").is_some_and(|weight| weight.iter().all(|byte| b"0.".contains(byte)));
+        parts.next().is_some_and(|name| name.eq_ignore_ascii_case(b"gzip")) && !parts.any(is_zero)
+    })
+}
+
+pub(crate) fn is_worthwhile(answer: &Answer) -> bool {
+    let kind = String::from_utf8_lossy(answer.fields.get("content-type").unwrap_or_default()).to_ascii_lowercase();
+    let kind = kind.split(';').next().unwrap_or_default().trim();
+    let is_text = kind.starts_with("text/") || ["json", "xml", "javascript", "/wasm", "/ttf", "/otf"].iter().any(|end| kind.ends_with(end));
+    // A stream of events would hold the compressor's memory for hours.
+    let is_stream = kind == "text/event-stream" || kind.starts_with("application/grpc");
+    let is_fixed = answer.fields.get("content-encoding").is_some() || answer.fields.lists("cache-control", "no-transform");
+    let is_whole = !matches!(answer.status, StatusCode::PARTIAL_CONTENT | StatusCode::SWITCHING_PROTOCOLS);
+    is_text && is_whole && !is_stream && !is_fixed && !matches!(answer.length, Length::Bytes(..BYTES_MIN))
+}
+
+pub(crate) struct Gzip(GzEncoder<Buffer>);
+
+impl Gzip {
+    /// Also changes the head to that of the compressed answer.
+    pub(crate) fn begin(answer: &mut Answer) -> Box<Gzip> {
+        answer.length = Length::Streamed;
+        answer.fields.add("content-encoding", "gzip");
+        answer.fields.set("accept-ranges", "");
+        // A strong tag promises the same bytes (RFC 9110, 8.8.3).
+        if let Some(tag) = answer.fields.get("etag").filter(|tag| !tag.starts_with(b"W/")) {
+            answer.fields.set("etag", [b"W/", tag].concat());
+        }
+        Box::new(Gzip(GzEncoder::new(Buffer::default(), Compression::new(LEVEL))))
+    }
+
+    /// Holds nothing back, since the task may send its next piece much later.
+    pub(super) fn pack(&mut self, piece: &[u8], is_last: bool) -> io::Result<Buffer> {
+        self.0.write_all(piece)?;
+        if is_last { self.0.try_finish() } else { self.0.flush() }?;
+        Ok(mem::take(self.0.get_mut()))
+    }
+}

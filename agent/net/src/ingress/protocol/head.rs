@@ -1,0 +1,228 @@
+//! The heads of requests and answers, and their form in HTTP/1.1.
+
+use super::{fields::Fields, framing::Framing};
+use crate::ingress::wire::buffer::Buffer;
+use disco_model::limits::{HEAD_BYTES_MAX, HEAD_LINES_MAX};
+use http::{Method, StatusCode, Version};
+use httparse::{ParserConfig, Status};
+use std::mem::MaybeUninit;
+
+#[derive(Clone)]
+pub(crate) struct Request {
+    pub method: Method,
+    /// The path with its query.
+    pub target: String,
+    pub version: Version,
+    pub fields: Fields,
+    pub length: Length,
+}
+
+pub(crate) struct Answer {
+    pub status: StatusCode,
+    /// The words after the status, unless they are the usual ones.
+    pub reason: Option<Box<str>>,
+    pub fields: Fields,
+    pub length: Length,
+}
+
+/// What a head says about its body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Length {
+    Unsaid,
+    Bytes(u64),
+    /// In chunks, or in the frames of HTTP/2.
+    Streamed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Flaw {
+    TooLarge,
+    Malformed,
+    /// Another program could find another end of the body. Attackers smuggle requests that way (RFC 9112, 6.1 and 11.2).
+    AmbiguousEnd,
+}
+
+/// Remembers how much of a head has been looked at, so that one that arrives byte by byte is not parsed for each byte.
+#[derive(Default)]
+pub(crate) struct Arrival(usize);
+
+impl Arrival {
+    fn may_be_whole(&mut self, input: &[u8]) -> bool {
+        let seen = std::mem::replace(&mut self.0, input.len());
+        let has_end = || input[seen.saturating_sub(2)..].windows(3).any(|end| matches!(end, [_, b'\n', b'\n'] | b"\n\r\n"));
+        input.len() > seen && (seen == 0 || input.len() > HEAD_BYTES_MAX || has_end())
+    }
+
+    /// Takes a request's head from the input, if all of it is there.
+    ///
+    /// # Errors
+    /// It cannot be passed on.
+    pub(crate) fn request(&mut self, input: &mut Buffer) -> Result<Option<Request>, Flaw> {
+        if self.may_be_whole(input) { Request::take(input) } else { Ok(None) }
+    }
+
+    /// Takes a final answer's head from the input, and says whether the task keeps the connection open.
+    ///
+    /// # Errors
+    /// It cannot be passed on.
+    pub(crate) fn answer(&mut self, input: &mut Buffer) -> Result<Option<(Answer, bool)>, Flaw> {
+        while self.may_be_whole(input) {
+            match Answer::take(input)? {
+                Some((answer, _)) if answer.status.is_informational() && answer.status != StatusCode::SWITCHING_PROTOCOLS => self.0 = 0,
+                other => return Ok(other),
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Request {
+    #[inline(never)]
+    fn take(input: &mut Buffer) -> Result<Option<Request>, Flaw> {
+        let (mut lines, mut parsed) = ([const { MaybeUninit::uninit() }; HEAD_LINES_MAX], httparse::Request::new(&mut []));
+        let Some(used) = size(parsed.parse_with_uninit_headers(input, &mut lines), input)? else { return Ok(None) };
+        let method = Method::from_bytes(parsed.method.unwrap_or_default().as_bytes()).map_err(|_| Flaw::Malformed)?;
+        let version = if parsed.version == Some(1) { Version::HTTP_11 } else { Version::HTTP_10 };
+        let fields = Fields::from(&*parsed.headers);
+        let length = match (declared_length(&fields)?, fields.items("transfer-encoding").count()) {
+            (length, 0) => length,
+            (Length::Unsaid, 1) if version == Version::HTTP_11 && fields.lists("transfer-encoding", "chunked") => Length::Streamed,
+            _ => return Err(Flaw::AmbiguousEnd),
+        };
+        let target = parsed.path.and_then(|target| target.split('#').next()).unwrap_or_default();
+        let mut request = Request { method, target: target.to_owned(), version, fields, length };
+        // The form for proxies, `GET http://host/path` (RFC 9112, 3.2.2).
+        if !target.starts_with('/')
+            && let Some((_, rest)) = target.split_once("://")
+        {
+            let (host, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+            request.target = format!("/{}", path.strip_prefix('/').unwrap_or(path));
+            request.name_host(host);
+        }
+        input.skip(used);
+        Ok(Some(request))
+    }
+
+    /// Adds a host that the request names outside its header lines. If that differs from `Host`, the request has two, and is refused.
+    pub(super) fn name_host(&mut self, host: &str) {
+        if !self.fields.get("host").is_some_and(|known| known.eq_ignore_ascii_case(host.as_bytes())) {
+            self.fields.add("host", host);
+        }
+    }
+
+    pub(crate) fn path(&self) -> &str {
+        &self.target[..self.target.bytes().position(|byte| byte == b'?').unwrap_or(self.target.len())]
+    }
+
+    pub(crate) fn has_body(&self) -> bool {
+        !matches!(self.length, Length::Unsaid | Length::Bytes(0))
+    }
+
+    pub(crate) fn keeps_connection(&self) -> bool {
+        keeps_connection(self.version == Version::HTTP_11, &self.fields)
+    }
+
+    pub(crate) fn write(&self, to: &mut Buffer) {
+        to.push(self.method.as_str().as_bytes()).push(b" ").push(self.target.as_bytes()).push(b" HTTP/1.1\r\n");
+        write_lines(&self.fields, self.length, to);
+    }
+}
+
+impl Answer {
+    pub(crate) fn new(status: StatusCode) -> Answer {
+        Answer { status, reason: None, fields: Fields::default(), length: Length::Unsaid }
+    }
+
+    #[inline(never)]
+    fn take(input: &mut Buffer) -> Result<Option<(Answer, bool)>, Flaw> {
+        let (mut lines, mut parsed) = ([const { MaybeUninit::uninit() }; HEAD_LINES_MAX], httparse::Response::new(&mut []));
+        let status = ParserConfig::default().allow_multiple_spaces_in_response_status_delimiters(true).parse_response_with_uninit_headers(
+            &mut parsed,
+            input,
+            &mut lines,
+        );
+        let Some(used) = size(status, input)? else { return Ok(None) };
+        let status = StatusCode::from_u16(parsed.code.unwrap_or_default()).map_err(|_| Flaw::Malformed)?;
+        let reason = parsed.reason.filter(|reason| Some(*reason) != status.canonical_reason()).map(Box::from);
+        let fields = Fields::from(&*parsed.headers);
+        let length = match fields.items("transfer-encoding").last() {
+            None => declared_length(&fields)?,
+            Some(coding) if coding.eq_ignore_ascii_case(b"chunked") => Length::Streamed,
+            Some(_) => Length::Unsaid,
+        };
+        let stays = keeps_connection(parsed.version == Some(1), &fields);
+        input.skip(used);
+        Ok(Some((Answer { status, reason, fields, length }, stays)))
+    }
+
+    /// Some answers have no body, whatever their head says (RFC 9112, 6.3).
+    pub(crate) fn may_have_body(&self, is_for_head: bool) -> bool {
+        !is_for_head && !matches!(self.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
+    }
+
+    pub(super) fn write(&self, to: &mut Buffer) {
+        let reason = self.reason.as_deref().or(self.status.canonical_reason()).unwrap_or_default();
+        to.push(b"HTTP/1.1 ").push(self.status.as_str().as_bytes()).push(b" ").push(reason.as_bytes()).push(b"\r\n");
+        write_lines(&self.fields, self.length, to);
+    }
+}
+
+impl Length {
+    pub(crate) fn framing(self, if_unsaid: Framing) -> Framing {
+        match self {
+            Length::Unsaid => if_unsaid,
+            Length::Bytes(bytes) => Framing::Length(bytes),
+            Length::Streamed => Framing::ChunkSize,
+        }
+    }
+}
+
+/// # Errors
+/// `Content-Length` is no number, or has different ones.
+pub(super) fn declared_length(fields: &Fields) -> Result<Length, Flaw> {
+    fields.items("content-length").try_fold(Length::Unsaid, |known, digits| {
+        let number = digits.iter().try_fold(0_u64, |sum, digit| sum.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into()));
+        let length = number.filter(|_| !digits.is_empty()).map(Length::Bytes);
+        length.filter(|length| [Length::Unsaid, *length].contains(&known)).ok_or(Flaw::AmbiguousEnd)
+    })
+}
+
+fn size(parsed: httparse::Result<usize>, input: &[u8]) -> Result<Option<usize>, Flaw> {
+    match parsed {
+        Ok(Status::Complete(used)) if used <= HEAD_BYTES_MAX => Ok(Some(used)),
+        Ok(Status::Partial) if input.len() <= HEAD_BYTES_MAX => Ok(None),
+        Ok(_) | Err(httparse::Error::TooManyHeaders) => Err(Flaw::TooLarge),
+        Err(_) => Err(Flaw::Malformed),
+    }
+}
+
+fn keeps_connection(is_http11: bool, fields: &Fields) -> bool {
+    !fields.lists("connection", "close") && (is_http11 || fields.lists("connection", "keep-alive"))
+}
+
+fn write_lines(fields: &Fields, length: Length, to: &mut Buffer) {
+    fields.write(to);
+    match length {
+        Length::Unsaid => to.push(b"\r\n"),
+        Length::Bytes(bytes) => to.push(b"content-length: ").push(itoa::Buffer::new().format(bytes).as_bytes()).push(b"\r\n\r\n"),
+        Length::Streamed => to.push(b"transfer-encoding: chunked\r\n\r\n"),
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_head_is_the_same_however_it_arrives() {
+        let text = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.0 200 Fine\nA: 1\nContent-Length: 2, 2\n\n";
+        for step in 1..=text.len() {
+            let (mut arrival, mut input) = (Arrival::default(), Buffer::default());
+            let found = text.chunks(step).find_map(|part| arrival.answer(input.push(part)).expect("it is sound"));
+            let (mut answer, stays) = found.expect("it is whole");
+            answer.fields.leave_connection();
+            answer.write(&mut input);
+            assert_eq!((&*input, stays), (&b"HTTP/1.1 200 Fine\r\na: 1\r\ncontent-length: 2\r\n\r\n"[..], false), "{step}");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Connects the crate h2 to a `Wire`, and translates its heads.
+
+use super::{
+    fields::Fields,
+    head::{Answer, Flaw, Length, Request, declared_length},
+};
+use crate::ingress::wire::{Wire, buffer::piece_bytes};
+use disco_model::limits::HEAD_LINES_MAX;
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header::CONTENT_LENGTH};
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// A stream gets its next piece only when less than this of the last one is unsent.
+pub(crate) const UNSENT_BYTES: usize = 1024;
+/// h2 counts 256 bytes for each small frame that waits, and ends the connection above this. A stream of gRPC has thousands in a window.
+pub(crate) const SMALL_FRAMES_BYTES: usize = 4 << 20;
+
+/// h2 flushes after nearly each frame. This only collects them: who polls the connection must flush the wire afterwards.
+pub(crate) struct Frames(pub Rc<Wire>);
+
+impl AsyncRead for Frames {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.0.input.borrow().is_empty() {
+            ready!(self.0.poll_fill(cx))?;
+        }
+        let mut input = self.0.input.borrow_mut();
+        let count = input.len().min(into.remaining());
+        into.put_slice(&input[..count]);
+        input.skip(count);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Frames {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(self: Pin<&mut Self>, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let count = parts.iter().map(|part| part.len()).sum();
+        if self.0.unsent_bytes() + count > piece_bytes() + UNSENT_BYTES / 2 {
+            ready!(self.0.poll_flush(cx))?;
+        }
+        let mut output = self.0.output.borrow_mut();
+        for part in parts {
+            output.push(part);
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_flush(cx)
+    }
+}
+
+/// # Errors
+/// The request cannot be passed on.
+pub(crate) fn read_request(parts: http::request::Parts, has_ended: bool) -> Result<Request, Flaw> {
+    if parts.headers.len() > HEAD_LINES_MAX {
+        return Err(Flaw::TooLarge);
+    }
+    let fields = read_fields(&parts.headers);
+    let target = parts.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
+    let mut request = Request { method: parts.method, target, version: parts.version, length: length(&fields, has_ended)?, fields };
+    if let Some(authority) = parts.uri.authority() {
+        request.name_host(authority.as_str());
+    }
+    Ok(request)
+}
+
+/// # Errors
+/// The answer cannot be passed on.
+pub(crate) fn read_answer(parts: &http::response::Parts, has_ended: bool) -> Result<Answer, Flaw> {
+    let fields = read_fields(&parts.headers);
+    Ok(Answer { status: parts.status, reason: None, length: length(&fields, has_ended)?, fields })
+}
+
+fn length(fields: &Fields, has_ended: bool) -> Result<Length, Flaw> {
+    declared_length(fields).map(|length| if length == Length::Unsaid && !has_ended { Length::Streamed } else { length })
+}
+
+pub(super) fn read_fields(headers: &HeaderMap) -> Fields {
+    let mut fields = Fields::default();
+    headers.iter().for_each(|(name, value)| fields.add(name, value));
+    fields
+}
+
+/// `None`: HTTP/2 cannot carry its host or path.
+pub(crate) fn write_request(request: &Request, is_secure: bool) -> Option<http::Request<()>> {
+    let target = request.target.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60");
+    let uri = Uri::builder().scheme(if is_secure { "https" } else { "http" }).authority(request.fields.get("host")?).path_and_query(target);
+    let mut written = http::Request::builder().method(&request.method).uri(uri.build().ok()?).body(()).ok()?;
+    *written.headers_mut() = write_fields(&request.fields, request.length);
+    written.headers_mut().remove("host");
+    // gRPC servers insist on it.
+    written.headers_mut().insert("te", HeaderValue::from_static("trailers"));
+    Some(written)
+}
+
+pub(super) fn write_answer(answer: &Answer) -> http::Response<()> {
+    let mut written = http::Response::new(());
+    (*written.status_mut(), *written.headers_mut()) = (answer.status, write_fields(&answer.fields, answer.length));
+    written
+}
+
+pub(super) fn write_fields(fields: &Fields, length: Length) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(fields.iter().count() + 1);
+    // httparse accepts no name or value that is refused here.
+    for (name, value) in fields.iter() {
+        if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) {
+            headers.append(name, value);
+        }
+    }
+    if let Length::Bytes(bytes) = length {
+        headers.insert(CONTENT_LENGTH, bytes.into());
+    }
+    headers
+}

@@ -1,0 +1,113 @@
+//! The visitor's side of one request: where its body comes from, and where the answer goes.
+
+use super::{
+    body::{Pump, Sink, Source},
+    framing::Framing,
+    head::{Answer, Length, Request},
+    http2,
+};
+use crate::ingress::wire::{Wire, buffer::Buffer};
+use h2::{RecvStream, server::SendResponse};
+use http::{Method, StatusCode, Version};
+use std::{
+    rc::Rc,
+    task::{Context, Poll},
+    time::SystemTime,
+};
+
+pub(crate) struct Responder {
+    way: Way,
+    pub upload: Source,
+    is_for_head: bool,
+    /// The visitor sends the body only after `100 Continue`.
+    awaits_invitation: bool,
+    /// Whether a connection with HTTP/1 may carry another request.
+    pub stays: bool,
+}
+
+enum Way {
+    Http1(Rc<Wire>, Version),
+    Http2(SendResponse<Buffer>),
+}
+
+impl Responder {
+    /// Without a request, the head was unreadable.
+    pub(crate) fn http1(wire: &Rc<Wire>, request: Option<&Request>) -> Responder {
+        let framing = request.map_or(Framing::UntilClosed, |request| request.length.framing(Framing::Length(0)));
+        let version = request.map_or(Version::HTTP_11, |request| request.version);
+        Responder::new(Way::Http1(wire.clone(), version), Source::Http1(wire.clone(), framing), request)
+    }
+
+    pub(crate) fn http2(stream: SendResponse<Buffer>, upload: RecvStream, request: Option<&Request>) -> Responder {
+        Responder::new(Way::Http2(stream), Source::Http2(upload), request)
+    }
+
+    fn new(way: Way, upload: Source, request: Option<&Request>) -> Responder {
+        let awaits = |it: &Request| it.has_body() && it.version != Version::HTTP_10 && it.fields.lists("expect", "100-continue");
+        Responder {
+            way,
+            upload,
+            is_for_head: request.is_some_and(|request| request.method == Method::HEAD),
+            awaits_invitation: request.is_some_and(awaits),
+            stays: request.is_some_and(Request::keeps_connection),
+        }
+    }
+
+    /// Asks for the body, if the visitor waits for that.
+    pub(crate) async fn invite(&mut self) {
+        if !std::mem::take(&mut self.awaits_invitation) {
+            return;
+        }
+        // If this fails, so does the upload.
+        match &mut self.way {
+            Way::Http1(wire, _) => {
+                Answer::new(StatusCode::CONTINUE).write(&mut wire.output.borrow_mut());
+                let _ = std::future::poll_fn(|cx| wire.poll_flush(cx)).await;
+            }
+            Way::Http2(stream) => drop(stream.send_informational(http2::write_answer(&Answer::new(StatusCode::CONTINUE)))),
+        }
+    }
+
+    /// Ready when the visitor has left before `begin`. An upload that is on its way still reaches the task, or breaks by itself.
+    pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match &mut self.way {
+            Way::Http1(wire, _) if self.upload.has_ended() => wire.socket.poll_end(cx),
+            Way::Http1(..) => Poll::Pending,
+            Way::Http2(stream) => stream.poll_reset(cx).map(drop),
+        }
+    }
+
+    /// Writes the head. After status 101, `upload` is all that the visitor still sends. `None`: the visitor is gone.
+    pub(crate) fn begin(&mut self, mut answer: Answer, body: &Source) -> Option<Pump> {
+        if answer.fields.get("date").is_none() {
+            answer.fields.add("date", httpdate::fmt_http_date(SystemTime::now()));
+        }
+        if answer.status == StatusCode::NO_CONTENT {
+            answer.length = Length::Unsaid;
+        }
+        let may_have_body = answer.may_have_body(self.is_for_head);
+        let has_body = may_have_body && !body.has_ended();
+        let (wire, version) = match &mut self.way {
+            Way::Http1(wire, version) => (wire, *version),
+            Way::Http2(stream) => {
+                return Some(Pump::new(Sink::Http2(stream.send_response(http2::write_answer(&answer), !has_body).ok()?), has_body));
+            }
+        };
+        if answer.status == StatusCode::SWITCHING_PROTOCOLS {
+            (answer.length, self.upload, self.stays) = (Length::Unsaid, Source::Http1(wire.clone(), Framing::UntilClosed), false);
+        } else {
+            answer.length = match answer.length {
+                _ if may_have_body && !has_body => Length::Bytes(0),
+                Length::Bytes(bytes) => Length::Bytes(bytes),
+                _ if has_body && version == Version::HTTP_11 => Length::Streamed,
+                _ => Length::Unsaid,
+            };
+            self.stays &= self.upload.has_ended() && !(has_body && answer.length == Length::Unsaid);
+            if !self.stays || version == Version::HTTP_10 {
+                answer.fields.add("connection", if self.stays { "keep-alive" } else { "close" });
+            }
+        }
+        answer.write(&mut wire.output.borrow_mut());
+        Some(Pump::new(Sink::Http1(wire.clone(), answer.length), has_body))
+    }
+}

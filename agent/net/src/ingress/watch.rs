@@ -1,0 +1,82 @@
+//! In the daemon: notices when `discod ingress` refuses visitors, or has died.
+
+use super::messages::Message;
+use crate::life::Place;
+use async_channel::{Receiver, Sender};
+use disco_model::{
+    ingress::{VisitorLimit, VisitorLoad, VisitorTrouble},
+    runner::Resident,
+};
+use disco_os::frame;
+use futures_lite::FutureExt;
+use std::{
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// How long a restart is reported, so that a leader hears of it.
+const RESTART_TOLD: Duration = Duration::from_secs(60);
+
+pub(super) struct Watch {
+    /// Whether the process has routes, and so no reason to exit.
+    is_serving: AtomicBool,
+    fed: (Sender<()>, Receiver<()>),
+    restarts: (Sender<()>, Receiver<()>),
+}
+
+impl Default for Watch {
+    fn default() -> Watch {
+        Watch { is_serving: AtomicBool::new(false), fed: async_channel::bounded(1), restarts: async_channel::bounded(1) }
+    }
+}
+
+impl Watch {
+    pub(super) fn set_serving(&self, is_serving: bool) {
+        self.is_serving.store(is_serving, Relaxed);
+        if is_serving {
+            let _ = self.fed.0.try_send(());
+        }
+    }
+
+    pub(super) fn handle_start(&self) {
+        if self.is_serving.swap(false, Relaxed) {
+            log::error!("`discod ingress` has died, and was started again");
+            let _ = self.restarts.0.try_send(());
+        }
+    }
+
+    pub(super) async fn run(&self, place: &Place, report: impl Fn(Vec<VisitorTrouble>)) {
+        let lists = Mutex::new([Vec::new(), Vec::new()]);
+        let set = |at: usize, list: Vec<VisitorTrouble>| {
+            let mut lists = lists.lock().unwrap_or_else(PoisonError::into_inner);
+            if lists[at] != list {
+                lists[at] = list;
+                report(lists.concat());
+            }
+        };
+        let restarts = async {
+            while self.restarts.1.recv().await.is_ok() {
+                set(0, vec![VisitorTrouble::Restart]);
+                async_io::Timer::after(RESTART_TOLD).await;
+                let _ = self.restarts.1.try_recv();
+                set(0, Vec::new());
+            }
+        };
+        restarts.or(self.follow(place, |limits| set(1, limits.into_iter().map(VisitorTrouble::Limit).collect()))).await;
+    }
+
+    async fn follow(&self, place: &Place, report: impl Fn(Vec<VisitorLimit>)) {
+        while self.fed.1.recv().await.is_ok() {
+            let Ok(stream) = place.connect(Resident::Ingress).await else { continue };
+            // A process that ends, retires, or does not know the question closes the connection.
+            let _ = frame::send(&mut &stream, &Message::Load { follow: true }).await;
+            while let Ok(Some(VisitorLoad { reached, .. })) = frame::receive(&mut &stream).await {
+                report(reached);
+            }
+            report(Vec::new());
+        }
+    }
+}

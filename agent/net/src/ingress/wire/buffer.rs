@@ -1,0 +1,198 @@
+//! Bytes on their way. An empty buffer holds no memory, so an idle connection has none.
+//!
+//! Blocks are used again, because musl's allocator is slow and maps large blocks anew each time. They are counted too: the more bytes wait
+//! for slow readers, the smaller are the pieces that the process reads.
+
+use std::{
+    cell::RefCell,
+    io, mem,
+    ops::{Deref, DerefMut},
+};
+
+const BLOCK_BYTES_MIN: usize = 512;
+/// Blocks have the powers of two up to 128 KiB as their sizes.
+const SIZES: usize = 9;
+const FREE_BYTES_PER_SIZE: usize = 256 * 1024;
+/// Each is a little below a block's size, so that a piece still fits with the framing of HTTP and TLS.
+pub(crate) const PIECE_BYTES: [usize; 3] = [63 * 1024, 15 * 1024, 3 * 1024];
+/// The largest pieces are read only while fewer bytes than this wait.
+const FEW_BYTES: usize = 4 << 20;
+
+struct Blocks {
+    free: [Vec<Vec<u8>>; SIZES],
+    held_bytes: usize,
+    allowed_bytes: usize,
+}
+
+thread_local! {
+    static BLOCKS: RefCell<Blocks> =
+        const { RefCell::new(Blocks { free: [const { Vec::new() }; SIZES], held_bytes: 0, allowed_bytes: FEW_BYTES }) };
+}
+
+/// While more than this waits in buffers, only the smallest pieces are read. The price of a request includes one of those.
+pub(crate) fn allow(bytes: usize) {
+    BLOCKS.with_borrow_mut(|blocks| blocks.allowed_bytes = bytes);
+}
+
+pub(crate) fn excess_bytes() -> usize {
+    BLOCKS.with_borrow(|blocks| blocks.held_bytes.saturating_sub(blocks.allowed_bytes))
+}
+
+/// How much to read at once now.
+pub(crate) fn piece_bytes() -> usize {
+    BLOCKS.with_borrow(|blocks| {
+        PIECE_BYTES[usize::from(blocks.held_bytes > FEW_BYTES) + usize::from(blocks.held_bytes > blocks.allowed_bytes)]
+    })
+}
+
+pub(super) fn shrink() {
+    BLOCKS.with_borrow_mut(|blocks| blocks.free = Default::default());
+}
+
+impl Blocks {
+    fn free(&mut self, size: usize) -> Option<&mut Vec<Vec<u8>>> {
+        self.free.get_mut((size / BLOCK_BYTES_MIN).ilog2() as usize)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Buffer {
+    block: Vec<u8>,
+    start: usize,
+}
+
+impl Buffer {
+    pub(crate) fn of(bytes: &[u8]) -> Buffer {
+        let mut buffer = Buffer::default();
+        buffer.push(bytes);
+        buffer
+    }
+
+    #[inline]
+    pub(crate) fn reserve(&mut self, more: usize) {
+        if self.block.capacity() - self.block.len() < more {
+            self.grow(more);
+        }
+    }
+
+    fn grow(&mut self, more: usize) {
+        let size = (self.len() + more).next_power_of_two().max(BLOCK_BYTES_MIN);
+        let mut block = BLOCKS.with_borrow_mut(|blocks| {
+            blocks.held_bytes += size;
+            blocks.free(size).and_then(Vec::pop).unwrap_or_else(|| Vec::with_capacity(size))
+        });
+        block.extend_from_slice(self);
+        *self = Buffer { block, start: 0 };
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> &mut Buffer {
+        self.reserve(bytes.len());
+        self.block.extend_from_slice(bytes);
+        self
+    }
+
+    pub(crate) fn append(&mut self, other: Buffer) {
+        if self.is_empty() {
+            *self = other;
+        } else {
+            self.push(&other);
+        }
+    }
+
+    /// Forgets the first bytes.
+    pub(crate) fn skip(&mut self, count: usize) {
+        self.start += count;
+        if self.is_empty() {
+            *self = Buffer::default();
+        }
+    }
+
+    /// Takes out the first bytes, at most `count`.
+    pub(crate) fn split(&mut self, count: u64) -> Buffer {
+        if count >= self.len() as u64 {
+            return mem::take(self);
+        }
+        let first = Buffer::of(&self[..count as usize]);
+        self.skip(first.len());
+        first
+    }
+
+    pub(crate) fn truncate(&mut self, length: usize) {
+        self.block.truncate(self.start + length);
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        let size = self.block.capacity();
+        if size == 0 {
+            return;
+        }
+        let _ = BLOCKS.try_with(|blocks| {
+            let mut blocks = blocks.borrow_mut();
+            blocks.held_bytes -= size;
+            if let Some(free) = blocks.free(size).filter(|free| free.len() * size < FREE_BYTES_PER_SIZE) {
+                self.block.clear();
+                free.push(mem::take(&mut self.block));
+            }
+        });
+    }
+}
+
+impl Deref for Buffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.block[self.start..]
+    }
+}
+
+impl DerefMut for Buffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        &mut self.block[self.start..]
+    }
+}
+
+impl io::Write for Buffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.push(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl bytes::Buf for Buffer {
+    fn remaining(&self) -> usize {
+        self.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.skip(count);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_shrink_while_many_bytes_wait() {
+        allow(2 * FEW_BYTES);
+        let mut waiting = Vec::new();
+        for expected in PIECE_BYTES {
+            waiting.push(Buffer::of(&vec![0; FEW_BYTES]));
+            assert_eq!(piece_bytes(), expected);
+        }
+        assert_eq!(excess_bytes(), FEW_BYTES);
+        waiting.iter_mut().for_each(|buffer| buffer.skip(FEW_BYTES));
+        assert_eq!((piece_bytes(), excess_bytes()), (PIECE_BYTES[0], 0), "an empty buffer must hold nothing");
+    }
+}

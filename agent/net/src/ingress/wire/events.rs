@@ -1,0 +1,303 @@
+//! Waits for the sockets of visitors and tasks, and for their deadlines. smol's executor runs on top of it.
+//!
+//! async-io registers a socket again for each wait, and makes system calls for each timer. Here a socket is registered once, edge-triggered,
+//! and a deadline is a number. After a short read the socket counts as empty. That needs `EPOLLRDHUP`, which `polling` does not report:
+//! without it, an end that arrives with the last bytes would be missed.
+
+use rustix::{
+    buffer::spare_capacity,
+    event::{
+        EventfdFlags, Timespec,
+        epoll::{self, CreateFlags, EventData, EventFlags},
+        eventfd,
+    },
+    io::Errno,
+    net::{RecvFlags, SendFlags, SocketFlags, acceptfrom_with, recv, send},
+};
+use slab::Slab;
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    future::poll_fn,
+    io,
+    net::SocketAddr,
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    pin::pin,
+    rc::Rc,
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering::SeqCst},
+    },
+    task::{Context, Poll, Wake, Waker, ready},
+    time::{Duration, Instant},
+};
+
+/// After this many reads, a socket lets all others have their turn.
+const READS_PER_TURN: u8 = 8;
+/// Deadlines are looked at no more often than this, because each look reads all of them.
+const LOOK_MS: u64 = 100;
+const READING: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
+const NEVER: u64 = u64::MAX;
+
+#[derive(Default)]
+struct Events {
+    epoll: OnceCell<OwnedFd>,
+    sockets: RefCell<Slab<Rc<Readiness>>>,
+    alarms: RefCell<Slab<(u64, Waker)>>,
+    /// No alarm is earlier.
+    earliest_ms: Cell<u64>,
+    now_ms: Cell<u64>,
+    next_turn: RefCell<Vec<Waker>>,
+}
+
+thread_local!(static EVENTS: Events = Events::default());
+
+/// When this turn began, in milliseconds since the start of [`run`].
+pub(crate) fn now_ms() -> u64 {
+    EVENTS.with(|events| events.now_ms.get())
+}
+
+/// Runs the future on this thread. Sockets and alarms work only inside it.
+///
+/// # Errors
+/// epoll(7) fails.
+pub(crate) fn run<T>(future: impl Future<Output = T>) -> io::Result<T> {
+    let bell = Arc::new(Bell { state: AtomicU8::new(AWAKE), file: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)? });
+    let (waker, mut future, begun) = (Waker::from(bell.clone()), pin!(future), Instant::now());
+    let (mut list, mut looked_ms) = (Vec::with_capacity(256), 0);
+    EVENTS.with(|events| {
+        let created = epoll::create(CreateFlags::CLOEXEC)?;
+        let epoll = events.epoll.get_or_init(|| created);
+        epoll::add(epoll, &bell.file, EventData::new_u64(u64::MAX), READING)?;
+        loop {
+            bell.state.store(AWAKE, SeqCst);
+            if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                return Ok(result);
+            }
+            let look_ms = events.earliest_ms.get().max(looked_ms + LOOK_MS);
+            let has_work = !events.next_turn.borrow().is_empty() || bell.state.swap(ASLEEP, SeqCst) == RUNG;
+            let wait_ms = if has_work { 0 } else { look_ms.saturating_sub(events.now_ms.get()).min(3_600_000) };
+            match epoll::wait(epoll, spare_capacity(&mut list), Timespec::try_from(Duration::from_millis(wait_ms)).ok().as_ref()) {
+                Ok(_) | Err(Errno::INTR) => bell.state.store(AWAKE, SeqCst),
+                Err(error) => return Err(error.into()),
+            }
+            events.now_ms.set(begun.elapsed().as_millis() as u64);
+            for event in list.drain(..) {
+                if let Some(socket) = events.sockets.borrow().get(event.data.u64() as usize) {
+                    socket.note(event.flags);
+                }
+            }
+            events.next_turn.borrow_mut().drain(..).for_each(Waker::wake);
+            if look_ms <= events.now_ms.get() {
+                looked_ms = events.now_ms.get();
+                events.ring(looked_ms);
+            }
+        }
+    })
+}
+
+/// Makes all who wait for a deadline work it out again.
+pub(crate) fn review_deadlines() {
+    EVENTS.with(|events| events.ring(NEVER));
+}
+
+/// Frees the places of sockets and alarms that are gone.
+pub(crate) fn shrink() {
+    EVENTS.with(|events| {
+        events.sockets.borrow_mut().shrink_to_fit();
+        events.alarms.borrow_mut().shrink_to_fit();
+    });
+}
+
+impl Events {
+    fn ring(&self, up_to_ms: u64) {
+        let mut earliest_ms = NEVER;
+        for (_, (at_ms, waker)) in self.alarms.borrow_mut().iter_mut() {
+            if *at_ms <= up_to_ms {
+                *at_ms = NEVER;
+                waker.wake_by_ref();
+            }
+            earliest_ms = earliest_ms.min(*at_ms);
+        }
+        self.earliest_ms.set(earliest_ms);
+    }
+
+    fn epoll(&self) -> &OwnedFd {
+        self.epoll.get().expect("sockets are made inside `run`")
+    }
+}
+
+const AWAKE: u8 = 0;
+const RUNG: u8 = 1;
+const ASLEEP: u8 = 2;
+
+/// Wakes the loop. Only another thread finds it asleep: that of async-io, which watches the daemon and `discod links`.
+struct Bell {
+    state: AtomicU8,
+    file: OwnedFd,
+}
+
+impl Wake for Bell {
+    fn wake(self: Arc<Bell>) {
+        if self.state.swap(RUNG, SeqCst) == ASLEEP {
+            // Each write is an edge, so nobody needs to read the counter.
+            let _ = rustix::io::write(&self.file, &1_u64.to_ne_bytes());
+        }
+    }
+}
+
+/// A deadline that may move. It belongs to one async task.
+#[derive(Default)]
+pub(crate) struct Alarm(Option<usize>);
+
+impl Alarm {
+    pub(crate) fn poll(&mut self, cx: &Context<'_>, at_ms: u64) -> Poll<()> {
+        EVENTS.with(|events| {
+            if at_ms <= events.now_ms.get() {
+                return Poll::Ready(());
+            }
+            let mut alarms = events.alarms.borrow_mut();
+            let key = *self.0.get_or_insert_with(|| alarms.insert((at_ms, cx.waker().clone())));
+            alarms[key].0 = at_ms;
+            events.earliest_ms.set(events.earliest_ms.get().min(at_ms));
+            Poll::Pending
+        })
+    }
+}
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        if let Some(key) = self.0 {
+            let _ = EVENTS.try_with(|events| events.alarms.borrow_mut().remove(key));
+        }
+    }
+}
+
+/// Polls for at most this long.
+pub(crate) fn within<T>(ms: u64, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> impl Future<Output = Option<T>> {
+    let (mut alarm, at_ms) = (Alarm::default(), now_ms().saturating_add(ms));
+    poll_fn(move |cx| match poll(cx) {
+        Poll::Ready(result) => Poll::Ready(Some(result)),
+        Poll::Pending => alarm.poll(cx, at_ms).map(|()| None),
+    })
+}
+
+pub(crate) async fn pause(ms: u64) {
+    within(ms, |_| Poll::<()>::Pending).await;
+}
+
+#[derive(Default)]
+struct Readiness {
+    is_empty: Cell<bool>,
+    is_full: Cell<bool>,
+    has_ended: Cell<bool>,
+    watches_room: Cell<bool>,
+    reads: Cell<u8>,
+    waker: RefCell<Option<Waker>>,
+}
+
+impl Readiness {
+    fn note(&self, flags: EventFlags) {
+        let broken = EventFlags::HUP | EventFlags::ERR;
+        self.has_ended.set(self.has_ended.get() || flags.intersects(broken | EventFlags::RDHUP));
+        self.is_empty.set(self.is_empty.get() && !flags.intersects(broken | EventFlags::IN));
+        self.is_full.set(self.is_full.get() && !flags.intersects(broken | EventFlags::OUT));
+        self.reads.set(0);
+        self.waker.borrow().iter().for_each(Waker::wake_by_ref);
+    }
+
+    fn wait<T>(&self, cx: &Context<'_>) -> Poll<T> {
+        self.waker.borrow_mut().get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        Poll::Pending
+    }
+}
+
+/// A stream socket, or a listening one that does not block. One async task uses it at a time.
+pub(crate) struct Socket {
+    file: OwnedFd,
+    key: usize,
+    state: Rc<Readiness>,
+}
+
+impl Socket {
+    /// # Errors
+    /// The kernel cannot watch another socket.
+    pub(crate) fn new(file: OwnedFd) -> io::Result<Socket> {
+        EVENTS.with(|events| {
+            // What has arrived already is the first event.
+            let state = Rc::new(Readiness { is_empty: Cell::new(true), ..Readiness::default() });
+            let mut sockets = events.sockets.borrow_mut();
+            epoll::add(events.epoll(), &file, EventData::new_u64(sockets.vacant_key() as u64), READING)?;
+            Ok(Socket { file, key: sockets.insert(state.clone()), state })
+        })
+    }
+
+    pub(crate) fn poll_accept(&self, cx: &Context<'_>) -> Poll<io::Result<(OwnedFd, Option<SocketAddr>)>> {
+        let accepted = self.poll_take(cx, || acceptfrom_with(&self.file, SocketFlags::CLOEXEC));
+        accepted.map_ok(|(file, from)| (file, from.and_then(|from| from.try_into().ok())))
+    }
+
+    pub(super) fn poll_read(&self, cx: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+        let (count, _) = ready!(self.poll_take(cx, || recv(&self.file, &mut *into, RecvFlags::DONTWAIT)))?;
+        self.state.is_empty.set(count > 0 && count < into.len() && !self.state.has_ended.get());
+        Poll::Ready(Ok(count))
+    }
+
+    fn poll_take<T>(&self, cx: &Context<'_>, take: impl FnOnce() -> Result<T, Errno>) -> Poll<io::Result<T>> {
+        if self.state.is_empty.get() {
+            return self.state.wait(cx);
+        }
+        if self.state.reads.replace(self.state.reads.get() + 1) == READS_PER_TURN {
+            self.state.reads.set(0);
+            EVENTS.with(|events| events.next_turn.borrow_mut().push(cx.waker().clone()));
+            return Poll::Pending;
+        }
+        match take() {
+            Err(Errno::AGAIN) => {
+                self.state.is_empty.set(true);
+                self.state.wait(cx)
+            }
+            taken => Poll::Ready(Ok(taken?)),
+        }
+    }
+
+    pub(super) fn poll_write(&self, cx: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if !self.state.is_full.get() {
+            match send(&self.file, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+                Err(Errno::AGAIN) => self.state.is_full.set(true),
+                sent => return Poll::Ready(Ok(sent?)),
+            }
+        }
+        // Most sockets are never full, and a Unix socket would report room after each read of its peer.
+        if !self.state.watches_room.replace(true) {
+            EVENTS.with(|events| epoll::modify(events.epoll(), self, EventData::new_u64(self.key as u64), READING | EventFlags::OUT))?;
+        }
+        self.state.wait(cx)
+    }
+
+    /// Ready once the peer has closed its side, even if its last bytes are still unread.
+    pub(crate) fn poll_end(&self, cx: &Context<'_>) -> Poll<()> {
+        if self.state.has_ended.get() { Poll::Ready(()) } else { self.state.wait(cx) }
+    }
+
+    /// Lets the next read go ahead in this turn. `asks_kernel`: even if the socket counts as empty, since its next event may be on the way.
+    pub(crate) fn look_again(&self, asks_kernel: bool) {
+        self.state.is_empty.set(self.state.is_empty.get() && !asks_kernel);
+        self.state.reads.set(0);
+    }
+}
+
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let _ = EVENTS.try_with(|events| {
+            // Closing would not end the events while another process has the same socket.
+            let _ = epoll::delete(events.epoll(), &self.file);
+            events.sockets.borrow_mut().remove(self.key)
+        });
+    }
+}

@@ -1,0 +1,182 @@
+//! Decides which of this node's tasks with `sleep` are idle, and when a connection may pass to one. No I/O.
+//!
+//! Once a task was named as idle, the daemon may be stopping it, whatever it has last said. So no connection passes until the daemon has
+//! answered a later demand.
+
+use disco_model::{
+    sleep::{Demand, Sleeper, Supply, Wakefulness},
+    task::TaskNumber,
+};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+/// How long a task stays awake after an errand at most. Nightly backups must not have all services awake at once.
+const AFTER_ERRAND: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy)]
+pub(super) enum Purpose {
+    Request,
+    /// `disco exec`, `disco forward`, or the command before a backup.
+    Errand,
+}
+
+#[derive(Default)]
+pub(super) struct Book {
+    accounts: BTreeMap<TaskNumber, Account>,
+    told: Demand,
+}
+
+struct Account {
+    uses: usize,
+    after: Option<Duration>,
+    last_request: Instant,
+    last_errand: Instant,
+    /// What the daemon has last said, and since when the task is in that kind of state.
+    heard: Option<(Wakefulness, Instant)>,
+    /// The number of the last demand that named it as idle, until the daemon has answered a later one.
+    named_idle: Option<u64>,
+}
+
+impl Account {
+    fn idle_at(&self) -> Option<Instant> {
+        let after = self.after.filter(|_| self.uses == 0 && matches!(self.heard, Some((Wakefulness::Awake { .. }, _))))?;
+        Some(self.last_request.checked_add(after)?.max(self.last_errand + after.min(AFTER_ERRAND)))
+    }
+
+    fn is_asleep(&self) -> bool {
+        matches!(self.heard, Some((Wakefulness::Asleep, _)))
+    }
+}
+
+impl Book {
+    /// Each process has numbers of its own, so an answer to its predecessor does not count.
+    pub(super) fn new(pid: u32) -> Book {
+        Book { told: Demand { number: u64::from(pid) << 32, ..Demand::default() }, ..Book::default() }
+    }
+
+    pub(super) fn handle_table(&mut self, sleepers: &BTreeMap<TaskNumber, Sleeper>, now: Instant) {
+        self.accounts.retain(|task, _| sleepers.contains_key(task));
+        for (task, sleeper) in sleepers {
+            let new = Account { uses: 0, after: None, last_request: now, last_errand: now, heard: None, named_idle: None };
+            let account = self.accounts.entry(*task).or_insert(new);
+            if std::mem::replace(&mut account.after, sleeper.after_ms.map(Duration::from_millis)).is_none() {
+                account.last_request = now;
+            }
+        }
+    }
+
+    pub(super) fn handle_supply(&mut self, supply: &Supply, now: Instant) {
+        for (task, account) in &mut self.accounts {
+            account.named_idle.take_if(|named| *named < supply.follows && supply.follows <= self.told.number);
+            account.heard = supply.tasks.get(task).map(|state| {
+                let same = account.heard.as_ref().filter(|(known, _)| std::mem::discriminant(known) == std::mem::discriminant(state));
+                (state.clone(), same.map_or(now, |(_, since)| *since))
+            });
+        }
+    }
+
+    /// Returns whether the task is one with `sleep`.
+    pub(super) fn begin_use(&mut self, task: TaskNumber) -> bool {
+        self.accounts.get_mut(&task).map(|account| account.uses += 1).is_some()
+    }
+
+    pub(super) fn end_use(&mut self, task: TaskNumber, purpose: Purpose, now: Instant) {
+        let Some(account) = self.accounts.get_mut(&task) else { return };
+        account.uses = account.uses.saturating_sub(1);
+        match purpose {
+            Purpose::Request => account.last_request = now,
+            Purpose::Errand => account.last_errand = now,
+        }
+    }
+
+    /// How the task stands, and since when. `None`: that is not certain now.
+    pub(super) fn state_of(&self, task: TaskNumber) -> Option<&(Wakefulness, Instant)> {
+        self.accounts.get(&task).filter(|account| account.named_idle.is_none())?.heard.as_ref()
+    }
+
+    pub(super) fn is_asleep(&self, task: TaskNumber) -> bool {
+        self.accounts.get(&task).is_some_and(Account::is_asleep)
+    }
+
+    /// Whether the services that the task needs must be awake.
+    pub(super) fn is_active(&self, task: TaskNumber) -> bool {
+        let runs = |account: &Account| matches!(account.heard, Some((Wakefulness::Waking | Wakefulness::Awake { .. }, _)));
+        self.accounts.get(&task).is_some_and(|account| account.uses > 0 || runs(account))
+    }
+
+    /// The demand that the daemon must have. `is_prepared`: whether the services that a task needs have woken.
+    pub(super) fn poll_demand(&mut self, now: Instant, is_prepared: impl Fn(TaskNumber) -> bool) -> &Demand {
+        let mut demand = Demand { number: self.told.number, ..Demand::default() };
+        for (task, account) in &self.accounts {
+            demand.idle.extend(account.idle_at().filter(|at| *at <= now).map(|_| task));
+            demand.called.extend((account.uses > 0 && account.is_asleep() && is_prepared(*task)).then_some(task));
+        }
+        if demand != self.told {
+            demand.number += 1;
+            let idle = self.accounts.iter_mut().filter(|(task, _)| demand.idle.contains(task));
+            idle.for_each(|(_, account)| account.named_idle = Some(demand.number));
+            self.told = demand;
+        }
+        &self.told
+    }
+
+    /// When the next task becomes idle.
+    pub(super) fn poll_deadline(&self) -> Option<Instant> {
+        self.accounts.iter().filter(|(task, _)| !self.told.idle.contains(task)).filter_map(|(_, account)| account.idle_at()).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WEB: TaskNumber = TaskNumber(1);
+    const AWAKE: Wakefulness = Wakefulness::Awake { ports: BTreeMap::new(), listening: None };
+
+    /// A task that sleeps after 900 s, and a clock in seconds.
+    fn awake() -> (Book, impl Fn(u64) -> Instant) {
+        let (mut book, start) = (Book::new(7), Instant::now());
+        book.handle_table(&[(WEB, Sleeper { after_ms: Some(900_000), ..Sleeper::default() })].into(), start);
+        book.handle_supply(&supply(0, AWAKE), start);
+        (book, move |seconds| start + Duration::from_secs(seconds))
+    }
+
+    fn supply(follows: u64, state: Wakefulness) -> Supply {
+        Supply { follows, tasks: [(WEB, state)].into() }
+    }
+
+    #[test]
+    fn the_time_until_sleep_counts_from_the_end_of_the_last_use() {
+        let (mut book, at) = awake();
+        assert_eq!(book.poll_deadline(), Some(at(900)));
+        assert!(book.begin_use(WEB) && book.begin_use(WEB) && !book.begin_use(TaskNumber(2)));
+        book.end_use(WEB, Purpose::Request, at(10));
+        assert!(book.poll_demand(at(5_000), |_| true).idle.is_empty() && book.poll_deadline().is_none());
+        book.end_use(WEB, Purpose::Request, at(5_000));
+        for (errand, idle) in [(5_001, 5_900), (5_890, 5_950)] {
+            book.begin_use(WEB);
+            book.end_use(WEB, Purpose::Errand, at(errand));
+            assert_eq!(book.poll_deadline(), Some(at(idle)));
+        }
+        assert!(book.poll_demand(at(5_950), |_| true).idle.contains(&WEB) && book.poll_deadline().is_none());
+    }
+
+    #[test]
+    fn no_connection_passes_to_a_task_that_may_be_falling_asleep() {
+        let (mut book, at) = awake();
+        let idle = book.poll_demand(at(900), |_| true).number;
+        book.begin_use(WEB);
+        let used = book.poll_demand(at(900), |_| true).number;
+        for stale in [0, idle, used + (1 << 32)] {
+            book.handle_supply(&supply(stale, AWAKE), at(900));
+            assert_eq!(book.state_of(WEB), None);
+        }
+        book.handle_supply(&supply(used, Wakefulness::Asleep), at(900));
+        assert!(book.is_active(WEB) && book.poll_demand(at(900), |_| false).called.is_empty(), "its database comes first");
+        assert!(book.poll_demand(at(901), |_| true).called.contains(&WEB));
+        book.handle_supply(&supply(used + 1, AWAKE), at(902));
+        assert_eq!(book.state_of(WEB), Some(&(AWAKE, at(902))));
+    }
+}

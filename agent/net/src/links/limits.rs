@@ -1,0 +1,49 @@
+//! Tells the daemon which limits of the network this node has reached.
+
+use super::{listeners::is_foreign_address, shared::Shared};
+use disco_model::network::NetworkLimit;
+use disco_os::frame;
+use smol::Async;
+use std::{
+    fs::File,
+    io,
+    net::{IpAddr, UdpSocket},
+    os::unix::{fs::FileExt, net::UnixStream},
+};
+
+/// Sends each new list, until another daemon asks or this process has no duties any more.
+pub(super) async fn serve(shared: &Shared, stream: &Async<UnixStream>) -> io::Result<()> {
+    let ((look, looks), mut told) = (async_channel::bounded(1), Vec::new());
+    shared.look_at_limits.replace(Some(look));
+    while looks.recv().await.is_ok() {
+        let mut limits = shared.places.reached();
+        limits.extend(shared.switch.refusal.borrow().clone().map(|why| NetworkLimit::NoSwitch { why }));
+        limits.extend(shared.switch.tracked.borrow().as_ref().and_then(full_table));
+        limits.extend(
+            shared.setting().table.port_addresses.iter().filter(|at| is_missing(at)).map(|at| NetworkLimit::NoAddress { at: at.clone() }),
+        );
+        if limits != told {
+            frame::send(&mut &*stream, &limits).await?;
+            told = limits;
+        }
+    }
+    Ok(())
+}
+
+fn is_missing(address: &str) -> bool {
+    address.parse().is_ok_and(|address: IpAddr| UdpSocket::bind((address, 0)).is_err_and(|error| is_foreign_address(&error)))
+}
+
+/// The kernel counts connections for each network namespace, and has one limit for each of them. Nine tenths count as full.
+fn full_table(of_switch: &File) -> Option<NetworkLimit> {
+    let of_machine = |path| number(&File::open(path).ok()?);
+    let max = of_machine("/proc/sys/net/netfilter/nf_conntrack_max").filter(|max| *max > 0)?;
+    let count = number(of_switch).max(of_machine("/proc/sys/net/netfilter/nf_conntrack_count"))?;
+    (count >= max - max / 10).then_some(NetworkLimit::Table { max })
+}
+
+fn number(file: &File) -> Option<u64> {
+    let mut text = [0; 24];
+    let length = file.read_at(&mut text, 0).ok()?;
+    str::from_utf8(text[..length].trim_ascii()).ok()?.parse().ok()
+}

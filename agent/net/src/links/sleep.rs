@@ -1,0 +1,116 @@
+//! Tells the daemon which tasks must sleep or wake (`model::sleep`), and keeps the services that they need awake, on any node.
+
+use super::{
+    demand::Purpose,
+    entry, exit,
+    messages::{ONLY_WAKE, Open},
+    shared::Shared,
+};
+use async_io::Timer;
+use disco_model::{link::Endpoint, task::TaskNumber};
+use disco_os::frame;
+use futures_lite::{AsyncReadExt, FutureExt};
+use smol::{Async, Task};
+use std::{
+    cell::Cell,
+    collections::BTreeMap,
+    io,
+    os::unix::net::UnixStream,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+/// Serves `Message::Sleep`, until another daemon asks or the table has no task with `sleep`.
+pub(super) async fn serve(shared: &Rc<Shared>, stream: &Async<UnixStream>) -> io::Result<()> {
+    let hear = async {
+        while let Some(supply) = frame::receive(&mut &*stream).await? {
+            shared.sleepers.handle_supply(supply);
+            // A program that wakes needs the ports of its links again.
+            shared.has_changed();
+        }
+        Ok(())
+    };
+    hear.or(tell(shared, stream)).await
+}
+
+async fn tell(shared: &Rc<Shared>, mut stream: &Async<UnixStream>) -> io::Result<()> {
+    let ((look, looks), mut told, mut keepers) = (async_channel::bounded(1), None, BTreeMap::new());
+    let book = &shared.sleepers.book;
+    shared.sleepers.look.replace(Some(look));
+    while !shared.setting().table.sleepers.is_empty() && !looks.is_closed() {
+        keep_needed_awake(shared, &mut keepers);
+        let is_prepared = |task| keepers.iter().all(|((of, ..), keeper)| *of != task || keeper.has_tried.get());
+        let demand = book.borrow_mut().poll_demand(Instant::now(), is_prepared).clone();
+        if told.replace(demand.number) != Some(demand.number) {
+            frame::send(&mut stream, &demand).await?;
+        }
+        let due = book.borrow().poll_deadline().map_or_else(Timer::never, Timer::at);
+        async { _ = looks.recv().await }.or(async { _ = due.await }).await;
+    }
+    Ok(())
+}
+
+/// Wakes a needed task again and again, so that it never becomes idle. Nothing has to be undone if this node fails.
+struct Keeper {
+    /// A failure counts too: a site without its cache is better than none.
+    has_tried: Rc<Cell<bool>>,
+    _waking: Task<()>,
+}
+
+/// `keepers`: by the task here, the task that it needs, and the `sleep` of that one.
+fn keep_needed_awake(shared: &Rc<Shared>, keepers: &mut BTreeMap<(TaskNumber, TaskNumber, u64), Keeper>) {
+    let (setting, mut before) = (shared.setting(), std::mem::take(keepers));
+    for (task, sleeper) in setting.table.sleepers.iter().filter(|(task, _)| shared.sleepers.book.borrow().is_active(**task)) {
+        for (target, after_ms) in &sleeper.needs {
+            for endpoint in setting.table.targets.get(target).into_iter().flat_map(|target| &target.endpoints) {
+                let new = || {
+                    let open = Open {
+                        service: sleeper.service.clone(),
+                        target: target.clone(),
+                        task: endpoint.task,
+                        port: ONLY_WAKE,
+                        for_ingress: false,
+                    };
+                    let (has_tried, every) = (Rc::<Cell<bool>>::default(), Duration::from_millis(after_ms / 3));
+                    let waking = keep_awake(shared.clone(), endpoint.clone(), open, every, has_tried.clone());
+                    let impatience = stop_waiting(shared.clone(), has_tried.clone());
+                    Keeper { has_tried, _waking: shared.executor.spawn(waking.or(impatience)) }
+                };
+                let key = (*task, endpoint.task, *after_ms);
+                keepers.insert(key, before.remove(&key).unwrap_or_else(new));
+            }
+        }
+    }
+}
+
+async fn keep_awake(shared: Rc<Shared>, endpoint: Endpoint, open: Open, every: Duration, has_tried: Rc<Cell<bool>>) {
+    loop {
+        let woken = if endpoint.node == shared.setting().node {
+            Box::pin(exit::wake(&shared, open.task, Purpose::Request)).await.map(drop)
+        } else {
+            Box::pin(entry::over_carrier(&shared, &endpoint, &open, false)).await.map(|carrier| shared.keep(carrier.node, carrier))
+        };
+        if let Err(error) = woken {
+            let why = format!("cannot wake task {}.{}: {error}", open.target, open.task.0);
+            shared.facts.borrow_mut().failed(&open.service, &open.target, &why, false);
+        }
+        has_tried.set(true);
+        shared.sleepers.has_changed();
+        Timer::after(every).await;
+    }
+}
+
+/// Lets the caller start without a service that does not come up, while its visitor still waits. Never ends.
+async fn stop_waiting(shared: Rc<Shared>, has_tried: Rc<Cell<bool>>) {
+    Timer::after(Duration::from_secs(30)).await;
+    has_tried.set(true);
+    shared.sleepers.has_changed();
+    std::future::pending().await
+}
+
+/// Serves `Message::Errand`.
+pub(super) async fn serve_errand(shared: &Shared, mut stream: &Async<UnixStream>, task: TaskNumber) -> io::Result<()> {
+    let used = exit::wake(shared, task, Purpose::Errand).await;
+    frame::send(&mut stream, &used.as_ref().err().map(io::Error::to_string)).await?;
+    stream.read(&mut [0]).await.map(drop)
+}

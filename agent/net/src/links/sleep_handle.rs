@@ -1,0 +1,93 @@
+//! The daemon's end of its talk with `discod links` about sleep (`model::sleep`).
+
+use super::{Links, messages::Message};
+use crate::life::Place;
+use async_channel::{Receiver, Sender};
+use disco_model::{
+    runner::Resident,
+    sleep::{Demand, Supply},
+    task::TaskNumber,
+};
+use disco_os::frame;
+use futures_lite::FutureExt;
+use smol::{Async, Task};
+use std::{
+    io::{self, ErrorKind},
+    os::unix::net::UnixStream,
+    time::Duration,
+};
+
+/// The limits of the pause before the next connection.
+const AGAIN_MIN: Duration = Duration::from_millis(20);
+const AGAIN_MAX: Duration = Duration::from_secs(1);
+
+/// Exists only while the node has tasks with `sleep`.
+pub struct SleepTalk {
+    supplies: Sender<Supply>,
+    _talking: Task<()>,
+}
+
+impl SleepTalk {
+    pub fn tell(&self, supply: Supply) {
+        // The receiver lives as long as `self`.
+        let _ = self.supplies.force_send(supply);
+    }
+}
+
+impl Links {
+    pub fn talk_about_sleep(&self, report: impl Fn(Demand) + Send + Sync + 'static) -> SleepTalk {
+        let ((supplies, newer), place) = (async_channel::bounded(1), self.keeper.place.clone());
+        let talking = async move {
+            let (mut supply, mut pause) = (newer.recv().await.unwrap_or_default(), AGAIN_MIN);
+            loop {
+                let mut has_heard = false;
+                let hear = |demand| {
+                    has_heard = true;
+                    report(demand);
+                };
+                // The process may be starting or being replaced. Its keeper reports lasting trouble.
+                let _ = talk(&place, &mut supply, &newer, hear).await;
+                if has_heard {
+                    // The next process does not know which tasks this one has named as idle.
+                    report(Demand::default());
+                }
+                pause = if has_heard { AGAIN_MIN } else { (pause * 2).min(AGAIN_MAX) };
+                async_io::Timer::after(pause).await;
+            }
+        };
+        SleepTalk { supplies, _talking: self.spawner.0.spawn(talking) }
+    }
+
+    /// Wakes a task of this node. It stays awake until the result is dropped. `None`: the task never sleeps.
+    ///
+    /// # Errors
+    /// Why the task does not wake, as a message for the user.
+    pub async fn keep_awake(&self, task: TaskNumber) -> io::Result<Option<Async<UnixStream>>> {
+        if !self.keeper.table().is_some_and(|table| table.sleepers.contains_key(&task)) {
+            return Ok(None);
+        }
+        let stream = self.keeper.place.connect(Resident::Links).await?;
+        frame::send(&mut &stream, &Message::Errand(task)).await?;
+        let failure: Option<String> = frame::receive(&mut &stream).await?.ok_or(ErrorKind::UnexpectedEof)?;
+        failure.map_or(Ok(Some(stream)), |why| Err(io::Error::other(why)))
+    }
+}
+
+async fn talk(place: &Place, supply: &mut Supply, newer: &Receiver<Supply>, mut report: impl FnMut(Demand)) -> io::Result<()> {
+    let stream = place.connect(Resident::Links).await?;
+    frame::send(&mut &stream, &Message::Sleep).await?;
+    newer.try_recv().into_iter().for_each(|newer| *supply = newer);
+    let tell = async {
+        loop {
+            frame::send(&mut &stream, &*supply).await?;
+            *supply = newer.recv().await.map_err(io::Error::other)?;
+        }
+    };
+    let hear = async {
+        while let Some(demand) = frame::receive(&mut &stream).await? {
+            report(demand);
+        }
+        Ok(())
+    };
+    hear.or(tell).await
+}

@@ -1,0 +1,132 @@
+//! What this process knows about the node's tasks with `sleep`. A connection to one waits here until the task is awake.
+
+use super::{
+    carrier::within,
+    demand::{Book, Purpose},
+};
+use async_channel::Sender;
+use async_io::Timer;
+use disco_model::{
+    sleep::{Sleeper, Supply, Wakefulness},
+    task::TaskNumber,
+};
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    io::{self, ErrorKind},
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+/// How long a connection waits for a task to wake, and how long after its start a closed port counts as not yet open.
+pub(super) const WAKES_WITHIN: Duration = Duration::from_secs(120);
+/// The limits of the pause between two tries at a port that is not open yet.
+const AGAIN_MIN: Duration = Duration::from_millis(5);
+const AGAIN_MAX: Duration = Duration::from_millis(200);
+
+pub(super) struct Sleepers {
+    pub book: RefCell<Book>,
+    /// Wakes `sleep::serve`.
+    pub look: RefCell<Option<Sender<()>>>,
+    /// The daemon may tell of a task before the table with it arrives.
+    supply: RefCell<Supply>,
+    /// Dropping these wakes the waiting connections.
+    waiting: RefCell<Vec<Sender<()>>>,
+}
+
+/// Keeps a task awake until it is dropped.
+pub(crate) struct Use {
+    sleepers: Rc<Sleepers>,
+    task: TaskNumber,
+    purpose: Purpose,
+}
+
+impl Sleepers {
+    pub(super) fn new() -> Rc<Sleepers> {
+        let book = RefCell::new(Book::new(std::process::id()));
+        Rc::new(Sleepers { book, look: RefCell::default(), supply: RefCell::default(), waiting: RefCell::default() })
+    }
+
+    pub(super) fn handle_table(&self, sleepers: &BTreeMap<TaskNumber, Sleeper>) {
+        self.book.borrow_mut().handle_table(sleepers, Instant::now());
+        self.handle_supply(self.supply.take());
+    }
+
+    pub(super) fn handle_supply(&self, supply: Supply) {
+        self.book.borrow_mut().handle_supply(&supply, Instant::now());
+        self.supply.replace(supply);
+        self.waiting.take();
+        self.has_changed();
+    }
+
+    pub(super) fn has_changed(&self) {
+        // If the channel is full, a wake-up is already pending.
+        let _ = self.look.borrow().as_ref().map(|look| look.try_send(()));
+    }
+
+    /// `None`: the task never sleeps.
+    pub(super) fn begin_use(self: &Rc<Self>, task: TaskNumber, purpose: Purpose) -> Option<Use> {
+        self.book.borrow_mut().begin_use(task).then(|| {
+            self.has_changed();
+            Use { sleepers: self.clone(), task, purpose }
+        })
+    }
+
+    /// The node's port for a declared one. It may be another than before the task slept.
+    pub(super) fn port_on_node(&self, task: TaskNumber, declared: u16) -> Option<u16> {
+        if let Wakefulness::Awake { ports, .. } = self.supply.borrow().tasks.get(&task)? { ports.get(&declared).copied() } else { None }
+    }
+}
+
+impl Use {
+    /// Waits until the task is awake, and a container also listens on `port`. Returns since when it is awake.
+    pub(super) async fn until_awake(&self, port: Option<u16>) -> io::Result<Instant> {
+        loop {
+            let state = self.sleepers.book.borrow().state_of(self.task).cloned();
+            let is_closed = |open: &Vec<u16>| port.is_some_and(|port| !open.contains(&port));
+            match state {
+                // Without root, a relay would accept the connection for a closed port, and then break it.
+                Some((Wakefulness::Awake { listening: Some(open), .. }, since)) if is_closed(&open) && since.elapsed() < WAKES_WITHIN => {}
+                Some((Wakefulness::Awake { .. }, since)) => return Ok(since),
+                Some((Wakefulness::Down, _)) => break,
+                None if !self.sleepers.book.borrow().is_active(self.task) => break,
+                _ => {}
+            }
+            let (waiting, news) = async_channel::bounded(1);
+            self.sleepers.waiting.borrow_mut().push(waiting);
+            let _ = news.recv().await;
+        }
+        Err(io::Error::new(ErrorKind::ConnectionRefused, "the task cannot wake, because it has ended or is held"))
+    }
+
+    /// Calls `dial` once the task is awake, and again while its program may still be starting.
+    pub(super) async fn connect<T>(&self, port: u16, dial: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+        let connect = async {
+            loop {
+                let since = self.until_awake(Some(port)).await?;
+                match dial().await {
+                    // `NotFound`: its first start has failed, and the table does not have it again yet.
+                    Err(error)
+                        if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound) && since.elapsed() < WAKES_WITHIN =>
+                    {
+                        Timer::after((since.elapsed() / 10).clamp(AGAIN_MIN, AGAIN_MAX)).await;
+                    }
+                    dialed => return dialed,
+                }
+            }
+        };
+        within(WAKES_WITHIN, connect).await
+    }
+}
+
+impl Drop for Use {
+    fn drop(&mut self) {
+        self.sleepers.book.borrow_mut().end_use(self.task, self.purpose, Instant::now());
+        // Nothing else removes those that have given up while the daemon is away.
+        let mut waiting = self.sleepers.waiting.borrow_mut();
+        if waiting.first().is_some_and(Sender::is_closed) {
+            waiting.retain(|waiting| !waiting.is_closed());
+        }
+        self.sleepers.has_changed();
+    }
+}

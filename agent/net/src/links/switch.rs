@@ -1,0 +1,137 @@
+//! What this process has of the node's switch: the network namespace in which the kernel routes the packets of containers.
+//! `switch_client` keeps it up to date.
+
+use super::{
+    carrier::within,
+    lanes::{Failure, Lanes},
+    messages::Setting,
+    packets::Owners,
+};
+use crate::life::runner;
+use async_channel::{Receiver, Sender};
+use disco_model::{
+    ids::NodeId,
+    runner::{LinkAnswer, LinkRequest},
+    switch::Traffic,
+};
+use disco_os::descriptor;
+use smol::{Async, lock::Mutex};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    fs::File,
+    io::{self, ErrorKind},
+    os::fd::OwnedFd,
+    path::Path,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+/// How many sockets to ask for at once. Each request costs the runner a thread.
+const SOCKETS: u8 = 32;
+/// A runner that has not answered for this long counts as away.
+pub(super) const AWAY: Duration = Duration::from_secs(2);
+
+pub(super) struct Switch {
+    /// The table that the runner has applied, or that it was away for. At rest, this is the newest one.
+    pub applied: RefCell<Rc<Setting>>,
+    pub owners: RefCell<Owners>,
+    /// Whether the runner has taken an order, or cannot.
+    pub is_settled: Cell<bool>,
+    /// Why the runner has refused the switch or the newest order.
+    pub refusal: RefCell<Option<String>>,
+    pub tun: RefCell<Option<Rc<Async<File>>>>,
+    /// The switch's `nf_conntrack_count`. `None`: there is no switch.
+    pub tracked: RefCell<Option<File>>,
+    pub lanes: RefCell<BTreeMap<NodeId, Lanes>>,
+    pub held: RefCell<Vec<Held>>,
+    /// The buffer of all lanes. Empty at rest.
+    pub buffer: RefCell<Vec<u8>>,
+    /// Unused sockets in the switch: for services, and for visitors.
+    pub sockets: RefCell<[Vec<OwnedFd>; 2]>,
+    asks_for_sockets: Mutex<()>,
+    changes: (Sender<()>, Receiver<()>),
+}
+
+/// A packet with an address that the next table may explain.
+pub(super) struct Held {
+    /// `None`: it leaves this node, and has its length in front.
+    pub sender: Option<NodeId>,
+    pub bytes: Vec<u8>,
+    pub since: Instant,
+}
+
+impl Switch {
+    pub(super) fn new(setting: Rc<Setting>) -> Switch {
+        Switch {
+            applied: RefCell::new(setting),
+            owners: RefCell::default(),
+            is_settled: Cell::new(false),
+            refusal: RefCell::default(),
+            tun: RefCell::default(),
+            tracked: RefCell::default(),
+            lanes: RefCell::default(),
+            held: RefCell::default(),
+            buffer: RefCell::default(),
+            sockets: RefCell::default(),
+            asks_for_sockets: Mutex::new(()),
+            changes: async_channel::bounded(1),
+        }
+    }
+
+    pub(super) fn applied(&self) -> Rc<Setting> {
+        self.applied.borrow().clone()
+    }
+
+    pub(super) fn has_tun(&self) -> bool {
+        self.tun.borrow().is_some()
+    }
+
+    pub(super) fn failure_of(&self, node: NodeId) -> Option<Failure> {
+        self.lanes.borrow().get(&node)?.failure.clone()
+    }
+
+    /// The runner may need a new order.
+    pub(super) fn has_changed(&self) {
+        // If the channel is full, a wake-up is already pending.
+        let _ = self.changes.0.try_send(());
+    }
+
+    pub(super) async fn until_changed(&self) {
+        // `self` also holds the sender, so the channel stays open.
+        let _ = self.changes.1.recv().await;
+    }
+
+    /// Empty if there is no switch, or the runner is away.
+    pub(super) async fn traffic(&self, runner: &Path) -> Vec<Traffic> {
+        if self.tracked.borrow().is_none() {
+            return Vec::new();
+        }
+        match within(AWAY, runner::ask(runner, LinkRequest::Traffic)).await {
+            Ok((LinkAnswer::Traffic(traffic), _)) => traffic,
+            other => {
+                log::warn!("the counts of links lack the connections in the switch: {other:?}");
+                Vec::new()
+            }
+        }
+    }
+
+    /// A TCP socket in the switch. See `LinkRequest::Sockets`.
+    ///
+    /// # Errors
+    /// None is left, and the runner does not answer.
+    pub(super) async fn socket(&self, runner: &Path, for_visitors: bool) -> io::Result<OwnedFd> {
+        let _turn = self.asks_for_sockets.lock().await;
+        let pool = usize::from(for_visitors);
+        if self.sockets.borrow()[pool].is_empty()
+            && let (LinkAnswer::Count(count), _, stream) =
+                runner::begin(runner, LinkRequest::Sockets { count: SOCKETS, for_visitors }).await?
+        {
+            for _ in 0..count {
+                let socket = descriptor::receive(&stream).await?;
+                self.sockets.borrow_mut()[pool].push(socket);
+            }
+        }
+        self.sockets.borrow_mut()[pool].pop().ok_or_else(|| ErrorKind::InvalidData.into())
+    }
+}

@@ -1,0 +1,179 @@
+//! Gets the switch's descriptors from the runner, and sends it an order for each change.
+//!
+//! The switch outlives the runner. So while the runner is away, packets and names go on with the descriptors that it has given before.
+
+use super::{entry, listeners::accept_one, names, routing, shared::Shared, switch::AWAY, switch_order};
+use crate::life::runner;
+use async_io::Timer;
+use disco_model::{
+    network::Address,
+    runner::{LinkAnswer, LinkRequest},
+};
+use disco_os::{descriptor, frame};
+use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
+use ring::digest::{Digest, SHA256, digest};
+use rustix::net::sockopt;
+use smol::{Async, Task};
+use std::{
+    fs::File,
+    io::{self, ErrorKind},
+    net::{SocketAddr, TcpListener},
+    os::unix::net::UnixStream,
+    rc::Rc,
+    time::Duration,
+};
+
+/// The first and the longest pause before the runner is asked again. It doubles after each failure.
+const AGAIN_FIRST: Duration = Duration::from_millis(20);
+const AGAIN_MAX: Duration = Duration::from_secs(5);
+
+struct Client {
+    shared: Rc<Shared>,
+    /// The async tasks that serve the descriptors.
+    serving: Vec<Task<()>>,
+    /// `None`: until the next change.
+    pause: Option<Duration>,
+}
+
+/// Runs for ever.
+pub(super) async fn run(shared: Rc<Shared>) {
+    let (switch, mut client) = (&shared.switch, Client { shared: shared.clone(), serving: Vec::new(), pause: None });
+    loop {
+        until_changed(&shared, client.pause).await;
+        client.slow_down();
+        if let Some(own) = own_address(&shared)
+            && let Err(error) = Box::pin(client.talk(own)).await
+        {
+            log::debug!("the runner does not keep the switch: {error}");
+        }
+        if own_address(&shared).is_none() {
+            client.give_up();
+        }
+        routing::follow(&shared, shared.setting());
+        switch.is_settled.set(own_address(&shared).is_some());
+    }
+}
+
+fn own_address(shared: &Shared) -> Option<Address> {
+    shared.setting().table.network.as_ref().map(|network| network.own)
+}
+
+async fn until_changed(shared: &Shared, at_most: Option<Duration>) {
+    let late = async {
+        at_most.map_or_else(Timer::never, Timer::after).await;
+    };
+    shared.switch.until_changed().or(late).await;
+}
+
+/// Waits for the runner's answer. If that takes long, new tables are used without it.
+async fn patiently<T>(shared: &Rc<Shared>, answer: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let meanwhile = async {
+        while own_address(shared).is_some() {
+            Timer::after(AWAY).await;
+            routing::follow(shared, shared.setting());
+        }
+        Err(ErrorKind::TimedOut.into())
+    };
+    answer.or(meanwhile).await
+}
+
+impl Client {
+    fn slow_down(&mut self) {
+        self.pause = Some(self.pause.map_or(AGAIN_FIRST, |pause| (pause * 2).min(AGAIN_MAX)));
+    }
+
+    fn give_up(&mut self) {
+        let switch = &self.shared.switch;
+        (self.serving, self.pause) = (Vec::new(), None);
+        drop((switch.tun.take(), switch.tracked.take(), switch.sockets.take(), switch.refusal.take()));
+    }
+
+    fn note_refusal(&self, why: String) {
+        if self.shared.switch.refusal.replace(Some(why.clone())).as_ref() != Some(&why) {
+            log::error!("cannot set up the network of containers: {why}");
+        }
+    }
+
+    /// Returns when the connection ends, or this node's address is no longer `own`.
+    async fn talk(&mut self, own: Address) -> io::Result<()> {
+        let shared = self.shared.clone();
+        let request = LinkRequest::Switch { own, host: shared.setting().host.clone() };
+        match patiently(&shared, runner::send(&shared.runner, request)).await? {
+            (LinkAnswer::Switch { has_tun }, stream) => {
+                patiently(&shared, self.take_descriptors(&stream, has_tun)).await?;
+                self.give_orders(&stream, own).await?;
+            }
+            (LinkAnswer::Refused(why), _) => self.note_refusal(why),
+            _ => self.give_up(),
+        }
+        Ok(())
+    }
+
+    async fn take_descriptors(&mut self, stream: &Async<UnixStream>, has_tun: bool) -> io::Result<()> {
+        let (shared, next) = (&self.shared, || descriptor::receive(stream));
+        let (udp, tcp, proxy) = (Async::new(next().await?.into())?, Async::new(next().await?.into())?, Async::new(next().await?.into())?);
+        let tracked = File::from(next().await?);
+        let tun = if has_tun { Some(Rc::new(Async::new(File::from(next().await?))?)) } else { None };
+        self.serving = vec![
+            shared.executor.spawn(names::serve_udp(shared.clone(), udp)),
+            shared.executor.spawn(names::serve_tcp(shared.clone(), tcp)),
+            shared.executor.spawn(accept_proxied(shared.clone(), proxy)),
+        ];
+        self.serving.extend(tun.clone().map(|tun| shared.executor.spawn(routing::send_all(shared.clone(), tun))));
+        shared.switch.tun.replace(tun);
+        shared.switch.tracked.replace(Some(tracked));
+        // They may belong to an earlier switch.
+        shared.switch.sockets.take();
+        Ok(())
+    }
+
+    async fn give_orders(&mut self, mut stream: &Async<UnixStream>, own: Address) -> io::Result<()> {
+        let shared = self.shared.clone();
+        // Keep only the digest of the applied order, which is as large as the table.
+        let (switch, mut applied) = (&shared.switch, None::<Digest>);
+        while own_address(&shared) == Some(own) {
+            let setting = shared.setting();
+            let order = {
+                let published = shared.published.borrow();
+                let bound = published.iter().map(|(port, (at, _))| (port, *at));
+                let order = switch_order::order(&setting, switch.has_tun(), bound, |node| switch.failure_of(node).is_some());
+                frame::framed(&order.ok_or(ErrorKind::NotFound)?)?
+            };
+            let wanted = digest(&SHA256, &order);
+            if applied.is_none_or(|applied| applied.as_ref() != wanted.as_ref()) {
+                let answer = async {
+                    stream.write_all(&order).await?;
+                    frame::receive(&mut stream).await
+                };
+                if let LinkAnswer::Refused(why) = patiently(&shared, answer).await?.ok_or(ErrorKind::UnexpectedEof)? {
+                    applied = None;
+                    self.note_refusal(why);
+                    self.slow_down();
+                } else {
+                    (applied, self.pause) = (Some(wanted), Some(AGAIN_FIRST));
+                    switch.refusal.take();
+                }
+            }
+            drop(order);
+            routing::follow(&shared, setting);
+            switch.is_settled.set(true);
+            let changed = async {
+                until_changed(&shared, self.pause.filter(|_| applied.is_none())).await;
+                Ok(())
+            };
+            // The runner sends nothing unasked, so the read returns only when the connection closes.
+            changed.or(async { stream.read_exact(&mut [0]).await }).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Accepts the connections of containers to services that packets cannot reach.
+async fn accept_proxied(shared: Rc<Shared>, listener: Async<TcpListener>) {
+    loop {
+        let caller = accept_one(&listener).await;
+        if let (Ok(SocketAddr::V4(from)), Ok(to)) = (caller.get_ref().peer_addr(), sockopt::ip_original_dst(&caller)) {
+            entry::serve_member(&shared, caller, |seat| seat.address.ip() == *from.ip(), (*to.ip()).into(), to.port());
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Filters for system calls, and the instructions that they are made of: seccomp(2).
+
+use libc::{BPF_ABS, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, SECCOMP_RET_ERRNO, c_int, c_long};
+use std::io;
+
+pub use libc::sock_filter as Instruction;
+
+/// The machine's name in `seccomp_data.arch` (AUDIT_ARCH_*, linux/audit.h).
+#[cfg(target_arch = "x86_64")]
+pub const MACHINE: u32 = 0xC000_003E;
+#[cfg(target_arch = "aarch64")]
+pub const MACHINE: u32 = 0xC000_00B7;
+
+/// The offsets in `struct seccomp_data`.
+pub const NUMBER: u32 = 0;
+pub const ARCHITECTURE: u32 = 4;
+pub const FIRST_ARGUMENT: u32 = 16;
+
+/// Filters all further system calls of this thread and its children: seccomp(2).
+///
+/// # Errors
+/// The process lacks CAP_SYS_ADMIN, or `program` is not a valid filter.
+pub fn filter_calls(program: &[Instruction]) -> io::Result<()> {
+    install(program, 0)
+}
+
+pub(super) fn install(program: &[Instruction], flags: libc::c_ulong) -> io::Result<()> {
+    let length = u16::try_from(program.len()).map_err(io::Error::other)?;
+    let program = libc::sock_fprog { len: length, filter: program.as_ptr().cast_mut() };
+    // SAFETY: the kernel only reads `len` instructions, and copies them.
+    let answer = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) };
+    match answer {
+        0 => Ok(()),
+        -1 => Err(io::Error::last_os_error()),
+        thread => Err(io::Error::other(format!("thread {thread} has a filter of its own"))),
+    }
+}
+
+pub fn refuse(errno: c_int) -> Instruction {
+    give(SECCOMP_RET_ERRNO | errno.unsigned_abs())
+}
+
+pub fn number(call: c_long) -> u32 {
+    u32::try_from(call).expect("numbers of system calls are small")
+}
+
+pub fn load(offset: u32) -> Instruction {
+    Instruction { code: (BPF_LD | BPF_W | BPF_ABS) as u16, jt: 0, jf: 0, k: offset }
+}
+
+pub fn give(answer: u32) -> Instruction {
+    Instruction { code: (BPF_RET | BPF_K) as u16, jt: 0, jf: 0, k: answer }
+}
+
+/// Skips `then` instructions if the test is true, and `otherwise` instructions if not. `BPF_JA` skips `value` instructions.
+pub fn jump(test: u32, value: u32, then: u8, otherwise: u8) -> Instruction {
+    Instruction { code: (BPF_JMP | test | BPF_K) as u16, jt: then, jf: otherwise, k: value }
+}

@@ -1,0 +1,163 @@
+//! Connects a container's network, and leads ports of the node to it.
+
+use super::{
+    end, firewall,
+    namespace::network_of,
+    plan::{Network, Plan},
+    switch::{Plug, SharedSwitch, Switch},
+    tables::{self, Door},
+    trouble::cannot,
+    veth::{Link, name_of},
+};
+use crate::{
+    ports::Reserved,
+    record::{Switched, TaskFile, Tasks, all_in},
+    stage::Stage,
+};
+use disco_model::{
+    ids::NodeId,
+    network::Attachment,
+    network_options::NetworkOptions,
+    service::PortSpec,
+    task::{TaskNumber, TaskOrder},
+};
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    path::Path,
+};
+
+/// Connects a new container with the switch.
+pub(super) fn plug_in(switch: &SharedSwitch, stage: &Stage, order: &TaskOrder, plug: Plug, host: IpAddr) -> Result<Switched, String> {
+    let (mut switch, address) = (switch.lock(), plug.address);
+    let hint = switch.plug_in(order.number, plug, &options_of(order), host).map_err(cannot("connect its network"))?;
+    hint.into_iter().for_each(|hint| stage.note(&hint));
+    for (port, at) in order.spec.ports.iter().filter_map(|port| port.public.zip(port.address())) {
+        // The kernel translates neither between the families nor from ::1.
+        if at.is_ipv6() && (at.is_loopback() || !switch.has_ipv6()) {
+            stage.note(&format!("port {port} is not open at {at} on this node, which cannot lead that address to a container: use IPv4"));
+        }
+    }
+    Ok(Switched { address, attachment: if switch.has_tun() { Attachment::Routed } else { Attachment::Proxied }, host: host.to_string() })
+}
+
+/// Tells the switch of a running container that an earlier runner has started.
+pub(crate) fn adopt(switch: &mut Switch, task: &TaskFile) -> io::Result<()> {
+    let (Some(switched), Some(address)) = (&task.switched, task.order.address) else { return Ok(()) };
+    let host = switched.host.parse().map_err(io::Error::other)?;
+    switch.adopt(task.number(), Plug { pid: task.pid, address, doors: doors(task) }, &options_of(&task.order), host)
+}
+
+/// Plans for the network of the task `owner`. Returns that network, and its place in the switch.
+pub(super) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumber) -> Result<(File, Option<Switched>), String> {
+    const MISSING: &str = "the task whose network it shares does not run";
+    if plan.root.is_rootless {
+        return Err("sharing the network of another service needs root on this node".into());
+    }
+    let owner = tasks.read(owner).ok().flatten().ok_or(MISSING)?;
+    // Check after opening, so that the id cannot be that of another process.
+    let network = network_of(owner.pid).ok().filter(|_| owner.process().alive().unwrap_or(false)).ok_or(MISSING)?;
+    if owner.network.is_some() || !owner.has_own_network() {
+        return Err(format!("{} has no address in the cluster's network: restart its service", owner.id()));
+    }
+    plan.root.network = owner.switched.as_ref().map_or(Network::Off, |switched| Network::Member(switched.address));
+    let domain = plan.root.surroundings.network.take().and_then(|own| own.domain);
+    plan.root.surroundings.network = Some(NetworkOptions { domain, ..options_of(&owner.order) });
+    Ok((network, owner.switched))
+}
+
+/// Makes the machine forward the packets of a container without an address.
+pub(super) fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), String> {
+    let Some(link) = link else { return Ok(()) };
+    let name = end::table_of(task);
+    tables::make(&name, link, &doors(task), None).map_err(cannot("connect its network (nftables)"))?;
+    firewall::let_through(&name_of(link.number), &name).into_iter().for_each(|hint| stage.note(&hint));
+    Ok(())
+}
+
+/// Does `connect` again where a firewall's reload has undone it. `folder`: the runner's.
+pub(crate) fn reconnect(folder: &Path) -> io::Result<()> {
+    for mut task in all_in(folder)? {
+        let lives = || task.process().alive().unwrap_or(false);
+        let link = task.network.as_ref().and_then(|it| Some(Link::to(it.own.as_ref()?.parse().ok()?, it.address.parse().ok()?)));
+        let Some(link) = link.filter(|_| lives()) else { continue };
+        let name = end::table_of(&task);
+        if !tables::exist(&name, link) {
+            tables::make(&name, link, &doors(&task), None)?;
+        }
+        firewall::let_through(&name_of(link.number), &name);
+        // It may have ended meanwhile, and been cleaned up before these rules were made.
+        if !lives() {
+            end::clean(&mut task);
+        }
+    }
+    Ok(())
+}
+
+fn options_of(order: &TaskOrder) -> NetworkOptions {
+    order.spec.container.as_ref().and_then(|container| container.network_options()).cloned().unwrap_or_default()
+}
+
+/// Chooses where the search for a free address begins, so that different tasks and nodes begin at different places.
+pub(super) fn spread(task: u64, node: NodeId) -> u16 {
+    let mixed = (task ^ node.0.rotate_left(17)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (mixed >> 48) as u16
+}
+
+/// Returns the address at which a port is opened. A public port is opened at all of the machine's addresses of the same family as `host`
+/// (IPv4 or IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host` is a loopback address, all ports
+/// are opened only at `host`, because several such nodes share one machine.
+pub(super) fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
+    if let Some(at) = port.at.as_ref().filter(|_| port.public.is_some()) {
+        return at.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
+    }
+    match host {
+        host if host.is_loopback() || port.public.is_none() => host,
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// The ports to forward to the container. The list is empty if a relay holds the ports, or if the container uses the node's network.
+fn doors(task: &TaskFile) -> Vec<Door> {
+    let host = task.network.as_ref().map(|network| &network.address).or(task.switched.as_ref().map(|switched| &switched.host));
+    let host = host.and_then(|host| host.parse().ok());
+    host.map_or_else(Vec::new, |host| doors_of(&task.order.spec.ports, &task.ports, host))
+}
+
+/// `ports`: the node's port for each declared one.
+pub(super) fn doors_of(declared: &[PortSpec], ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<Door> {
+    let outside = |port: &PortSpec| port.public.or_else(|| ports.get(&port.port).copied());
+    let door = |port: &PortSpec| Some(Door { address: address_of(port, host), port: outside(port)?, udp: port.udp, inside: port.port });
+    // A port at the address of another machine must not catch the packets for that machine.
+    declared.iter().filter_map(door).filter(|door| door.address == host || UdpSocket::bind((door.address, 0)).is_ok()).collect()
+}
+
+/// Reserves the node's ports that lead to a container, so that no other program gets them.
+pub(crate) fn reserve(task: &TaskFile) -> Reserved {
+    Reserved::new(doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn public_ports_are_at_all_addresses_of_a_machine_of_its_own() {
+        let port = |public| PortSpec { port: 80, public, udp: false, at: None };
+        let host = |text: &str| text.parse::<IpAddr>().expect("an address");
+        for (address, public, expected) in [
+            ("10.0.0.5", Some(80), "0.0.0.0"),
+            ("10.0.0.5", None, "10.0.0.5"),
+            ("127.9.0.2", Some(80), "127.9.0.2"),
+            ("fd00::5", Some(80), "::"),
+        ] {
+            assert_eq!(address_of(&port(public), host(address)), host(expected), "{address} {public:?}");
+        }
+        let starts: BTreeSet<u16> = (1..=100).map(|task| spread(task, NodeId(7))).collect();
+        assert!(starts.len() > 95, "different tasks should begin at different places: {}", starts.len());
+    }
+}

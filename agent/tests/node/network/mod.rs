@@ -1,0 +1,248 @@
+//! Tests `discod links` with a network table: lanes, names, and the proxy's limit.
+
+mod rig;
+
+use disco_model::{
+    ids::{ClusterId, TaskNumber},
+    link::{Caller, Endpoint, LinkTable, Relay, Target},
+    network::{Address, Member, NetworkLimit, NetworkTable, Peer, Seat},
+    switch::Traffic,
+};
+use disco_net::links::{Visit, Visited};
+use disco_os::{descriptor, frame, syscall};
+use disco_pki::Authority;
+use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
+use proto::Spawner;
+use rig::{Node, PAUSE};
+use smol::{Async, Timer};
+use std::{
+    io,
+    net::{TcpListener, TcpStream, UdpSocket},
+    os::unix::net::UnixStream,
+    sync::Arc,
+    time::Duration,
+};
+
+const BOUND: Duration = Duration::from_secs(100);
+/// On loopback, so that a test can ask for names from the address of a seat.
+const RANGE: u32 = 0x7f4d_0000;
+
+/// What other programs send to `discod links`.
+#[derive(minicbor::Encode)]
+enum Message {
+    #[n(3)]
+    Visits,
+    #[n(33)]
+    Call(#[n(0)] TaskNumber, #[n(1)] Address, #[n(2)] u16),
+}
+
+fn play<const N: usize>(play: impl AsyncFnOnce(&Spawner, [Node; N]) -> io::Result<()>) {
+    let (authority, spawner) = (Authority::create(ClusterId(1), 1_700_000_000_000), Spawner(Arc::new(smol::Executor::new())));
+    let nodes = std::array::from_fn(|_| Node::new(&authority, &spawner).expect("loopback has free ports"));
+    let late = async {
+        Timer::after(BOUND).await;
+        panic!("not done within {BOUND:?}")
+    };
+    smol::block_on(spawner.0.run(play(&spawner, nodes).or(late))).expect("the sockets work");
+}
+
+fn seat(node: usize) -> Address {
+    Address(RANGE + 0x402 + 16 * node as u32)
+}
+
+/// The table of node `here`. Node N runs task N of the service `sN`, and all services share a network.
+fn table(nodes: &[Node], here: usize, change: impl FnOnce(&mut NetworkTable)) -> LinkTable {
+    let address = |node: usize| Address(RANGE + 1 + node as u32);
+    let mut network = NetworkTable { own: address(here), ..NetworkTable::default() };
+    for (at, node) in nodes.iter().enumerate() {
+        let seats = vec![Seat { task: TaskNumber(at as u64), node: node.id, address: seat(at), is_direct: true, ..Seat::default() }];
+        let networks = [("all".into(), vec![format!("s{at}")])].into();
+        let member =
+            Member { blocks: vec![seat(at).block()], seats, takers: vec![seat(at)], networks, is_internal: true, ..Member::default() };
+        network.members.insert(format!("s{at}"), member);
+        network.peers.extend((at != here).then(|| (node.id, Peer { address: address(at), at: node.at.to_string(), is_lost: false })));
+    }
+    change(&mut network);
+    LinkTable { network: Some(network), ..LinkTable::default() }
+}
+
+fn packet(from: usize, to: usize, port: u16, length: u16) -> Vec<u8> {
+    let (from, to) = (seat(from).0.to_be_bytes(), seat(to).0.to_be_bytes());
+    let head = [&[0; 10][..], &[0x45, 0], &length.to_be_bytes(), &[0, 0, 0, 0, 64, 6, 0, 0], &from, &to, &port.to_be_bytes()].concat();
+    head.into_iter().chain((22..length).map(|at| (at % 251) as u8)).collect()
+}
+
+/// Sends packets of many flows and sizes, each until it has arrived.
+async fn pass(nodes: &[Node], from: usize, to: usize, first_port: u16) -> io::Result<()> {
+    for (port, length) in (first_port..first_port + 32).zip([40, 1500, 20_000, u16::MAX].into_iter().cycle()) {
+        let sent = packet(from, to, port, length);
+        'again: loop {
+            nodes[from].tun.send(&sent).await?;
+            while let Some(arrived) = nodes[to].arrived().await {
+                assert_ne!(arrived[30..32], [0, 0], "a forged packet has arrived");
+                if arrived == sent {
+                    break 'again;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn packets_and_names_go_on_without_daemons_and_runners() {
+    play(async |spawner, mut nodes: [Node; 3]| {
+        (0..2).for_each(|at| nodes[at].links.set(table(&nodes, at, |_| {})));
+        pass(&nodes, 0, 1, 100).await?;
+        nodes.iter_mut().for_each(|node| (node.accepting, node.running) = (None, None));
+        nodes[1].tun.send(&packet(2, 0, 0, 40)).await?;
+        pass(&nodes, 1, 0, 200).await?;
+
+        let link =
+            |network: &mut NetworkTable| network.members.values_mut().for_each(|one| one.links = [("db".into(), "s1".into())].into());
+        nodes[0].links.set(table(&nodes, 0, link));
+        let (asker, mut answer) = (Async::<UdpSocket>::bind((seat(0).ip(), 0))?, [0; 36]);
+        while !answer.ends_with(&(seat(1).0 - 1).to_be_bytes()) {
+            asker.send_to(b"id\x01\0\0\x01\0\0\0\0\0\0\x02db\0\0\x01\0\x01", nodes[0].runner.names.local_addr()?).await?;
+            asker.recv(&mut answer).await?;
+        }
+        nodes[0].running = Some(nodes[0].runner.start(spawner)?);
+        nodes[0].until_ordered(|order| order.table.members["s0"].links.len() == 1).await;
+        pass(&nodes, 0, 1, 300).await
+    });
+}
+
+#[test]
+fn packets_reach_nodes_that_accept_no_connections() {
+    play(async |_, mut nodes: [Node; 3]| {
+        let (node, address, hidden) = (nodes[0].id, nodes[0].at.to_string(), vec![nodes[1].id, nodes[2].id]);
+        nodes[0].links.set(LinkTable { connects: hidden.clone(), ..table(&nodes, 0, |_| {}) });
+        for at in [1, 2] {
+            nodes[at].accepting = None;
+            let relay = Some(Relay { node, address: address.clone(), leads_to: hidden.clone() });
+            nodes[at].links.set(LinkTable { calls: [(node, address.clone())].into(), relay, ..table(&nodes, at, |_| {}) });
+        }
+        for (from, to) in [(0, 1), (2, 0), (1, 2), (2, 1)] {
+            pass(&nodes, from, to, 100).await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_lost_node_keeps_its_seats_only_while_a_lane_leads_there() {
+    play(async |_, mut nodes: [Node; 3]| {
+        nodes[2].accepting = None;
+        nodes[1].links.set(table(&nodes, 1, |_| {}));
+        nodes[0].links.set(table(&nodes, 0, |network| network.peers.values_mut().for_each(|peer| peer.is_lost = true)));
+        let until_seats =
+            |counts: [usize; 3]| nodes[0].until_ordered(move |order| order.table.members.values().map(|one| one.seats.len()).eq(counts));
+        pass(&nodes, 0, 1, 100).await?;
+        until_seats([1, 1, 0]).await;
+
+        let traffic = |(from, to)| Traffic { from: Some(seat(from).block()), to: seat(to).block(), opened: 7, ..Traffic::default() };
+        *nodes[0].runner.traffic.lock().expect("no test panics with it") = [(0, 1), (0, 2), (1, 0)].map(traffic).into();
+        let facts = nodes[0].links.facts().await?;
+        let rows = Vec::from_iter(facts.iter().map(|link| (&*link.service, &*link.target, link.opened, link.failing_ms.is_some())));
+        assert_eq!(rows, [("s0", "s1", 7, false), ("s0", "s2", 7, true)]);
+
+        // A predecessor gets such a table.
+        nodes[1].links.set(LinkTable::default());
+        until_seats([1, 0, 0]).await;
+        nodes[1].links.set(table(&nodes, 1, |_| {}));
+        until_seats([1, 1, 0]).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_large_pool_leaves_the_sites_up() {
+    play(async |_, nodes: [Node; 2]| {
+        syscall::raise_files_max()?;
+        let listen = || Async::<TcpListener>::bind(([127, 0, 0, 1], 0));
+        let (node, server, relay) = (&nodes[0], listen()?, listen()?);
+        let target = Target { external: Some(server.get_ref().local_addr()?.to_string()), public_ports: vec![80], ..Target::default() };
+        let targets =
+            [("s1".into(), target.clone()), ("site".into(), target.clone()), ("new".into(), Target { is_starting: true, ..target })].into();
+        node.links.set(LinkTable { targets, ingress: vec!["site".into(), "new".into()], ..table(&nodes, 0, |_| {}) });
+        node.until_ordered(|_| true).await;
+        let mut pool = Vec::new();
+        for _ in 0..600 {
+            let mut caller = Async::<TcpStream>::connect(relay.get_ref().local_addr()?).await?;
+            descriptor::send(&node.tell(&Message::Call(TaskNumber(0), seat(1), 80)).await?, relay.accept().await?.0).await?;
+            let (mut called, _) = server.accept().await?;
+            caller.write_all(b"?").await?;
+            called.read_exact(&mut [0]).await?;
+            pool.push((caller, called));
+        }
+        for (target, expected) in [("site", Visited::Direct { task: None }), ("new", Visited::Refused("no task is healthy yet".into()))] {
+            let ((mut ours, theirs), visit) = (Async::<UnixStream>::pair()?, Visit { target: target.into(), port: 80, wanted: None });
+            descriptor::send_with(&node.tell(&Message::Visits).await?, theirs, &frame::framed(&visit)?).await?;
+            assert_eq!(frame::receive(&mut ours).await?, Some(expected));
+        }
+        assert!(node.links.facts().await?.iter().any(|link| link.open == 600));
+        drop(pool);
+        while node.links.facts().await?.iter().any(|link| link.open > 0) {
+            Timer::after(PAUSE).await;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_burst_of_visits_fills_the_places_of_either_node_and_goes_on_to_a_local_task() {
+    for small in [0, 1] {
+        play(async |spawner, nodes: [Node; 2]| {
+            syscall::raise_files_max()?;
+            nodes[small].runner.is_small.store(true, std::sync::atomic::Ordering::Relaxed);
+            let server = Async::<TcpListener>::bind(([127, 0, 0, 1], 0))?;
+            let port = server.get_ref().local_addr()?.port();
+            let _serving = spawner.0.spawn(async move { while server.accept().await.is_ok() {} });
+            let endpoint = |at: usize| {
+                let (task, node, address) = (TaskNumber(at as u64), nodes[at].id, nodes[at].at.to_string());
+                Endpoint { task, node, address, ports: [(80, port)].into(), own_network: false, routed: None }
+            };
+            let target = |first| Target { endpoints: (first..2).map(endpoint).collect(), public_ports: vec![80], ..Target::default() };
+            for (at, node) in nodes.iter().enumerate() {
+                let (targets, ingress) =
+                    ([("both".into(), target(0)), ("far".into(), target(1))].into(), vec!["both".into(), "far".into()]);
+                let callers = ["both", "far"].map(|target| Caller { service: String::new(), target: target.into(), nodes: vec![] }).into();
+                node.links.set(LinkTable { targets, ingress, callers, ..table(&nodes, at, |_| {}) });
+                node.until_ordered(|_| true).await;
+            }
+            let (links, mut open) = (nodes[0].tell(&Message::Visits).await?, Vec::new());
+            // Of 250 places, each service gets seven eighths of those that are left.
+            for (target, count, relayed, others) in
+                [("both", 3_000, 219, Visited::Direct { task: Some(TaskNumber(0)) }), ("far", 100, 28, Visited::Full)]
+            {
+                let (visit, mut answers) =
+                    (frame::framed(&Visit { target: target.into(), port: 80, wanted: Some(TaskNumber(1)) })?, Vec::new());
+                for _ in 0..count {
+                    let (ours, theirs) = Async::<UnixStream>::pair()?;
+                    descriptor::send_with(&links, theirs, &visit).await?;
+                    open.push(ours);
+                }
+                for mut ours in &open[open.len() - count..] {
+                    answers.push(frame::receive::<Visited>(&mut ours).await?);
+                }
+                answers.retain(|answer| answer.as_ref() != Some(&others));
+                assert_eq!(answers, vec![Some(Visited::Relayed { task: Some(TaskNumber(1)) }); relayed], "{target}, node {small} is small");
+            }
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn the_daemon_learns_of_a_refused_order_and_of_its_end() {
+    play(async |spawner, nodes: [Node; 1]| {
+        let (report, reports) = async_channel::unbounded();
+        let _watching = spawner.0.spawn(nodes[0].links.clone().watch_limits(move |limits| drop(report.try_send(limits))));
+        let refusal = NetworkLimit::NoSwitch { why: "no members".into() };
+        nodes[0].links.set(table(&nodes, 0, |network| network.members.clear()));
+        while !reports.recv().await.expect("it watches").contains(&refusal) {}
+        nodes[0].links.set(table(&nodes, 0, |_| {}));
+        while reports.recv().await.expect("it watches").contains(&refusal) {}
+        Ok(())
+    });
+}
