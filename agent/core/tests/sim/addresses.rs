@@ -15,9 +15,14 @@ pub fn attachment(host: usize, order: &TaskOrder) -> Option<Attachment> {
     order.address.map(|_| if host % 4 == 3 { Attachment::Proxied } else { Attachment::Routed })
 }
 
-/// If the command changes only links: the service's attached tasks that no update is replacing. The command must keep all of them.
+/// If the command changes only links: the service's attached tasks that no update is replacing. The command must keep all of them, unless
+/// it adds a link, whose variables only a new task can get.
 pub fn relinked(state: &State, command: &Command) -> Vec<TaskNumber> {
-    let Command::Project { change: ProjectChange::Links { service, .. }, .. } = command else { return Vec::new() };
+    let Command::Project { change: ProjectChange::Links { service, links }, .. } = command else { return Vec::new() };
+    let is_new = |name: &str| state.services.get(service).is_some_and(|service| !service.spec().has_link(name));
+    if links.iter().any(|(name, target)| target.is_some() && is_new(name)) {
+        return Vec::new();
+    }
     let attached = state.tasks_of(service).filter(|task| task.wanted && task.seen.attachment.is_some());
     attached.filter(|task| task.version == state.services[service].version).map(|task| task.number).collect()
 }
