@@ -19,7 +19,8 @@ pub fn attachment(host: usize, order: &TaskOrder) -> Option<Attachment> {
 /// it adds a link, whose variables only a new task can get.
 pub fn relinked(state: &State, command: &Command) -> Vec<TaskNumber> {
     let Command::Project { change: ProjectChange::Links { service, links }, .. } = command else { return Vec::new() };
-    let is_new = |name: &str| state.services.get(service).is_some_and(|service| !service.spec().has_link(name));
+    let is_new =
+        |name: &str| state.services.get(service).is_some_and(|service| service.spec().links.iter().flatten().all(|(link, _)| link != name));
     if links.iter().any(|(name, target)| target.is_some() && is_new(name)) {
         return Vec::new();
     }
