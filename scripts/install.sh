@@ -1,11 +1,12 @@
 #!/bin/sh
 # Installs `disco` and `discod` from the archives that `scripts/release` makes. It needs no Rust:
 #
-#     sh install.sh [--from FOLDER|URL] [--to FOLDER]
+#     sh install.sh [--from FOLDER|URL] [--to FOLDER] [--no-builder]
 #
 # --from: where SHA256SUMS and the archives are. Default: the folder of this script. This option is required if the script is piped into a
 # shell.
 # --to: where the programs go. Default: /usr/local/bin for root, ~/.local/bin for everybody else.
+# --no-builder: leaves out the images for builds on nodes.
 #
 # The old programs are replaced only after the new ones have been fully downloaded, checked against SHA256SUMS and test-run. The checksums
 # come from the same place as the archives, so they detect damaged files, but not a compromised server. Use https, so that the files cannot
@@ -57,7 +58,8 @@ fetch() {
 }
 
 main() {
-    usage="sh install.sh [--from FOLDER|URL] [--to FOLDER]"
+    usage="sh install.sh [--from FOLDER|URL] [--to FOLDER] [--no-builder]"
+    with_builder=yes
     # If a shell reads this script from a pipe, `$0` is the name of the shell. In that case, do not default to the current folder: it may
     # contain other users' files.
     case ${0##*/} in install.sh) from=$(dirname "$0") ;; *) from= ;; esac
@@ -65,6 +67,7 @@ main() {
     while [ $# -gt 0 ]; do
         case $1 in
             --from | --to) [ $# -ge 2 ] || fail "$1 needs a value" "$usage" ;;
+            --no-builder) with_builder=; shift; continue ;;
             -h | --help) echo "$usage"; exit ;;
             *) fail "there is no option \`$1\`" "$usage" ;;
         esac
@@ -98,9 +101,18 @@ main() {
     [ "$(echo "$line" | wc -l)" = 1 ] \
         || fail "SHA256SUMS names more than one archive for $platform" "put each release into a folder of its own"
     archive=${line##* }
-    fetch "$archive"
-    [ "$(sha256sum <"$new/$archive" | cut -d' ' -f1)" = "${line%% *}" ] \
-        || fail "$archive is damaged: its SHA-256 is not the one in SHA256SUMS" "get both files from the release again"
+    # The nodes may have another architecture than this machine, so take the builder images of all.
+    builders=
+    [ -z "$with_builder" ] || builders=$(grep '^[0-9a-f]*  disco-builder-[a-z0-9_]*\.tar$' "$new/SHA256SUMS" | cut -d' ' -f3)
+    for file in "$archive" $builders; do
+        if [ "$file" != "$archive" ] && [ -d "$from" ] && [ ! -e "$from/$file" ]; then
+            echo "hint: there is no $from/$file; builds on nodes of that architecture need it in $to"
+            continue
+        fi
+        fetch "$file"
+        grep -qxF "$(sha256sum <"$new/$file" | cut -d' ' -f1)  $file" "$new/SHA256SUMS" \
+            || fail "$file is damaged: its SHA-256 is not the one in SHA256SUMS" "get both files from the release again"
+    done
 
     name=${archive%.tar.gz}
     tar -xzf "$new/$archive" -C "$new" "$name/disco" "$name/discod" || fail "cannot unpack $archive in $to" "make room there, or choose another folder with --to"
@@ -111,6 +123,9 @@ main() {
     # names, flush everything.
     sync "$new/$name/disco" "$new/$name/discod" 2>/dev/null || sync
     mv -f "$new/$name/discod" "$new/$name/disco" "$to/" || fail "cannot replace the programs in $to" "run this again as their owner"
+    for file in $builders; do
+        [ ! -e "$new/$file" ] || { chmod 644 "$new/$file" && mv -f "$new/$file" "$to/"; }
+    done
     echo "installed in $to: $version"
 
     for other in "$to"/discod-*; do

@@ -72,6 +72,15 @@ install_visitors() {
     install_missing curl curl openssl openssl nginx nginx-light haproxy haproxy h2load nghttp2-client chromium chromium node nodejs npm npm &&
         scripts/tools visitors
 }
+# Whether the builder image can be made. In CI it is tried anyway, so that a missing micromamba is a failure.
+has_buildah() { [ -n "${CI-}" ] || command -v micromamba >/dev/null || ! say "NOT TESTED: builds on nodes, because there is no micromamba to install Buildah"; }
+install_ship() {
+    has_buildah || return 0
+    install_missing python3 python3 openssl openssl nginx nginx-light /usr/sbin/fcgiwrap fcgiwrap /usr/lib/git-core/git-http-backend git \
+        ssh-keygen openssh-client docker-registry docker-registry strip binutils /etc/ssl/certs/ca-certificates.crt ca-certificates &&
+        scripts/tools images ship builder-x86_64 && as_root env DISCO_TOOLS="$tools" scripts/cloud/machine prepare
+}
+run_ship_test() { ! has_buildah || { build_for_docker_tests && install_ship && docker_test ship "$@"; }; }
 run_readme_example() { install_missing openssl openssl && build_for_docker_tests && scripts/tools wordpress && docker_test wordpress; }
 
 # Keeps compiled third-party crates for other clones. `take_crates` copies them into a clone that has none, so that cargo compiles only
@@ -237,6 +246,9 @@ tasks_at() {
     done
     return 0
 }
+
+# pack_folder FOLDER NAME...: prints a tar archive that is the same for the same files.
+pack_folder() { tar -c -C "$1" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 "${@:2}"; }
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi; }
 

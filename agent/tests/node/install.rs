@@ -33,6 +33,7 @@ fn make_release(name: &str) -> PathBuf {
     for program in ["disco", "discod"] {
         write_program(&programs.join(ARCH).join(program), &format!("[ -z \"${{BROKEN-}}\" ] && echo \"{program} new\""));
     }
+    fs::write(programs.join(ARCH).join(format!("disco-builder-{ARCH}.tar")), "an image").unwrap();
     let made = Command::new(format!("{SCRIPTS}/release")).arg(ARCH).env("DISCO_PROGRAMS", programs).env("DISCO_DIST", &dist).output();
     let made = made.unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
@@ -141,7 +142,7 @@ fn a_release_replaces_older_programs_from_a_folder_and_from_a_url() {
     let text = String::from_utf8_lossy(&said.stdout);
     assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
     assert!(text.contains("disco new") && text.contains("is not in PATH"), "{text}");
-    assert_eq!(machine.programs(), ("disco new\ndiscod new\n".into(), 0));
+    assert_eq!(machine.programs(), ("disco new\ndiscod new\n".into(), 1));
 
     let machine = Machine::new();
     let (url, _) = serve(machine.path("release"), Sends::All);
@@ -149,14 +150,15 @@ fn a_release_replaces_older_programs_from_a_folder_and_from_a_url() {
     let said = machine.install().args(["--from", &url]).env("PATH", path).output().unwrap();
     assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
     assert_eq!(said.stdout.iter().filter(|byte| **byte == b'\n').count(), 1, "a successful installation must print no hint");
-    assert_eq!(machine.programs(), ("disco new\ndiscod new\n".into(), 0));
+    assert_eq!(machine.programs(), ("disco new\ndiscod new\n".into(), 1));
 }
 
 /// Each test case damages the release or the machine, and names the error that the user must see.
 #[test]
 fn a_refused_release_leaves_the_old_programs() {
     type Damage = fn(&Machine, &mut Command);
-    let cases: [(&str, Damage); 11] = [
+    let cases: [(&str, Damage); 12] = [
+        (".tar is damaged", |machine, _| fs::write(machine.path(&format!("release/disco-builder-{ARCH}.tar")), "another").unwrap()),
         ("is damaged", |machine, _| {
             let mut bytes = fs::read(machine.archive()).unwrap();
             let middle = bytes.len() / 2;
