@@ -18,10 +18,9 @@ def the_builder_image_clones_and_builds(s: Ship) -> None:
         git -c core.sshCommand='ssh -i /key -o StrictHostKeyChecking=accept-new' clone {repo.ssh} /ssh
         for clone in /https /ssh; do
             git -C $clone submodule update --init
-            time buildah build --cert-dir /in/registry --ulimit nofile=$(ulimit -n) --ulimit nproc=4096 -t app $clone
-        done; ulimit -a; time buildah push app docker-archive:/tmp/app.tar"""
+            buildah build --cert-dir /in/registry --ulimit nofile=$(ulimit -n) --ulimit nproc=4096 -t app $clone
+        done"""
     said = s.disco("run", "tools", "--", "sh", "-ec", script)
-    print(said)
     says(said, "built 42", "Using cache")
 
 
