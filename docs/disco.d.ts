@@ -455,8 +455,11 @@ interface ServiceSpec {
    * `certificate`: a secret with your own certificate and its key, as PEM. Without it, the cluster orders a certificate (docs/public.md).
    */
   public?: PublicNames | (RouteOptions & { names?: PublicNames; routes?: (PublicNames | Route)[]; certificate?: Secret });
-  /** Defaults: `order` "start-first", `parallel` 1, `deadline` 5 min. `rollback` is on by default only if `health` declares a check. */
-  update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration };
+  /**
+   * `before` runs once with the new image, before the first task is replaced or started. If it fails, the update stops.
+   * Defaults: `order` "start-first", `parallel` 1, `deadline` 5 min. `rollback` is on by default only if `health` declares a check.
+   */
+  update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: string[] };
 }
 /** The options of a container. They need `image`. */
 interface ServiceSpec {

@@ -395,6 +395,9 @@ pub enum Command {
         #[n(2)]
         is_last: bool,
     },
+    /// Begins the `update.before` of this service (kind 8).
+    #[n(140)]
+    ServiceMigrate(#[n(0)] String),
     /// Only adds an event (kind 8).
     #[n(136)]
     NodeVisitors {
@@ -462,7 +465,7 @@ impl Command {
             Scale(_) => Topic::Size,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
-            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } => Topic::Leader,
+            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
             AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => Topic::Cluster,
             // Clients cannot request these commands directly. They send another `Op`, from which the leader makes the command.
             TokenCreate { .. } | NodeRemove(_) | NodeDrain { .. } | NodePrefer { .. } | CaIntroduce(_) | KindsAllow(_) => Topic::Leader,
@@ -484,7 +487,7 @@ impl Command {
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
-            NodeDiffered { .. } | NodeVisitors { .. } => false,
+            NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => false,
             Scale(_) | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) | InstanceSet { .. } | Destroy => false,
             Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => false,
             InstanceSeen { .. } | Leading(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | ServiceScale { .. } => false,
@@ -523,7 +526,7 @@ impl Command {
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,
-            NodeDiffered { .. } | NodeVisitors { .. } => 8,
+            NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => 8,
             NodePrefer { .. } | MinNodes { .. } => 3,
             CaIntroduce(_) | CaAdvance { .. } | NodeCertificateStatus { .. } => 5,
             KindsAllow(_) | StateCheck | ClockSetBack(_) | ClientsForget(_) | InstanceEnd { .. } | AdminRevoke { .. } => 6,

@@ -42,6 +42,7 @@ pub mod limits;
 pub mod link;
 pub mod local_files;
 pub mod local_volumes;
+pub mod migration;
 pub mod network;
 pub mod network_options;
 pub mod node;

@@ -4,9 +4,11 @@ use super::{
     codec,
     container::{ContainerSpec, Content, MountSource},
     health::{Check, Health, Milestone},
+    ids::TaskNumber,
     limits::NAME_BYTES_MAX,
     public::Public,
     schedule::{Runs, Schedule},
+    service_options::Migration,
     task_seen::HeldFiles,
     units::{self, option},
     update_copy::{UpdateCopies, UpdateCopy},
@@ -45,7 +47,7 @@ pub fn is_new_name(name: &str) -> bool {
     is_name(name) && !name.starts_with('-')
 }
 
-/// Only the services that `disco run` makes have this character in their names.
+/// Only the services that `disco run` and `update.before` make have this character in their names.
 const SINGLE: char = '~';
 
 /// The name of the service that `disco run` derives from `service`. `index` is the index of the log entry that creates it.
@@ -99,6 +101,9 @@ pub struct ServiceSpec {
     pub grace_ms: u64,
     #[n(14)]
     pub update: Update,
+    /// `update.before`: the command of a migration (`model::migration`).
+    #[n(36)]
+    pub before: Option<Vec<String>>,
     /// The image and the options of a container. `None`: the program is on the node, and `command` names it.
     #[n(15)]
     pub container: Option<Box<ContainerSpec>>,
@@ -162,6 +167,7 @@ impl Default for ServiceSpec {
             restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
             grace_ms: 1_000,
             update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000 },
+            before: None,
             container: None,
             env_secrets: None,
             health: None,
@@ -218,6 +224,7 @@ impl ServiceSpec {
     /// Whether the runner of kind 7 would start the task in another way, because it skips the fields that it does not know.
     pub fn needs_newer_runner(&self) -> bool {
         self.networks.is_some()
+            || self.before.is_some()
             || self.sleep_ms.is_some()
             || self.ports.iter().any(|port| port.at.is_some())
             || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
@@ -294,6 +301,7 @@ impl ServiceSpec {
             update,
             health,
             after,
+            before: None,
             schedule,
             public,
             restart_with,
@@ -332,6 +340,7 @@ impl ServiceSpec {
             restart,
             grace_ms,
             update,
+            before,
             container,
             env_secrets,
             health,
@@ -372,6 +381,7 @@ impl ServiceSpec {
             option("stop.signal", [signal_name(*stop_signal)]),
             option("stop.timeout", [units::duration(*stop_timeout_ms)]),
             option("update.order", [if update.start_first { "start-first" } else { "stop-first" }.to_owned()]),
+            option("update.before", before.clone().unwrap_or_default()),
             option("update.parallel", [update.parallel.to_string()]),
             option("update.rollback", [update.rollback.to_string()]),
             option("update.deadline", [units::duration(update.deadline_ms)]),
@@ -410,6 +420,7 @@ impl ServiceSpec {
             restart: Restart { policy: RestartPolicy::Always, backoff_ms: 0, max: None },
             grace_ms: 0,
             update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 0 },
+            before: None,
             after: None,
             public: None,
             restart_with: None,
@@ -478,6 +489,12 @@ pub struct ServiceRecord {
     /// See [`ServiceRecord::copies`] (kind 8).
     #[n(13)]
     pub update_copies: Option<Vec<UpdateCopy>>,
+    /// No task of the newest version starts while this is set (kind 8).
+    #[n(14)]
+    pub migration: Option<Migration>,
+    /// The task of the migration that has stopped this update, or the one from which the service went back.
+    #[n(15)]
+    pub failed_migration: Option<TaskNumber>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

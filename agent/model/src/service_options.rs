@@ -95,6 +95,16 @@ impl RestartPolicy {
     }
 }
 
+/// The migration that the newest version of a service still needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Migration {
+    /// It has not begun, or has failed.
+    #[n(0)]
+    Due,
+    #[n(1)]
+    Running,
+}
+
 /// The signals that may end a task, by their names in cluster.js. The numbers are the same on x86-64 and arm64 (signal(7)).
 pub const STOP_SIGNALS: [(&str, u32); 8] =
     [("SIGHUP", 1), ("SIGINT", 2), ("SIGQUIT", 3), ("SIGKILL", 9), ("SIGUSR1", 10), ("SIGUSR2", 12), ("SIGTERM", 15), ("SIGWINCH", 28)];

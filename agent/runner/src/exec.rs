@@ -16,9 +16,9 @@ use super::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
+    migration::awaits_program,
     runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, TerminalSize},
     secret,
-    service::single_of,
     task::Exit,
 };
 use disco_os::{
@@ -78,7 +78,7 @@ pub(super) struct Beside {
 impl Beside {
     /// Whether this is a task of `disco run`, which exists only to run this program.
     pub(crate) fn is_single(&self) -> bool {
-        single_of(&self.task.order.service).is_some()
+        awaits_program(&self.task.order.service)
     }
 
     /// Replaces the user in this copy of the task's declaration. So the same rules apply as for a user that a service declares.

@@ -14,10 +14,10 @@ use super::{
 };
 use disco_model::{
     link::link_address_on_node,
+    migration::awaits_program,
     runner::NodeInfo,
     secret,
     secret::{SecretValue, TaskSecrets},
-    service::single_of,
     task::TaskOrder,
 };
 use disco_os::{syscall, syscall::Program, user::User};
@@ -67,9 +67,9 @@ pub(crate) fn start(
     let ports = ports::assign(&spec.ports, |_| address, &before, taken)?;
     let environment = environment(node, order, &request.secrets, user.as_ref(), &ports);
     let cwd = PathBuf::from(spec.cwd.as_deref().unwrap_or("/"));
-    let command = match single_of(&order.service) {
-        Some(_) => WAITING.map(str::to_owned).into(),
-        None => secret::command_of(spec, &request.secrets),
+    let command = match awaits_program(&order.service) {
+        true => WAITING.map(str::to_owned).into(),
+        false => secret::command_of(spec, &request.secrets),
     };
     let path = resolve(&command, &environment, &cwd)?;
     let program = program(&path, &command, &environment, &cwd, user.as_ref())?;

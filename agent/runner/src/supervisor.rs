@@ -31,8 +31,8 @@ use async_channel::{Receiver, Sender};
 use disco_model::{
     container::ImageConfig,
     ids::NodeId,
+    migration::awaits_program,
     runner::{NodeInfo, Reply},
-    service::single_of,
     task::{Exit, TaskCall, TaskEvent, TaskNumber},
 };
 use disco_os::{helpers, syscall::ProcessHandle, user::Users};
@@ -465,7 +465,7 @@ impl Supervisor {
         let (number, kill) = (task.number(), stop.clone());
         let lapse = self.means.lease.enforce(&task, move |why| drop(kill.try_send(StopWish { failure: Some(why), ..StopWish::KILL })));
         self.running.insert(number, Running::new(&task, stop, linked, reserved, building.is_none()));
-        if single_of(&task.order.service).is_some() {
+        if awaits_program(&task.order.service) {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
         }
         // Tasks of older releases write to their logs directly, so the runner must keep these logs short. But a runner that runs as root

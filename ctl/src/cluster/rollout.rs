@@ -12,7 +12,10 @@ use crate::{
         text::{counted, plain},
     },
 };
-use disco_model::project::Project;
+use disco_model::{
+    migration::{migrated_by, migration_name},
+    project::Project,
+};
 use proto::{v1, with_timeout};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -105,7 +108,10 @@ pub async fn until_rolled(client: &mut Client, names: &[String], mut tell: impl 
 
 /// The end of a task's log, or of the service's if `task` is empty. `None`: it cannot be read, for example with a deploy certificate.
 async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
-    let request = v1::LogsRequest { service: service.into(), task: task.into(), tail: LAST_LINES, ..Default::default() };
+    // The job of a migration is removed when it has failed.
+    let job = task.rsplit_once('.').map(|(job, _)| job).filter(|job| migrated_by(job).is_some());
+    let (service, removed) = (job.unwrap_or(service).into(), job.is_some());
+    let request = v1::LogsRequest { service, removed, task: task.into(), tail: LAST_LINES, ..Default::default() };
     let (mut stream, mut lines) = (client.logs(&request).await.ok()?, Vec::new());
     while let Ok(Some(line)) = stream.message().await {
         lines.push(plain(&format!("{} | {:.300}", line.task, String::from_utf8_lossy(&line.text).trim_end())));
@@ -212,13 +218,18 @@ impl Reported {
                         if !service.roll_problem.is_empty() {
                             awaited.crashed.get_or_insert_default();
                         }
+                        if !service.failed_migration.is_empty() {
+                            awaited.crashed = Some(service.failed_migration.clone());
+                        }
                         failed.push((name, failure));
                     } else {
-                        awaited.tell(&mut seen, progress.line(service));
+                        let job = status.services.iter().find(|job| migrated_by(&job.name) == Some(name) && service.roll == "going");
+                        awaited
+                            .tell(&mut seen, job.map_or_else(|| progress.line(service), |_| format!("{name} waits for `update.before`")));
                         if progress.is_settled(service) {
                             awaited.has_settled = true;
                         } else {
-                            awaited.explain(&mut seen, service, now);
+                            awaited.explain(&mut seen, job.unwrap_or(service), now);
                             late.push((service, progress));
                         }
                     }
@@ -316,6 +327,7 @@ fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
 /// version has replaced it.
 fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Failure> {
     let name = &service.name;
+    let logged = if service.failed_migration.is_empty() { name.clone() } else { migration_name(name) };
     if service.version != first {
         let failure = Failure::negative(format!("version {first} of service `{name}` does not run"));
         return Some(
@@ -324,14 +336,14 @@ fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Fai
                     "" => format!("version {} has replaced it: another client changed the service", service.version),
                     why => format!("the service went back to the version before: {why}"),
                 })
-                .hint(format!("`disco logs {name}` shows the output of its tasks")),
+                .hint(format!("`disco logs {logged}` shows the output of its tasks")),
         );
     }
     (service.roll == "stopped").then(|| {
         let goes_on = if progress.old > 0 && service.running > 0 { "tasks of older versions keep running; " } else { "" };
         Failure::negative(format!("the update of service `{name}` to version {} stopped", service.version))
             .because(service.roll_problem.clone())
-            .hint(format!("{goes_on}`disco logs {name}` shows the output of the new task, `disco service restart {name}` tries again, `disco apply --rollback` takes an apply back"))
+            .hint(format!("{goes_on}`disco logs {logged}` shows the output of the new task, `disco service restart {name}` tries again, `disco apply --rollback` takes an apply back"))
     })
 }
 

@@ -186,7 +186,8 @@ pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: boo
     let status = rollout::until_loaded(&mut session.client, &project, version).await?;
     progress.line(format!("loaded version {} again", number.map_or(version, u64::from)));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-    let names: Vec<String> = status.services.into_iter().map(|s| s.name).filter(|name| project.owns(name)).collect();
+    let names: Vec<String> =
+        status.services.into_iter().map(|s| s.name).filter(|name| project.owns(name) && single_of(name).is_none()).collect();
     let status = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
     held_files::of(&project, &status).iter().for_each(|held| session.out.say(format!("warning: {}", held_files::describe(held))));
     done(&session, &document, &words)

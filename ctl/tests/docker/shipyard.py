@@ -26,7 +26,7 @@ BASE = f"{REGISTRY}/box:latest"
 
 
 class Yard(Sites):
-    """The nodes trust the forge's registry, which is also their mirror of Docker Hub. They do not trust its git server."""
+    """The nodes trust the forge's registry, but not its git server."""
 
     def __init__(self, stack: ExitStack, work: Path, nodes: int) -> None:
         self.forge = Forge(stack, work)

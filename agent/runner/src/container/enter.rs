@@ -8,8 +8,8 @@ use super::{
 };
 use crate::{record::TaskFile, stage, stage::BESIDE};
 use disco_model::{
+    migration::awaits_program,
     runner::{ExecOrder, NodeInfo},
-    service::single_of,
 };
 use disco_os::syscall::{effective_uid, wait_for};
 use futures_lite::future::block_on;
@@ -55,9 +55,9 @@ pub(crate) fn start_beside(
     let (Some(container), Some(image)) = (&task.order.spec.container, &task.image) else { return Err("it is not a container".into()) };
     let process =
         Plan::new(image, &task.order, &order.secrets, container, node, &rustix::system::uname().nodename().to_string_lossy())?.process;
-    let command = match single_of(&task.order.service) {
-        Some(_) => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
-        None => order.command.clone(),
+    let command = match awaits_program(&task.order.service) {
+        true => single_command(image, &task.order.spec, &order.secrets, container, &order.command)?,
+        false => order.command.clone(),
     };
     let process = Box::new(process.beside(&command, terminal, BESIDE));
     let first = task.process().hold().map_err(cannot("find it"))?.ok_or("it has ended")?;

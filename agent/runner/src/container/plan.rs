@@ -11,12 +11,13 @@ use crate::stage::{link_variables, marks};
 use disco_model::{
     container::{ContainerSpec, Content, ImageConfig},
     link::{link_address, link_address_on_node},
+    migration::awaits_program,
     network::Address,
     network_options::NetworkMode,
     runner::NodeInfo,
     secret,
     secret::{SecretValue, TaskSecrets},
-    service::{ServiceSpec, single_of},
+    service::ServiceSpec,
     service_network::{self, HOST_NAME_BYTES_MAX},
     surroundings::{FileRights, Limit, Surroundings, check_sysctl},
     task::TaskOrder,
@@ -214,7 +215,7 @@ impl Plan {
         if host_name.len() > HOST_NAME_BYTES_MAX {
             return Err(format!("`hostname` is longer than {HOST_NAME_BYTES_MAX} bytes"));
         }
-        let waits = single_of(&order.service).is_some();
+        let waits = awaits_program(&order.service);
         let mut surroundings = container.surroundings.as_deref().cloned().unwrap_or_default();
         // The program of `disco run` gets the user's own terminal.
         surroundings.tty &= !waits;

@@ -226,6 +226,9 @@ mod tests {
             ),
             (with(&json!({ "restart": "no" })), "`restart` must be one of \"always\", \"on-failure\", \"never\", not \"no\""),
             (with(&json!({ "update": { "parallel": 0 } })), "`update.parallel` must be a whole number from 1 to 4096, not 0"),
+            (with(&json!({ "update": { "before": "rake db:migrate" } })), "`update.before` must be a list of strings"),
+            (with(&json!({ "update": { "before": [] } })), "`update.before` must have 1 to 128 parts"),
+            (with(&json!({ "update": { "before": ["x"] }, "schedule": "@daily" })), "declare a job instead of `update.before`"),
             (with(&json!({ "update": { "rollback": "yes" } })), "`update.rollback` must be true or false, not \"yes\""),
         ];
         let long = with(&json!({ "env": { "A": "x".repeat(SERVICE_SPEC_BYTES_MAX) } }));

@@ -1,9 +1,9 @@
 //! Reads the field `update` of a service's spec: how tasks of a new version replace those of the old version.
 
-use super::fields::{Fields, boolean, duration, integer, one_of};
+use super::fields::{Fields, boolean, duration, integer, one_of, texts};
 use disco_model::{
     health::Check,
-    limits::TASKS_MAX,
+    limits::{COMMAND_ARGUMENTS_MAX, TASKS_MAX},
     service::{ServiceSpec, Update},
 };
 
@@ -11,7 +11,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     // Roll back by default only if the service declares a health check, because a failing check reliably shows that a version does not
     // work.
     spec.update.rollback = spec.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != Check::Off);
-    let Some(update) = fields.inner("update", &["order", "parallel", "rollback", "deadline"], &[])? else { return Ok(()) };
+    let Some(update) = fields.inner("update", &["order", "parallel", "rollback", "deadline", "before"], &[])? else { return Ok(()) };
     let order = update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;
     spec.update = Update {
         start_first: order.map_or(spec.update.start_first, |order| order == "start-first"),
@@ -19,7 +19,15 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         rollback: update.read("rollback", boolean)?.unwrap_or(spec.update.rollback),
         deadline_ms: update.read("deadline", duration)?.unwrap_or(spec.update.deadline_ms),
     };
-    Ok(())
+    spec.before = update.read("before", texts)?;
+    let Some(before) = &spec.before else { return Ok(()) };
+    if before.first().is_none_or(String::is_empty) || before.len() > COMMAND_ARGUMENTS_MAX {
+        return Err(format!("`update.before` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));
+    }
+    match ["schedule", "external"].into_iter().find(|option| fields.get(option).is_some()) {
+        Some(option) => Err(format!("a service with `{option}` has no tasks to replace: declare a job instead of `update.before`")),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

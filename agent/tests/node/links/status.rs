@@ -69,6 +69,8 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         host: None,
         held_files: None,
         update_copies: None,
+        migration: None,
+        failed_migration: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {

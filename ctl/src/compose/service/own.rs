@@ -8,7 +8,7 @@ use crate::compose::{
 use serde_json::{Map as Options, Value as Json, json};
 
 /// The options in which a number is text, too.
-const TEXTS: [&str; 8] = ["command", "entrypoint", "env", "user", "groups", "sysctls", "hostname", "labels"];
+const TEXTS: [&str; 9] = ["command", "before", "entrypoint", "env", "user", "groups", "sysctls", "hostname", "labels"];
 /// The options that can hold secrets.
 const PRIVATE: [&str; 3] = ["command", "env", "files"];
 

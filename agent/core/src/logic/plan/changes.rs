@@ -52,8 +52,10 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
         let waits = missing.map(|secret| format!("it waits, because {}", SecretName::new(project.clone(), secret).missing()));
         let gained = || borders::gained(project, state.services.get(name).map(ServiceRecord::spec), spec, set);
         let relinked = relinked(state, name, spec);
-        let (service, notes) =
-            (short(name), || gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name)).chain(relinked).collect());
+        let migrates = (!is_return && state.needs_migration(name, spec)).then(|| "`update.before` runs first".to_owned());
+        let (service, notes) = (short(name), || {
+            gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name)).chain(relinked).chain(migrates).collect()
+        });
         let Some(known) = state.services.get(name) else {
             changes.push(PlannedChange::ServiceAdded {
                 service,

@@ -24,6 +24,7 @@ mod liveness;
 mod losses;
 mod machines;
 mod members;
+mod migrations;
 mod minimum;
 mod moves;
 mod observed;

@@ -12,6 +12,7 @@ use disco_model::{
     ids::{MemberId, NodeId, OperationId},
     instance::{InstanceSeen, InstanceState},
     limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
+    migration::migrated_by,
     node::TaskUsers,
     service::Rollout,
     task::TaskState,
@@ -491,7 +492,7 @@ impl Observed {
         self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
         // The search for the members of a quorum takes a look at all services.
         let is_any_out = state.services.values().any(|service| service.roll == Rollout::InProgress && state.is_out(service));
-        let is_any_copied = !state.awaited_volumes().is_empty();
+        let is_any_prepared = !state.awaited_volumes().is_empty() || state.services.keys().any(|name| migrated_by(name).is_some());
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
                 let rolling = self.rolling.entry(name.clone()).or_insert(Rolling { version, since: now, fetched: 0 });
@@ -503,10 +504,10 @@ impl Observed {
                         (rolling.since, rolling.fetched) = (now, rolling.fetched.max(percent));
                     }
                 }
-                // Nor does it include the updates of the other members of a quorum, or the copies before its own update and before
-                // those that it waits for.
+                // Nor does it include the updates of the other members of a quorum, or the copies and migrations before its own update and
+                // before those that it waits for.
                 let service = &state.services[name];
-                if (is_any_out && state.awaits_its_turn(service)) || (is_any_copied && state.is_held_back(service)) {
+                if (is_any_out && state.awaits_its_turn(service)) || (is_any_prepared && state.is_held_back(service)) {
                     rolling.since = now;
                 }
             }

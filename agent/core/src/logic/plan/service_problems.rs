@@ -1,11 +1,12 @@
 //! The problems of services, as `disco status` lists them.
 
 use super::{
-    PlanInput, schedules,
+    PlanInput, migrations, schedules,
     services::Unplaced,
     standing::{bound, is_over, trouble},
 };
 use disco_model::{
+    migration::{Migration, migration_name},
     node::NodeState,
     problem::Problem,
     service::{Rollout, single_of},
@@ -28,13 +29,17 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
         }
         let wanted = || input.state.tasks_of(name).filter(|t| t.wanted);
         let (up, desired) = (wanted().filter(|t| t.is_up()).count(), input.state.desired(service));
+        let job_waits = service.migration.and_then(|_| unplaced.get(&migration_name(name))?.first());
+        let job_waits =
+            job_waits.map(|why| format!("`update.before` cannot start: {why}")).or_else(|| migrations::out_of_reach(input.state, service));
         if up < desired as usize {
+            let migrates = (service.migration == Some(Migration::Running)).then(|| "`update.before` runs first".to_owned());
             let failing = || wanted().filter(|t| !t.is_up()).find_map(trouble);
             let why = unplaced.get(name).and_then(|whys| whys.first()).map(String::as_str).or_else(failing);
-            let why = service.copies().awaited().or(why.map(str::to_owned));
+            let why = service.copies().awaited().or(why.map(str::to_owned)).or(job_waits).or(migrates);
             let is_final = wanted().any(|task| task.seen.state == TaskState::Failed && is_over(input.state, task));
             problems.push(Problem::TasksMissing { service: name.clone(), up, desired, why, is_final });
-        } else if let Some(why) = input.state.waits_for_others(service) {
+        } else if let Some(why) = input.state.waits_for_others(service).or(job_waits) {
             problems.push(Problem::UpdateWaits { service: name.clone(), version, why });
         }
         let is_lost = |task: &&TaskRecord| input.state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost);

@@ -12,7 +12,7 @@
 //! - A task that hands its files over (`state/hand_over.rs`) stops first, and its successor gets its node.
 
 use super::{
-    Decision, PlanInput,
+    Decision, PlanInput, migrations,
     placement::FreeCapacity,
     schedules, single,
     standing::{bound, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
@@ -22,6 +22,7 @@ use disco_model::{
     command::Command,
     ids::NodeId,
     limits::EVENT_TEXT_BYTES_MAX,
+    migration::migrated_by,
     node::{NodeRecord, NodeState},
     service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
     task::TaskRecord,
@@ -61,12 +62,14 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
     }
     for service in input.state.services.values() {
         if single_of(&service.name).is_some() {
-            if single::is_over(input, service) {
+            let is_migration = migrated_by(&service.name).is_some();
+            let is_over = if is_migration { migrations::is_over } else { single::is_over };
+            if is_over(input, service) {
                 decisions.push(Decision::Propose(Command::ServiceRemove(service.name.clone())));
                 continue;
             }
             // `disco run` is connected to this task, so the task never moves.
-            if input.state.tasks_of(&service.name).next().is_some() {
+            if input.state.tasks_of(&service.name).next().is_some() || (is_migration && migrations::end_of(input, service).is_some()) {
                 continue;
             }
         }
@@ -81,7 +84,8 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
         if !look.leaves.is_empty() {
             look.member_out = member_out(input.state, service, &taken_out);
         }
-        look.unplaced.extend(input.state.waits_for_others(service));
+        look.unplaced.extend(input.state.waits_for_others(service).or_else(|| migrations::out_of_reach(input.state, service)));
+        look.commands.extend(input.state.may_migrate(service).then(|| Command::ServiceMigrate(service.name.clone())));
         match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
             // New tasks would be unable to start, so keep the running ones.
             (Some(why), _) => look.unplaced.push(why),
@@ -430,15 +434,17 @@ impl<'a> ServicePlan<'a> {
     fn check_rollout(&mut self) {
         let service = self.service;
         let all_up = self.leaves.is_empty() && self.stays.len() == self.desired && self.stays.iter().all(|t| t.is_up());
-        let done = all_up && self.stays.iter().all(|t| t.version == service.version);
+        let done = all_up && service.migration.is_none() && self.stays.iter().all(|t| t.version == service.version);
         match &service.roll {
             Rollout::Done => {}
             Rollout::InProgress | Rollout::Stopped(_) if done => self.end_rollout(Rollout::Done),
             Rollout::Stopped(_) => {}
             Rollout::InProgress => {
-                if let Some(why) = service.copies().broken_promise().or_else(|| self.failure()) {
+                if let Some(why) =
+                    service.copies().broken_promise().or_else(|| migrations::failure(self.input, service)).or_else(|| self.failure())
+                {
                     // Start no more tasks for an update that failed.
-                    self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. }));
+                    self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. } | Command::ServiceMigrate(_)));
                     self.end_rollout(Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX) + &service.copies().way_back()));
                     // If the update only changed the size of a volume, the current spec is already known to work. A rollback to an older
                     // spec would not help.

@@ -10,8 +10,12 @@ use disco_model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// Whether no task of the service's newest version may start yet: it waits for another service, or for a copy of its data.
+    /// Whether no task of the service's newest version may start yet: it waits for another service, a copy of its data, or its migration.
     pub(crate) fn is_held_back(&self, service: &ServiceRecord) -> bool {
+        service.migration.is_some() || self.waits_for_copies_or_others(service)
+    }
+
+    pub(super) fn waits_for_copies_or_others(&self, service: &ServiceRecord) -> bool {
         let lacks_copy = || service.copies().awaited().or_else(|| service.copies().broken_promise()).is_some();
         (service.roll != Rollout::Done && lacks_copy()) || self.waits_for_others(service).is_some()
     }

@@ -159,6 +159,7 @@ impl State {
             Command::ServiceDue { service, due_ms, next_ms, node } => self.service_due(&service, due_ms, next_ms, node),
             Command::ServiceRun(service) => self.service_run(index, &service),
             Command::ServiceImage { service, image } => self.service_image(&service, image),
+            Command::ServiceMigrate(service) => self.begin_migration(&service),
             Command::RolloutEnded { service, version, roll } => self.record_rollout(&service, version, roll),
             Command::NodeDrain { node, drain } => self.node_drain(node, drain),
             Command::TaskPlace { service, version, node } => self.task_place(service, version, node),

@@ -33,6 +33,7 @@ mod links;
 mod local_volumes;
 mod losses;
 mod members;
+mod migrations;
 mod moves;
 mod network;
 mod own_bucket;

@@ -27,6 +27,7 @@ impl State {
         let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
         let set = ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
         let secrets = if new_modules { self.secret_changes(project, &set, script.is_return.is_some()) } else { SecretChanges::default() };
+        let is_return = new_modules && script.is_return.is_some();
         let is_admins_return = script.is_return.is_some() && script.return_rights.is_none();
         if !repeated && let Err(why) = self.check_declaration(project, &declaration, &set, &secrets, is_admins_return) {
             return Outcome::refused("invalid", why);
@@ -64,7 +65,7 @@ impl State {
                     service.went_back = None;
                 }
             }
-            self.set_spec(name, spec);
+            if is_return { self.return_to_spec(name, spec) } else { self.set_spec(name, spec) }
         }
         self.check_update_copies();
         self.set_stack_secrets(project, secrets);

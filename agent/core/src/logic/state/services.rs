@@ -106,6 +106,7 @@ impl State {
                 let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(kinds::VERSION_HISTORY));
                 let version = former.unwrap_or(0) + 1;
                 let update_copies = self.copy_before(&name, &spec);
+                let migration = self.next_migration(&name, &spec);
                 let record = ServiceRecord {
                     name: name.clone(),
                     version,
@@ -120,6 +121,8 @@ impl State {
                     host: None,
                     held_files: None,
                     update_copies,
+                    migration,
+                    failed_migration: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
@@ -132,7 +135,9 @@ impl State {
     /// without a restart. For any other `cause`, all tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: Cause) -> u64 {
         let (remembers_restart, stops_first) = (self.allows(kinds::VERSION_HISTORY), self.allows(kinds::HAND_OVER));
+        let migration = self.next_migration(name, &spec);
         let Some(service) = self.services.get_mut(name) else { return 0 };
+        (service.migration, service.failed_migration) = (migration, None);
         // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
             service.last_completed = Some(service.version);
@@ -265,12 +270,13 @@ impl State {
         } else {
             None
         };
+        let failed_migration = service.failed_migration;
         let version = self.add_version(name, spec, Cause::Change);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
         let text = self.reworded(format!("version {version}: rolled back to version {target}{because}"), before);
         if let Some(service) = self.services.get_mut(name) {
-            service.went_back = why;
+            (service.went_back, service.migration, service.failed_migration) = (why, None, failed_migration);
             service.update_copies.iter_mut().flatten().for_each(|copy| copy.step = UpdateCopyStep::Over);
         }
         self.event("service.updated", name, &text);
@@ -347,7 +353,10 @@ impl State {
                     let text = self.reworded(format!("the update to version {version} is complete"), format!("version {version} runs"));
                     self.event("service.updated", name, &text)
                 }
-                Rollout::Stopped(why) => self.event("service.degraded", name, &format!("the update to version {version} stopped: {why}")),
+                Rollout::Stopped(why) => {
+                    self.give_up_migration(name);
+                    self.event("service.degraded", name, &format!("the update to version {version} stopped: {why}"))
+                }
                 Rollout::InProgress => {}
             }
             self.drop_unused_specs(name);

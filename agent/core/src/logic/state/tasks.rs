@@ -5,7 +5,8 @@ use crate::logic::kinds;
 use disco_model::{
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_PER_NODE_MAX},
-    service::{Reserve, Rollout, ServiceSpec, single_of},
+    migration::awaits_program,
+    service::{Reserve, Rollout, ServiceSpec},
     settings::BelowMin,
     task::{Exit, HandOver, HeldFiles, Hold, NextImage, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
 };
@@ -250,12 +251,13 @@ impl State {
             }
             if wanted {
                 self.note_held_files(&service, version, &now);
+                self.note_migration(&service, &now);
             }
             self.run_ended(&service, &now);
             self.mark_volumes_of(now.number);
             let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone());
             if ended {
-                let how = if single_of(&service).is_some() { "its program has ended".into() } else { how_it_ended(&now, wanted) };
+                let how = if awaits_program(&service) { "its program has ended".into() } else { how_it_ended(&now, wanted) };
                 self.event("task.exited", &subject, &format!("on {on}: {how}"));
             }
             if runs {

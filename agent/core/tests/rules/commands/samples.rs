@@ -108,6 +108,7 @@ samples! {
     ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],
     ServiceDue: [Command::ServiceDue { service: "web".into(), due_ms: Some(1_000), next_ms: 2_000, node: Some(NodeId(2)) }],
     NodeDescribe: [Command::NodeDescribe { node: NodeId(2), name: "n2".into(), labels: texts("zone") }],
+    ServiceMigrate: [Command::ServiceMigrate("web".into())],
     NodeVisitors: [Command::NodeVisitors { node: NodeId(1), trouble: VisitorTrouble::Limit(VisitorLimit::Share("web".into())) }],
     NodeDiffered: [Command::NodeDiffered { node: NodeId(1), had_writes: true }],
     Noticed: [Command::Noticed(texts("node n2 lost"))],

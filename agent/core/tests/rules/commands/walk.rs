@@ -253,6 +253,7 @@ impl Walker {
                 let changed = self.state.services.values().filter(|s| s.rollback_target().is_some()).map(|s| s.name.clone()).collect();
                 *name = self.pick(changed, "none".into());
             }
+            Command::ServiceMigrate(name) => *name = self.service(),
             Command::ServiceRemove(name) if !one_in(5) => *name = "none".into(),
             Command::ServiceRestart(name) | Command::ServiceRemove(name) | Command::ServiceRun(name) => *name = self.service(),
             Command::TaskPlace { service, version, node } => {

@@ -14,6 +14,7 @@ mod history_property;
 mod images;
 mod links;
 mod losses;
+mod migrations;
 mod moves;
 mod network;
 mod order;

@@ -1,0 +1,62 @@
+//! Watches the jobs of `update.before` (`state/migrations.rs`).
+//!
+//! Half a migration is worse than a late one. So the job is never moved or repeated, and a newer version or a rollback lets it finish.
+
+use super::{PlanInput, standing::trouble};
+use crate::logic::state::{State, bounded};
+use disco_model::{
+    limits::EVENT_TEXT_BYTES_MAX,
+    migration::{Migration, migrated_by, migration_name},
+    node::NodeState,
+    project::Project,
+    service::{Rollout, ServiceRecord},
+};
+
+/// Why nothing more is to be expected of this job.
+pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
+    if input.state.desired(job) != 1 {
+        return Some("it was stopped by hand".into());
+    }
+    if let Rollout::Stopped(why) = &job.roll {
+        return Some(why.clone());
+    }
+    let task = input.state.tasks_of(&job.name).next()?;
+    if task.seen.state.ended() || !task.wanted {
+        return Some(trouble(task).unwrap_or("it was interrupted").into());
+    }
+    if !input.state.nodes.contains_key(&task.node) {
+        return Some("its node was removed".into());
+    }
+    let deadline_ms = job.spec().update.deadline_ms;
+    let took_ms = input.now.mono.saturating_sub(input.observed.rolling_since(&job.name, job.version)?);
+    let why = trouble(task).map(|why| format!(": {why}")).unwrap_or_default();
+    (took_ms > deadline_ms).then(|| format!("it had not ended after {} s (`update.deadline`){why}", deadline_ms / 1000))
+}
+
+/// Whether the job can be removed. It stays until its service has taken note of its end.
+pub(super) fn is_over(input: &PlanInput, job: &ServiceRecord) -> bool {
+    let Some(service) = migrated_by(&job.name).and_then(|name| input.state.services.get(name)) else { return true };
+    service.migration != Some(Migration::Running) && (input.state.tasks_of(&job.name).next().is_none() || end_of(input, job).is_some())
+}
+
+/// Why the update of this service must stop.
+pub(super) fn failure(input: &PlanInput, service: &ServiceRecord) -> Option<String> {
+    service.migration.filter(|step| *step == Migration::Running)?;
+    let job = migration_name(&service.name);
+    let why = input.state.services.get(&job).map_or(Some("it was interrupted".into()), |job| end_of(input, job))?;
+    Some(match input.state.tasks_of(&job).next() {
+        Some(_) => {
+            let (why, job) = (bounded(&why, EVENT_TEXT_BYTES_MAX / 2), Project::of(&job).short_name(&job));
+            format!("`update.before` failed: {why}; `disco logs {job}` shows its output")
+        }
+        None => format!("`update.before` did not start: {why}"),
+    })
+}
+
+/// Says so if the service waits for a migration of which nobody knows whether it still runs.
+pub(super) fn out_of_reach(state: &State, service: &ServiceRecord) -> Option<String> {
+    service.migration?;
+    let node = state.tasks_of(&migration_name(&service.name)).find(|task| !task.seen.state.ended())?.node;
+    let name = &state.nodes.get(&node).filter(|node| node.state == NodeState::Lost)?.name;
+    Some(format!("`update.before` may still run on the lost node {name}; if that is gone for good: `disco node rm {name}`"))
+}

@@ -1,0 +1,49 @@
+//! `update.before`: a program that must end well before the tasks of a new version start.
+//!
+//! It runs as a service of its own, like `web~before`, which exists only meanwhile. The name is always the same, so two cannot run at once.
+
+use super::service::{Reserve, ServiceSpec, single_of};
+use alloc::{format, string::String};
+
+pub use super::service_options::Migration;
+
+const SUFFIX: &str = "~before";
+
+/// The name of the job that runs the migrations of this service.
+pub fn migration_name(service: &str) -> String {
+    format!("{service}{SUFFIX}")
+}
+
+/// The reverse of `migration_name`.
+pub fn migrated_by(job: &str) -> Option<&str> {
+    job.strip_suffix(SUFFIX)
+}
+
+/// Whether the task of this service runs nothing until a client brings a program, as `disco run` does.
+pub fn awaits_program(service: &str) -> bool {
+    single_of(service).is_some() && migrated_by(service).is_none()
+}
+
+impl ServiceSpec {
+    /// The spec of the job that runs `update.before`.
+    pub fn for_migration(&self) -> Option<ServiceSpec> {
+        Some(ServiceSpec {
+            command: self.before.clone()?,
+            command_secrets: None,
+            // Keeps an older runner from starting it as a task of `disco run`.
+            before: self.before.clone(),
+            stop_signal: self.stop_signal,
+            stop_timeout_ms: self.stop_timeout_ms,
+            update: self.update,
+            // The old tasks make no room for it, so on a full node it would wait for ever. Its limits stay.
+            reserve: Some(Reserve::default()),
+            ..self.for_single_task()
+        })
+    }
+
+    /// Whether a migration for this spec is as good as one for `next`. Other variables, for example, may name another database.
+    pub fn migrates_like(&self, next: &ServiceSpec) -> bool {
+        let next = ServiceSpec { replicas: self.replicas, ..next.clone() };
+        self.before == next.before && (self.runs_alike(&next) || self.runs_alike_but_for_links(&next))
+    }
+}

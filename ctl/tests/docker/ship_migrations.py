@@ -1,0 +1,43 @@
+"""`update.before` with real containers."""
+
+import json
+
+from scene import outcome, same, says
+from shipyard import BASE, Ship
+
+
+def a_migration_runs_once_and_a_failed_one_stops_the_update(s: Ship) -> None:
+    s.own_secret("word", "sesame")
+
+    def apply(version: str, end: str = "true") -> str:
+        before = json.dumps(["sh", "-c", f"echo $NAME $WORD $(get db) >>/data/runs; {end}"])
+        return s.apply(f"""cluster.service("db", {{ image: "{BASE}", env: {{ NAME: "rows" }}, health: {{ tcp: 8080 }} }});
+            cluster.service("web", {{ image: "{BASE}", env: {{ NAME: "{version}", WORD: secret("word") }}, ports: [8080], {s.public()},
+                links: ["db"], after: {{ db: "healthy" }}, volumes: ["data:/data"], update: {{ before: {before} }} }});""")
+
+    def runs() -> list[str]:
+        return s.disco("exec", "web", "--", "cat", "/data/runs").splitlines()
+
+    says(apply("one"), "`update.before` runs first")
+    same("migrations", runs(), ["one sesame rows"])
+    apply("two")
+    with s.visitor("/cgi-bin/name") as visits:
+        said = str(outcome(lambda: apply("three", "echo no column $((6 * 7)); exit 3")))
+    says(said, "error:", "`update.before` failed", "| no column 42")
+    same("pages", visits.pages, {"two\n"})
+    says(str(s.problems()), "exit code 3", "disco logs web~before")
+    says(s.disco("logs", "web~before"), "no column 42")
+    s.disco("apply", "--rollback", "1", "--yes")
+    same("the version", s.disco("exec", "web", "--", "get", "localhost"), "one\n")
+    same("migrations", [line.split()[0] for line in runs()], ["one", "two", "three"])
+
+
+def a_failed_migration_of_a_compose_file_starts_no_task(s: Ship) -> None:
+    said = outcome(lambda: s.up(web=f'image: "{BASE}", x-disco: {{ update: {{ before: [sleep, 0, never] }} }}'))
+    says(str(said), "`update.before` failed", "invalid number 'never'")
+    same("tasks", s.tasks("web"), [])
+    said = outcome(lambda: s.up(web=f'image: "{BASE}", x-disco: {{ update: {{ before: [missing] }} }}'))
+    says(str(said), "`update.before` failed: `missing` is in none")
+
+
+TOGETHER = [a_migration_runs_once_and_a_failed_one_stops_the_update, a_failed_migration_of_a_compose_file_starts_no_task]
