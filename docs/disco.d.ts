@@ -265,6 +265,11 @@ declare class Cluster {
    */
   volume(name: string, options: { size?: Size; disk?: Size; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /**
+   * In configure() of the first project: how nodes build images. `disco apply` then no longer asks before such a build.
+   * Defaults: half of the node's `memory`, a `deadline` of "30m", and a `cache` of "5GiB" on each node. `image`: a pushed builder image.
+   */
+  builds(options?: { image?: string; place?: { labels?: Record<string, string> }; memory?: Size; deadline?: Duration; cache?: Size }): void;
+  /**
    * In configure(): sets where the copies (backups) of this project's volumes are stored.
    * `to`: "node" (default) for another node, "s3" for a bucket that `disco` makes on AWS and that needs no key, or a bucket of yours.
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
@@ -340,7 +345,7 @@ interface ServiceSpec {
   /**
    * Instead of `image`: a folder with a Dockerfile beside cluster.js, like ".". `disco apply` builds the image with Docker, Podman or
    * Buildah on your machine, and sends the image to the cluster if it has changed. `image: "./app.tar"` does the same with an archive of
-   * `docker save`.
+   * `docker save`. If your machine has no builder, or another processor than the nodes, a node builds.
    */
   build?: string | {
     /** a folder (default "."), or a Git address like "https://github.com/me/app.git#main:web"; `build: "…"` is short for this */
@@ -350,10 +355,12 @@ interface ServiceSpec {
     /** instead of `dockerfile`: its text */
     inline?: string;
     target?: string;
-    /** `env` names a variable of the shell in which `disco apply` runs; its value does not reach the cluster */
+    /** `env` names a variable of the shell in which `disco apply` runs; only the builder gets its value */
     args?: Record<string, string | { env: string }>;
     /** for `RUN --mount=type=secret`; `file` is a path from cluster.js */
-    secrets?: Record<string, { env: string } | { file: string }>;
+    secrets?: Record<string, { env: string } | { file: string } | Secret>;
+    /** who builds: your machine, or a node, on which the Dockerfile is then root. A `Secret` reaches only a node */
+    on?: "here" | "cluster";
     /** for `COPY --from=NAME`: folders, or addresses like "docker-image://alpine" */
     contexts?: Record<string, string>;
     /** for `RUN --mount=type=ssh`: "default" is your agent, "NAME=PATH" a key */

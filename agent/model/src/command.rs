@@ -7,6 +7,7 @@
 use super::{
     admin::{Issuer, PublicKey},
     authority::{CertificateStatus, Stage},
+    builds::{Architectures, BuildOrder},
     certificate::CertificateChange,
     container::Image,
     digest::Digest,
@@ -329,6 +330,20 @@ pub enum Command {
         digest: Digest,
         #[n(2)]
         bytes: u64,
+        /// The processors that can run it (kind 8). `None`: any, or not known.
+        #[n(3)]
+        architectures: Option<Architectures>,
+    },
+    /// Adds the service of a build (kind 8).
+    #[n(190)]
+    BuildStart(#[n(0)] Box<BuildOrder>),
+    /// Kind 8.
+    #[n(191)]
+    NodeArchitecture {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        architecture: String,
     },
     /// Removes a pushed image by its full name.
     #[n(96)]
@@ -463,6 +478,8 @@ impl Command {
             ServiceScale { name, .. } | ServiceRestart(name) | ServiceRollback(name) | ServiceRemove(name) => Topic::Copies(owner(name)),
             ServiceImage { service: name, .. } | ServiceRun(name) => Topic::Copies(owner(name)),
             Scale(_) => Topic::Size,
+            BuildStart(_) => Topic::Cluster,
+            NodeArchitecture { .. } => Topic::Leader,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
             InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
@@ -484,6 +501,7 @@ impl Command {
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
             Configure(change) => change.launch.is_some(),
+            BuildStart(_) | NodeArchitecture { .. } => false,
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
@@ -504,6 +522,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
+            BuildStart(_) | NodeArchitecture { .. } | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
             AdminIssue { scope: Some(_), .. } => super::admin::Scope::KIND,
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,

@@ -1,7 +1,7 @@
 //! Images that users push to the cluster (`disco image push`), so that no registry is needed.
 
-use super::{digest::Digest, project::Project};
-use alloc::{format, string::String, vec::Vec};
+use super::{builds::Architectures, digest::Digest, project::Project};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The record of a pushed image. The replicated state stores it under the image's full name. Every manager has the image's files.
@@ -15,6 +15,9 @@ pub struct PushedImage {
     pub bytes: u64,
     #[n(2)]
     pub pushed_ms: u64,
+    /// The processors that can run this image, and the earlier ones of its name that are still needed (kind 8).
+    #[n(3)]
+    pub architectures: Option<BTreeMap<Digest, Architectures>>,
 }
 
 /// Normalizes an image name: adds the default tag, and removes Docker's default prefixes. Both `app` and `docker.io/library/app` become

@@ -11,6 +11,7 @@ pub mod address_range;
 pub mod admin;
 pub mod authority;
 pub mod backup;
+pub mod builds;
 pub mod causes;
 pub mod certificate;
 pub mod change;

@@ -75,6 +75,9 @@ pub struct NodeRecord {
     /// allowed.
     #[n(20)]
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
+    /// Its processor, as Rust names it (kind 8).
+    #[n(21)]
+    pub architecture: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]

@@ -296,6 +296,8 @@ pub struct Plan {
     pub local_images: Vec<String>,
     /// See `ScriptReport::builds`.
     pub builds: BTreeMap<String, String>,
+    /// `None`: the upgrade is not finished, so no node builds.
+    pub node_builds: Option<super::builds::PlannedBuilds>,
     /// See `Declaration::missing_files`.
     pub local_files: Vec<WantedFiles>,
     /// The ports that the services of all projects need open after the change.

@@ -34,6 +34,8 @@ pub struct Report {
     pub task_users: TaskUsers,
     /// The rule of the machine's time zone (see `Zone::parse`). An empty string means UTC.
     pub time_zone: String,
+    /// Empty: an earlier release does not say.
+    pub architecture: String,
     /// The name in the node's configuration. Older builds do not send this field, in which case it is empty.
     pub name: String,
     pub labels: BTreeMap<String, String>,

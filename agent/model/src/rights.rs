@@ -39,10 +39,13 @@ pub enum Permission {
     Projects = 8,
     /// The options of the cluster, its number of nodes, and the bucket for its backup. Only the first project has these.
     Cluster = 16,
+    /// Builds on nodes.
+    Builds = 32,
 }
 
 impl Permission {
-    pub const ALL: [Permission; 5] = [Permission::Run, Permission::Processes, Permission::Node, Permission::Projects, Permission::Cluster];
+    pub const ALL: [Permission; 6] =
+        [Permission::Run, Permission::Processes, Permission::Node, Permission::Projects, Permission::Cluster, Permission::Builds];
 
     /// Its name in `disco ca issue --allow`, in certificates and on the wire.
     pub fn as_str(self) -> &'static str {
@@ -52,6 +55,7 @@ impl Permission {
             Permission::Node => "node",
             Permission::Projects => "projects",
             Permission::Cluster => "cluster",
+            Permission::Builds => "builds",
         }
     }
 
@@ -77,6 +81,11 @@ impl Rights {
 
     pub fn has(self, permission: Permission) -> bool {
         self.0 & permission as u32 != 0
+    }
+
+    /// Whoever may give a node to a service may give it to a Dockerfile.
+    pub fn may_build(self) -> bool {
+        self.has(Permission::Builds) || self.has(Permission::Node)
     }
 
     pub fn words(self) -> Vec<&'static str> {

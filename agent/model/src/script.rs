@@ -2,6 +2,7 @@
 
 use super::{
     backup::{Backups, Bucket},
+    builds::BuildOptions,
     digest::Digest,
     local_volumes::LocalVolumes,
     project::Project,
@@ -94,6 +95,9 @@ pub struct ScriptRecord {
     /// The rights of the deploy certificate whose rollback has chosen `version` (kind 8).
     #[n(13)]
     pub return_rights: Option<Rights>,
+    /// See [`Declaration::builds`].
+    #[n(15)]
+    pub builds: Option<Box<BuildOptions>>,
 }
 
 impl ScriptRecord {
@@ -147,6 +151,9 @@ pub struct Declaration {
     /// The sizes of volumes, and how they are copied. `None`: the script says nothing about this.
     #[n(3)]
     pub backups: Option<Box<Backups>>,
+    /// `cluster.builds()`, in the first project (kind 8).
+    #[n(5)]
+    pub builds: Option<Box<BuildOptions>>,
 }
 
 impl Declaration {
@@ -155,7 +162,7 @@ impl Declaration {
         let is_new = self.backups.is_some() || self.settings.kind() >= 7;
         let of_settings = if is_new { self.settings.kind().max(7) } else { 2 };
         let of_volumes = self.backups.iter().filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some()).map(|_| 8);
-        self.services.values().map(ServiceSpec::kind).chain(of_volumes).fold(of_settings, u32::max)
+        self.services.values().map(ServiceSpec::kind).chain(of_volumes).chain(self.builds.as_ref().map(|_| 8)).fold(of_settings, u32::max)
     }
 
     /// See [`Backups::own_bucket`].

@@ -4,7 +4,7 @@ use super::{
     codec,
     container::{ContainerSpec, Content, MountSource},
     health::{Check, Health, Milestone},
-    ids::TaskNumber,
+    ids::{NodeId, TaskNumber},
     limits::NAME_BYTES_MAX,
     public::Public,
     schedule::{Runs, Schedule},
@@ -147,6 +147,9 @@ pub struct ServiceSpec {
     /// A task is stopped after this long without a connection, and the next one starts it (`model::sleep`).
     #[n(29)]
     pub sleep_ms: Option<u64>,
+    /// The service is a build on this node (`model::builds`). It gets the node's cache, and a low priority. No script can declare this.
+    #[n(31)]
+    pub builds_on: Option<NodeId>,
 }
 
 impl Default for ServiceSpec {
@@ -182,6 +185,7 @@ impl Default for ServiceSpec {
             spread_zones: None,
             networks: None,
             sleep_ms: None,
+            builds_on: None,
         }
     }
 }
@@ -226,6 +230,7 @@ impl ServiceSpec {
         self.networks.is_some()
             || self.before.is_some()
             || self.sleep_ms.is_some()
+            || self.builds_on.is_some()
             || self.ports.iter().any(|port| port.at.is_some())
             || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
     }
@@ -355,6 +360,7 @@ impl ServiceSpec {
             spread_zones,
             networks,
             sleep_ms,
+            builds_on: _,
         } = self;
         let secret = |name: &String| Content::Secret(name.clone()).to_string();
         let mut command = command.clone();

@@ -326,6 +326,11 @@ pub fn enter(group: &Path, pid: u32) -> io::Result<()> {
     fs::write(group.join("cgroup.procs"), pid.to_string())
 }
 
+/// Gives a group a tenth of the usual share of busy processors. `nice` counts only within a group, or without the controller.
+pub(crate) fn give_way(group: &Path) {
+    let _ = fs::write(group.join("cpu.weight"), "10");
+}
+
 /// Kills all processes of a group at once (Linux 5.14).
 ///
 /// # Errors

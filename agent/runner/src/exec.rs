@@ -164,6 +164,7 @@ pub(super) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, Strin
     let limits = (task.order.spec.memory, task.order.spec.cpus_milli);
     let cgroups = beside.means.cgroups.as_ref();
     let mut group = cgroups.and_then(|cgroups| cgroups.make(&name, limits.0, limits.1).ok()).map(|(path, _)| path);
+    group.iter().filter(|_| task.order.spec.builds_on.is_some()).for_each(|group| cgroup::give_way(group));
     let begun = match task.image {
         None => start_on_node(beside, order, &mut group),
         Some(_) => start_in_container(beside, order, &mut group),

@@ -65,6 +65,7 @@ pub(crate) fn replica_config(
         on_trial: program.store.trial().map(|trial| trial.before_knows),
         task_users: task_users(config),
         lacks_memory_controller: machine::controllers().is_some_and(|all| !all.split_whitespace().any(|name| name == "memory")),
+        architecture: std::env::consts::ARCH.into(),
         time_zone: wall_clock::zone_rule(),
     })
 }

@@ -35,6 +35,7 @@ pub struct Archive {
     begin: Vec<u8>,
     /// The length of the archive. `None`: it comes from a pipe.
     bytes: Option<u64>,
+    joins: Option<String>,
 }
 
 impl Archive {
@@ -111,7 +112,12 @@ impl Archive {
             io::Result::Ok((from, begin))
         });
         let (from, begin) = begin.await?;
-        Ok((!begin.is_empty()).then_some(Archive { from, begin, bytes: metadata.is_file().then_some(metadata.len()) }))
+        Ok((!begin.is_empty()).then_some(Archive { from, begin, bytes: metadata.is_file().then_some(metadata.len()), joins: None }))
+    }
+
+    /// See `ImagePiece::joins`.
+    pub fn joining(self, joins: Option<String>) -> Archive {
+        Archive { joins, ..self }
     }
 
     /// Sends the image, and waits until the managers have it.
@@ -121,7 +127,8 @@ impl Archive {
     pub async fn send(self, client: &mut Client, out: Out, name: &str) -> Result<v1::ImagePushed, Failure> {
         let what = format!("cannot push image `{name}`");
         let (pieces, sent) = async_channel::bounded(AHEAD);
-        let mut replies = client.push_image(name, sent).await.map_err(|error| error.failure(what.as_str()))?;
+        let first = v1::ImagePiece { name: name.to_owned(), joins: self.joins.clone(), ..Default::default() };
+        let mut replies = client.push_image(&first, sent).await.map_err(|error| error.failure(what.as_str()))?;
         let (meter, done, total) = (Meter::new(out), Arc::new(AtomicU64::new(0)), self.bytes);
         let (failed, failure) = async_channel::bounded(1);
         let mut archive = Some((self, pieces, failed));
@@ -152,6 +159,7 @@ impl Archive {
                         }
                     }
                     Progress::Copied(percent) => meter.show(&format!("the other managers are copying {name}: {percent} %")),
+                    Progress::Log(_) => return Err(mismatched().failure(what)),
                     Progress::Done(pushed) => return Ok(pushed),
                 },
                 Some(Ok(_)) => return Err(mismatched().failure(what)),

@@ -22,12 +22,14 @@ use std::{
 pub struct Builder(&'static str);
 
 impl Builder {
+    pub const BUILDAH: Builder = Builder("buildah");
+
     /// The first of the builders that works on this machine.
     ///
     /// # Errors
     /// None does.
     pub async fn find() -> Result<Builder, Failure> {
-        let mut failure = Failure::negative("cannot build images: none of docker, podman and buildah works on this machine");
+        let mut failure = Failure::negative("none of docker, podman and buildah works on this machine");
         for program in ["docker", "podman", "buildah"] {
             // `docker version` fails without a daemon.
             match smol::unblock(move || Command::new(program).arg("version").stdin(Stdio::null()).output()).await {
@@ -52,6 +54,7 @@ impl Builder {
 }
 
 /// A build, with what it needs from this machine.
+#[derive(Clone)]
 pub struct Recipe<'a> {
     /// The name of the image.
     pub name: &'a str,
@@ -59,8 +62,8 @@ pub struct Recipe<'a> {
     /// The project folder.
     pub folder: &'a Path,
     pub modules: &'a Modules,
-    /// The nodes' processor, as Rust names it. Empty: an earlier release does not say.
-    pub architecture: &'a str,
+    /// The processors that may run it, as Rust names them; at least one. An empty name: an earlier release does not say.
+    pub architectures: Vec<String>,
 }
 
 impl Recipe<'_> {
@@ -124,7 +127,7 @@ impl Recipe<'_> {
         }
         // The name of the image stands for the options. As with the builders' caches, a changed secret does not count.
         let mut hasher = Hasher::default();
-        hasher.update(self.architecture.as_bytes());
+        hasher.update(self.architectures.concat().as_bytes());
         for sources in self.sources() {
             sources.hash(&mut hasher)?;
         }
@@ -144,7 +147,7 @@ impl Recipe<'_> {
     ///
     /// # Errors
     /// The build fails.
-    pub async fn run(&self, builder: Builder, out: Out) -> Result<(String, Option<String>), Failure> {
+    pub async fn run(&self, builder: Builder, architecture: &str, out: Out) -> Result<(String, Option<String>), Failure> {
         let failed = |error: io::Error| self.cannot().caused_by(&error);
         for sources in self.sources() {
             for list in sources.hide_keys().map_err(failed)? {
@@ -155,7 +158,7 @@ impl Recipe<'_> {
         let fingerprint = self.fingerprint().ok().flatten();
         // The builder writes the image's id into this new file.
         let note = temp_dir().join(format!("disco-image-{}", hex::encode(random_bytes::<8>())));
-        let mut command = self.command(builder, &note)?;
+        let mut command = self.command(builder, architecture, &note)?;
         command.stdin(Stdio::piped()).stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
         let inline = self.build.inline.clone().unwrap_or_default();
         let build = move || {
@@ -175,7 +178,7 @@ impl Recipe<'_> {
         Ok((id.map_err(failed)?.trim().to_owned(), fingerprint))
     }
 
-    fn command(&self, builder: Builder, note: &Path) -> Result<Command, Failure> {
+    pub fn command(&self, builder: Builder, architecture: &str, note: &Path) -> Result<Command, Failure> {
         let build = &self.build;
         let mut command = Command::new(builder.0);
         command.current_dir(self.folder).arg("build").arg("--iidfile").arg(note);
@@ -184,7 +187,7 @@ impl Recipe<'_> {
         // An attestation has the time in it, so each build would give a new image.
         command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
         command.envs(self.needs_buildkit().then_some(("DOCKER_BUILDKIT", "1")));
-        let processor = [("x86_64", "amd64"), ("aarch64", "arm64")].into_iter().find(|(rust, _)| *rust == self.architecture);
+        let processor = [("x86_64", "amd64"), ("aarch64", "arm64")].into_iter().find(|(rust, _)| *rust == architecture);
         let mut flags: Vec<(&str, String)> = processor.map(|(_, go)| ("platform", format!("linux/{go}"))).into_iter().collect();
         match (&build.inline, &build.dockerfile) {
             (Some(_), _) => flags.push(("file", "-".into())),
@@ -198,28 +201,27 @@ impl Recipe<'_> {
         flags.extend(build.contexts.iter().map(|(name, place)| ("build-context", format!("{name}={place}"))));
         // Each user of a machine can read command lines, so private values go through the environment.
         let mut private = BTreeMap::new();
-        let value_of =
-            |variable: &str| self.variable(variable).ok_or_else(|| self.cannot().because(format!("the variable {variable} is not set")));
         for (name, value) in &build.args {
             let argument = match value {
-                BuildValue::Variable(variable) => match value_of(variable)? {
+                BuildValue::Variable(variable) => match self.value_of(variable)? {
                     value if steers_builders(name) && env::var(name).ok().as_ref() != Some(&value) => format!("{name}={value}"),
                     value => {
                         private.insert(name.clone(), value);
                         name.clone()
                     }
                 },
-                BuildValue::Text(text) | BuildValue::File(text) => format!("{name}={text}"),
+                BuildValue::Text(text) | BuildValue::File(text) | BuildValue::Secret(text) => format!("{name}={text}"),
             };
             flags.push(("build-arg", argument));
         }
         for (number, (name, value)) in build.secrets.iter().enumerate() {
             let source = match value {
                 BuildValue::Variable(variable) => {
-                    private.insert(format!("DISCO_BUILD_SECRET_{number}"), value_of(variable)?);
+                    private.insert(format!("DISCO_BUILD_SECRET_{number}"), self.value_of(variable)?);
                     format!("env=DISCO_BUILD_SECRET_{number}")
                 }
                 BuildValue::File(path) | BuildValue::Text(path) => format!("src={path}"),
+                BuildValue::Secret(_) => return Err(self.cannot().because("secrets of the cluster do not reach your machine")),
             };
             flags.push(("secret", format!("id={name},{source}")));
         }
@@ -229,12 +231,18 @@ impl Recipe<'_> {
         Ok(command)
     }
 
-    fn cannot(&self) -> Failure {
+    pub fn cannot(&self) -> Failure {
         Failure::negative(format!("cannot build the image {}", self.name))
     }
 
     fn needs_buildkit(&self) -> bool {
         !(self.build.secrets.is_empty() && self.build.ssh.is_empty() && self.build.contexts.is_empty())
+    }
+
+    /// # Errors
+    /// It is not set.
+    pub fn value_of(&self, variable: &str) -> Result<String, Failure> {
+        self.variable(variable).ok_or_else(|| self.cannot().because(format!("the variable {variable} is not set")))
     }
 
     fn variable(&self, name: &str) -> Option<String> {
@@ -247,13 +255,14 @@ impl Recipe<'_> {
     }
 
     /// `None`: it is no file on this machine.
-    fn dockerfile(&self) -> Option<PathBuf> {
-        self.context()
-            .filter(|_| self.build.inline.is_none())
-            .map(|folder| folder.join(self.build.dockerfile.as_deref().unwrap_or("Dockerfile")))
+    pub fn dockerfile(&self) -> Option<PathBuf> {
+        let folder = self.context().filter(|_| self.build.inline.is_none())?;
+        let usual = || ["Dockerfile", "dockerfile", "Containerfile"].into_iter().find(|name| folder.join(name).exists());
+        Some(folder.join(self.build.dockerfile.as_deref().or_else(usual).unwrap_or("Dockerfile")))
     }
 
-    fn sources(&self) -> Vec<Sources> {
+    /// The context, if it is a folder, and then the further contexts that are.
+    pub fn sources(&self) -> Vec<Sources> {
         let main = self.context().map(|folder| Sources::new(&folder, self.build.dockerfile.as_deref().unwrap_or("Dockerfile")));
         let others = self.build.contexts.values().filter(|place| !Build::is_address(place));
         main.into_iter().chain(others.map(|place| Sources::new(&self.folder.join(place), "Dockerfile"))).collect()
@@ -299,7 +308,7 @@ mod tests {
         modules.texts.extend(is_written.then(|| ("cluster.js".into(), options.to_string())));
         modules.build_values.insert("private".into(), "hunter2".into());
         let (name, build) = Build::read(options).unwrap();
-        look(&Recipe { name: &name, build, folder: &top.path().join("app"), modules: &modules, architecture: "aarch64" })
+        look(&Recipe { name: &name, build, folder: &top.path().join("app"), modules: &modules, architectures: Vec::new() })
     }
 
     #[test]
@@ -308,7 +317,7 @@ mod tests {
         let options = json!({ "context": "web", "dockerfile": "a", "target": "live", "args": { "V": "7", "GIT_TOKEN": private },
             "secrets": { "a": private, "b": { "file": "b.txt" } }, "cache": false });
         with_recipe(&options, true, |recipe| {
-            let command = recipe.command(Builder("buildah"), Path::new("id")).unwrap();
+            let command = recipe.command(Builder::BUILDAH, "aarch64", Path::new("id")).unwrap();
             let line = command.get_args().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
             let expected = "build --iidfile id --platform=linux/arm64 --file=./web/a --target=live --build-arg=GIT_TOKEN --build-arg=V=7 \
                 --secret=id=a,env=DISCO_BUILD_SECRET_0 --secret=id=b,src=b.txt --no-cache ./web";
@@ -320,7 +329,7 @@ mod tests {
             }
         });
         with_recipe(&json!({ "args": { "LD_PRELOAD": private } }), true, |recipe| {
-            assert!(recipe.command(Builder("docker"), Path::new("id")).unwrap().get_envs().all(|(name, _)| name != "LD_PRELOAD"));
+            assert!(recipe.command(Builder("docker"), "", Path::new("id")).unwrap().get_envs().all(|(name, _)| name != "LD_PRELOAD"));
         });
     }
 

@@ -6,14 +6,22 @@
 
 use super::{
     archive::Archive,
+    build_site::{self, Site, has_usual_builder},
     builder::{Builder, Recipe},
+    builder_image,
     client::Client,
+    node_builder,
 };
 use crate::{
     folder::{context::Context, guard::outside, modules::Modules},
-    terminal::{message::Failure, out::Out, text::plain},
+    terminal::{message::Failure, out::Out, prompt::ask, text::plain},
 };
-use disco_model::{planned::PlannedChange, project::Project};
+use disco_model::{
+    builds::{GIVES, PlannedBuilds},
+    codec,
+    planned::PlannedChange,
+    project::Project,
+};
 use disco_os::digest::Digest;
 use disco_script::Build;
 use proto::{v1, wire::to_proto};
@@ -32,7 +40,7 @@ const SENT: &str = "images";
 /// The record of a sent image: its source and its digest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Sent {
-    /// The SHA-256 of the file, or the id that the builder gave to the image.
+    /// The SHA-256 of the file, or the id that the builder gave to the image. Empty: nodes have built it.
     source: String,
     /// The digest in the cluster.
     digest: String,
@@ -42,6 +50,7 @@ struct Sent {
 }
 
 /// Sends those of the plan's local images that the cluster lacks or that have changed. Returns whether it sent any.
+/// `yes`: nodes may build without a question.
 ///
 /// # Errors
 /// A file is missing, an image cannot be built, or the cluster rejects an image.
@@ -52,14 +61,22 @@ pub async fn send_changed(
     project: &Project,
     modules: &Modules,
     plan: &v1::PlanReply,
+    mut yes: bool,
 ) -> Result<bool, Failure> {
+    let (on_nodes, mut is_any_new) = (node_builds(plan), false);
+    // Deploy certificates cannot send the builder image, so it comes with the declarations that prepare their builds.
+    let is_declared =
+        |planned: &&PlannedBuilds| planned.runs_builder || project.is_first() && planned.options.is_some() && has_usual_builder(planned);
+    let mut has_builder = false;
+    if let Some(planned) = on_nodes.as_ref().filter(is_declared) {
+        (is_any_new, has_builder) = (builder_image::provide(client, context, out, planned).await?, true);
+    }
     if plan.local_images.is_empty() {
-        return Ok(false);
+        return Ok(is_any_new);
     }
     let sources = Source::all(context, out, modules, plan)?;
     let mut sent: BTreeMap<String, Sent> = context.json(SENT)?.unwrap_or_default();
     let pushed = pushed(client).await?;
-    let (mut is_any_new, mut found) = (false, None);
     for (name, source) in plan.local_images.iter().zip(sources) {
         let full = project.image_name(name);
         let known = |id: &str| sent.get(&full).filter(|known| known.source == id && pushed.get(&full) == Some(&known.digest)).cloned();
@@ -71,17 +88,44 @@ pub async fn send_changed(
                     None => Sent { digest: send_file(client, out, &full, &path).await?, source: id, fingerprint: None },
                 }
             }
-            Source::Built(recipe) => {
-                let builder = *found.insert(if let Some(builder) = found { builder } else { Builder::find().await? });
-                let (id, fingerprint) = recipe.run(builder, out).await?;
-                match known(&id) {
-                    Some(known) => Sent { fingerprint, ..known },
-                    None => Sent { digest: send_built(client, out, &full, builder, &id).await?, source: id, fingerprint },
+            Source::Built(recipe) => match build_site::choose(&recipe, on_nodes.as_ref()).await? {
+                Site::Here(builder) => {
+                    let (mut ids, mut fingerprint) = (Vec::new(), None);
+                    for architecture in &recipe.architectures {
+                        let (id, now) = recipe.run(builder, architecture, out).await?;
+                        ids.push(id);
+                        fingerprint = fingerprint.or(now);
+                    }
+                    let is_mixed =
+                        on_nodes.as_ref().is_some_and(|planned| planned.of_nodes.iter().any(|other| *other != plan.architecture));
+                    let mut digest = known(&ids.concat()).map(|known| known.digest).unwrap_or_default();
+                    if digest.is_empty() {
+                        for id in &ids {
+                            digest = send_built(client, out, &full, builder, id, is_mixed.then_some(digest)).await?;
+                        }
+                    }
+                    Sent { digest, source: ids.concat(), fingerprint }
                 }
-            }
+                Site::Nodes(planned) => {
+                    let fingerprint = recipe.fingerprint().ok().flatten();
+                    let looks_outside = recipe.build.pull || recipe.build.contexts.values().any(|place| Build::is_address(place));
+                    if !looks_outside && fingerprint.is_some() && known("").is_some_and(|known| known.fingerprint == fingerprint) {
+                        continue;
+                    }
+                    out.say(built_on_node(&recipe));
+                    yes = yes || planned.options.is_some() || ask(out, false, "Build on a node?").await?;
+                    if !yes {
+                        return Err(Failure::negative("nothing was applied"));
+                    }
+                    if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {
+                        builder_image::provide(client, context, out, planned).await?;
+                    }
+                    Sent { digest: node_builder::build(client, out, project, &recipe, planned).await?, source: String::new(), fingerprint }
+                }
+            },
         };
         if pushed.get(&full) != Some(&record.digest) {
-            out.say(format!("sent image {}", plain(name)));
+            out.say(format!("{} image {}", if record.source.is_empty() { "built" } else { "sent" }, plain(name)));
             is_any_new = true;
         }
         // Written after each image, so that a build that fails does not make the next apply send the others again.
@@ -122,6 +166,13 @@ pub async fn changed(
         if let Some(path) = path.filter(|path| !path.exists()) {
             out.say(format!("warning: `disco apply` needs {}, which does not exist", plain(&path.display().to_string())));
         }
+        if let Source::Built(recipe) = &source {
+            match build_site::choose(recipe, node_builds(plan).as_ref()).await {
+                Ok(Site::Here(_)) => {}
+                Ok(Site::Nodes(_)) => out.say(built_on_node(recipe)),
+                Err(failure) => out.say(format!("warning: {}", failure.in_one_line())),
+            }
+        }
         let full = project.image_name(name);
         // The plan has a line for each service that gets an image which the cluster lacks.
         let Some(digest) = pushed.get(&full) else { continue };
@@ -139,6 +190,15 @@ pub async fn changed(
         out.say(format!("not compared: {}; `disco apply` first creates new images from them", unknown.join(", ")));
     }
     Ok(changes)
+}
+
+/// `None`: no node can build yet.
+fn node_builds(plan: &v1::PlanReply) -> Option<PlannedBuilds> {
+    codec::decode(&plan.node_builds).ok()
+}
+
+fn built_on_node(recipe: &Recipe) -> String {
+    plain(&format!("the image {} is built in the cluster, for {}: {GIVES}", recipe.name, recipe.architectures.join(" and ")))
 }
 
 /// The digests of the cluster's images, by their full names.
@@ -169,7 +229,9 @@ impl<'a> Source<'a> {
             };
             let (gets, source) = match build {
                 Some(build) => {
-                    let recipe = Recipe { name, build, folder, modules, architecture: &plan.architecture };
+                    let wanted = node_builds(plan).and_then(|mut planned| planned.wanted.remove(name)).filter(|wanted| !wanted.is_empty());
+                    let architectures = wanted.map_or_else(|| vec![plan.architecture.clone()], Vec::from_iter);
+                    let recipe = Recipe { name, build, folder, modules, architectures };
                     (recipe.check()?, Source::Built(recipe.into()))
                 }
                 None => match outside(folder, &path) {
@@ -204,12 +266,19 @@ async fn send_file(client: &mut Client, out: Out, name: &str, path: &Path) -> Re
 }
 
 /// Returns the image's digest in the cluster.
-async fn send_built(client: &mut Client, out: Out, name: &str, builder: Builder, id: &str) -> Result<String, Failure> {
+async fn send_built(
+    client: &mut Client,
+    out: Out,
+    name: &str,
+    builder: Builder,
+    id: &str,
+    joins: Option<String>,
+) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot read the image {name} from its builder"));
     let mut saving = builder.save(id).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(|e| cannot().caused_by(&e))?;
     let output = File::from(OwnedFd::from(saving.stdout.take().expect("the stream is a pipe")));
     let sent = match Archive::of(output).await.map_err(|e| cannot().caused_by(&e))? {
-        Some(archive) => archive.send(client, out, name).await.map(Some),
+        Some(archive) => archive.joining(joins).send(client, out, name).await.map(Some),
         None => Ok(None),
     };
     // If the archive was not read to its end, the program gets SIGPIPE and ends, too.

@@ -2,12 +2,16 @@
 
 pub mod access;
 pub mod archive;
+mod build_input;
+mod build_site;
 mod builder;
+mod builder_image;
 pub mod certificate;
 pub mod client;
 pub mod identity;
 pub mod local_files;
 pub mod local_images;
+mod node_builder;
 pub mod ready;
 pub mod rollout;
 pub mod status_watch;

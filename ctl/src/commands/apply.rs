@@ -23,7 +23,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
     modules.warn(session.out);
     let mut planned = plan::ask(&mut session.client, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, session.out, std::mem::take(&mut planned.local_files), &mut modules).await?;
-    if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned).await? || !files.is_empty() {
+    if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned, yes).await? || !files.is_empty() {
         planned = plan::ask(&mut session.client, &project, &modules).await?;
     }
     let changes = std::mem::take(&mut planned.changes);

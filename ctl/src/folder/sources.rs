@@ -3,11 +3,12 @@
 use super::{
     files::read_whole,
     guard::{OWN, outside},
+    tar::{Header, Kind, padding},
 };
 use disco_os::digest::{Digest, Hasher};
 use std::{
-    fs::{self, OpenOptions},
-    io::{self, ErrorKind, Write as _},
+    fs::{self, File, OpenOptions},
+    io::{self, ErrorKind, Read as _, Write},
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
 };
@@ -15,6 +16,8 @@ use std::{
 const IGNORE_BYTES_MAX: u64 = 1024 * 1024;
 /// A larger file counts by its size and its time, so that a plan stays fast.
 const READ_BYTES_MAX: u64 = 1024 * 1024;
+/// The header of a file in an archive has eleven octal digits for its size.
+const PACKED_BYTES_MAX: u64 = 1 << 33;
 
 pub struct Sources {
     folder: PathBuf,
@@ -33,8 +36,7 @@ impl Sources {
     /// # Errors
     /// A file cannot be read.
     pub fn hash(&self, hasher: &mut Hasher) -> io::Result<()> {
-        let list = self.lists.iter().find(|list| list.exists()).unwrap_or(&self.lists[2]);
-        Sources::walk(&self.folder, &Ignored::read(list)?, &mut Vec::new(), &mut |path, about| {
+        Sources::walk(&self.folder, &self.ignored()?, &mut Vec::new(), &mut |path, about| {
             if path.ends_with(OWN) {
                 return Ok(());
             }
@@ -48,6 +50,44 @@ impl Sources {
             hasher.update(format!("\0{:o} {content}\0", about.mode()).as_bytes());
             Ok(())
         })
+    }
+
+    /// Adds the files to an archive, as its folder `top`. They belong to root there, as with Docker.
+    ///
+    /// # Errors
+    /// A file cannot be read, or the archive cannot be written.
+    pub fn pack(&self, top: &Path, to: &mut impl Write) -> io::Result<()> {
+        let mut add = |path: &Path, about: &fs::Metadata| {
+            let name = top.join(path.strip_prefix(&self.folder).unwrap_or(path));
+            let (name, mode, modified) = (name.as_os_str().as_bytes(), about.mode() & 0o7777, about.mtime().try_into().unwrap_or(0));
+            let header = Header { name, kind: Kind::Folder, mode, owner: (0, 0), modified };
+            match about.file_type() {
+                _ if path.ends_with(OWN) => Ok(()),
+                // `walk` would pass over a folder that it cannot read.
+                kind if kind.is_dir() => fs::read_dir(path).and_then(|_| header.write(to)),
+                kind if kind.is_symlink() => {
+                    Header { kind: Kind::Link { target: fs::read_link(path)?.as_os_str().as_bytes() }, ..header }.write(to)
+                }
+                kind if !kind.is_file() => Ok(()),
+                _ if about.len() >= PACKED_BYTES_MAX => Err(io::Error::other("a file must be smaller than 8 GiB")),
+                _ => {
+                    Header { kind: Kind::File { bytes: about.len() }, ..header }.write(to)?;
+                    let is_whole = io::copy(&mut File::open(path)?.take(about.len()), to)? == about.len();
+                    if is_whole { to.write_all(padding(about.len())) } else { Err(io::Error::other("it changed while it was read")) }
+                }
+            }
+        };
+        let named = |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        fs::metadata(&self.folder).and_then(|about| add(&self.folder, &about)).map_err(|error| named(&self.folder, error))?;
+        Sources::walk(&self.folder, &self.ignored()?, &mut Vec::new(), &mut |path, about| {
+            add(path, about).map_err(|error| named(path, error))
+        })
+    }
+
+    /// Docker does not know `.containerignore`, so that list comes last.
+    fn ignored(&self) -> io::Result<Ignored> {
+        let [own, other, usual] = &self.lists;
+        Ignored::read([own, usual].into_iter().find(|list| list.exists()).unwrap_or(other))
     }
 
     /// Keeps the keys of clusters from the builder: `COPY . .` would put them into the image. Returns the files to which it added a line.

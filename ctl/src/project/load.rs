@@ -52,9 +52,9 @@ pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Mo
     let mut planned = client.plan(modules.request(project)).await.map_err(cannot)?;
     let files = std::mem::take(&mut planned.local_files);
     let is_complete = planned.local_images.is_empty() && files.is_empty();
-    send_changed(client, &context, out, project, modules, &planned).await?;
+    let is_any_new = send_changed(client, &context, out, project, modules, &planned, true).await?;
     LocalFiles::pack(&context, out, files, modules).await?.send(client, out, project).await?;
-    if !is_complete {
+    if !is_complete || is_any_new {
         planned = client.plan(modules.request(project)).await.map_err(cannot)?;
     }
     Ok(planned)

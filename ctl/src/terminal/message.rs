@@ -53,7 +53,7 @@ pub struct ErrorCode {
 }
 
 /// The codes of failures that are no refusals of the cluster.
-pub const OWN_CODES: [&str; 4] = ["failed", "usage", "no_cluster", "unanswered"];
+pub const OWN_CODES: [&str; 5] = ["failed", "usage", "no_cluster", "unanswered", "interrupted"];
 
 impl ErrorCode {
     pub fn own(code: &'static str) -> ErrorCode {

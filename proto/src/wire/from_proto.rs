@@ -10,6 +10,7 @@ use super::{
 use crate::v1;
 use disco_model::{
     authority::{CertificateStatus, NextKeys, Stage},
+    builds::BuildOrder,
     certificate::CertificateAuthority,
     codec,
     command::Command,
@@ -81,8 +82,10 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
         }
         Wire::ImageSet(set) => {
             let digest = set.digest.parse().map_err(|why: String| refuse("invalid", why))?;
-            Op::Command(Command::ImageSet { name: set.name, digest, bytes: set.bytes })
+            let architectures = (!set.architectures.is_empty()).then(|| set.architectures.into_iter().collect());
+            Op::Command(Command::ImageSet { name: set.name, digest, bytes: set.bytes, architectures })
         }
+        Wire::BuildStart(start) => Op::Command(Command::BuildStart(build_order(&start)?.into())),
         Wire::ServiceRun(service) => Op::Command(Command::ServiceRun(service.name)),
         Wire::ServiceImage(v1::ServiceImage { service, name, digest }) => {
             let digest = digest.parse().map_err(|why: String| refuse("invalid", why))?;
@@ -93,6 +96,13 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
         Wire::AdminRevoke(revoke) => Op::Command(Command::AdminRevoke { name: revoke.name, last: revoke.last }),
     };
     Ok((id, op))
+}
+
+/// # Errors
+/// The order is malformed.
+pub fn build_order(start: &v1::BuildStart) -> Result<BuildOrder, Status> {
+    let is_named = |order: &BuildOrder| disco_model::project::Project::parse(order.project.name()).as_ref() == Some(&order.project);
+    codec::decode(&start.order).ok().filter(is_named).ok_or_else(|| refuse("invalid", "`order` is malformed"))
 }
 
 /// # Errors
@@ -142,6 +152,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         wall_ms: request.wall_ms,
         task_users: TaskUsers::parse(&request.task_users),
         lacks_memory_controller: request.lacks_memory_controller,
+        architecture: request.architecture,
         time_zone: request.time_zone,
         name: request.name,
         labels: request.labels.into_iter().collect(),

@@ -127,6 +127,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         wall_ms: report.wall_ms,
         task_users: report.task_users.as_str().into(),
         lacks_memory_controller: report.lacks_memory_controller,
+        architecture: report.architecture.clone(),
         time_zone: report.time_zone.clone(),
         name: report.name.clone(),
         labels: report.labels.clone().into_iter().collect(),
@@ -379,7 +380,7 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
 
 /// The caller has turned `users` into `changes`.
 pub fn plan_reply(plan: Plan) -> v1::PlanReply {
-    let Plan { changes, users: _, error, warnings, local_images, builds, local_files, open_ports: open, disks, images } = plan;
+    let Plan { changes, users: _, error, warnings, local_images, builds, node_builds, local_files, open_ports: open, disks, images } = plan;
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
     let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
@@ -394,6 +395,7 @@ pub fn plan_reply(plan: Plan) -> v1::PlanReply {
         local_files,
         open_ports,
         disks,
+        node_builds: node_builds.map(|planned| codec::encode(&planned)).unwrap_or_default(),
         builds: builds.into_iter().collect(),
         architecture: std::env::consts::ARCH.into(),
     }
@@ -502,6 +504,7 @@ mod tests {
             preference: None,
             certificate_status: Default::default(),
             label_limits: None,
+            architecture: None,
         };
         assert_eq!(node(record.clone(), None, &[], &[], &BTreeMap::new()).role, "worker");
         assert_eq!(node(record, None, &[MemberId(7)], &[], &BTreeMap::new()).role, "manager");

@@ -71,3 +71,5 @@ pub(crate) const STANDBYS: u32 = 8;
 pub const NETWORK: u32 = 8;
 /// What costs a node visitors is an event.
 pub(crate) const VISITOR_EVENTS: u32 = 8;
+/// Nodes build images, and the state has the architectures of nodes and of pushed images.
+pub(crate) const BUILDS: u32 = 8;

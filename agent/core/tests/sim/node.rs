@@ -354,6 +354,7 @@ impl Machine {
             task_users: disco_model::node::TaskUsers::Own,
             lacks_memory_controller: false,
             time_zone: String::new(),
+            architecture: String::new(),
         };
         let replica = Replica::new(config, self.disk.durable.clone(), seed, clock.read(world))
             .unwrap_or_else(|error| panic!("violation: a node does not start from its own disk: {error}"));

@@ -2,6 +2,7 @@
 
 use super::volumes::names_of;
 use disco_model::{
+    builds::CACHE,
     container::{ContainerSpec, Filling, ImageConfig, Mount, MountSource, Part},
     image_volumes::uncovered,
     service::single_of,
@@ -95,6 +96,11 @@ pub(super) fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &Tas
     let (of_image, declared): (Vec<_>, Vec<_>) = container.mounts.iter().partition(|mount| mount.filling == Some(Filling::OfImage));
     let mounts = of_image.into_iter().chain(declared).map(|mount| attached(mount, order));
     let mut all = uncovered(&image.volumes, container).into_iter().map(own).chain(mounts).collect::<Result<Vec<_>, String>>()?;
+    if order.spec.builds_on.is_some() {
+        // It lies among the volumes, under a name that no project can have. The cluster has no record of it.
+        let source = Source::Volume { project: "~builds".into(), name: "cache".into() };
+        all.push(Attached { source, path: CACHE.into(), read_only: false, content: Content::Nothing, merges: Vec::new() });
+    }
     all.sort_by_key(|one| one.path.split('/').count());
     Ok(all)
 }

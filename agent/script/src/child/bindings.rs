@@ -161,7 +161,7 @@ fn bridge(context: &Context) -> Rc<Bridge> {
 /// Creates the object `native` for `prelude.js`.
 pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
     let native = JsObject::with_object_proto(context.intrinsics());
-    let functions: [(&str, Native); 14] = [
+    let functions: [(&str, Native); 15] = [
         ("host", host),
         ("fetch", fetch_url),
         ("run", run_program),
@@ -173,6 +173,7 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("mode", mode),
         ("check_service", check_service),
         ("check_key", check_key),
+        ("check_builds", check_builds),
         ("check_backups", check_backups),
         ("display", display),
         ("duration_ms", duration),
@@ -319,6 +320,12 @@ fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResu
     let (name, spec) = (string(args, 0, context)?, json(args, 1, context)?);
     let spec = spec::parse(&name, &spec).map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsString::from(format!("{spec:?}").as_str()).into())
+}
+
+/// `check_builds(JSON)`: throws if the options of `cluster.builds()` are wrong.
+fn check_builds(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    spec::builds::read(&json(args, 0, context)?).map_err(|why| JsNativeError::typ().with_message(why))?;
+    Ok(JsValue::undefined())
 }
 
 /// `check_backups(JSON)`: throws if the options of `cluster.volume()` or `cluster.backups()` are wrong.

@@ -611,6 +611,13 @@
       native.check_backups(JSON.stringify({ volumes: { [name]: JSON.parse(json) } }));
       recorded.volumes.set(name, JSON.parse(json));
     }
+    builds(options = {}) {
+      not_in_client("cluster.builds()");
+      if (native.mode() === "live") throw new Error("cluster.builds() works in configure(), not later");
+      const json = JSON.stringify(options) ?? "null";
+      native.check_builds(json);
+      recorded.builds = JSON.parse(json);
+    }
     backups(options) {
       not_in_client("cluster.backups()");
       if (native.mode() === "live") throw new Error("cluster.backups() works in configure(), not later");
@@ -821,6 +828,7 @@
         services: Object.fromEntries([...recorded.services].map(([name, { spec }]) => [name, spec])),
         keys: Object.fromEntries(recorded.keys),
         volumes: Object.fromEntries(recorded.volumes),
+        builds: recorded.builds,
         backups: recorded.backups,
         registrations: recorded.registrations,
         warnings: recorded.warnings,

@@ -46,6 +46,7 @@ impl Declared {
             declaration.keys.insert(key.clone(), value.to_owned());
         }
         declaration.backups = spec::backups::with_storage(value, &options["storage"])?;
+        declaration.builds = value.get("builds").map(spec::builds::read).transpose()?.map(Box::new);
         let registrations = value["registrations"].as_array().map_or(&[][..], Vec::as_slice);
         if registrations.len() > REGISTRATIONS_MAX {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));

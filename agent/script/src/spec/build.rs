@@ -1,4 +1,4 @@
-//! Reads the option `build`: how `disco apply` makes a service's image on the user's machine.
+//! Reads the option `build`: how `disco apply` makes a service's image.
 //!
 //! The cluster stores only the name of the image. With options, that name ends with a digest of them, as in `./web#3fa85f641c2b`, so one
 //! folder can give several images. The options go back to `disco` with the plan.
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const KNOWN: &[&str] =
-    &["context", "dockerfile", "inline", "target", "args", "secrets", "contexts", "ssh", "hosts", "network", "pull", "cache"];
+    &["context", "dockerfile", "inline", "target", "args", "secrets", "contexts", "ssh", "hosts", "network", "pull", "cache", "on"];
 /// A size limit for all options of one build, as JSON.
 const BYTES_MAX: usize = 64 * 1024;
 
@@ -34,20 +34,28 @@ pub struct Build {
     pub network: Option<String>,
     pub pull: bool,
     pub no_cache: bool,
+    /// `on`: whether a node builds, and not the user's machine. `None`: `disco` chooses.
+    pub on_node: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BuildValue {
     Text(String),
-    /// The name of a variable. Its value stays on the user's machine.
+    /// The name of a variable. Only the builder gets its value.
     Variable(String),
     File(String),
+    /// The name of a secret of the project. Only a node gets its value.
+    Secret(String),
 }
 
 impl Build {
     /// Whether a context is an address, which the builder fetches, rather than a folder.
     pub fn is_address(context: &str) -> bool {
         context.contains("://") || context.starts_with("git@")
+    }
+
+    pub fn has_cluster_secrets(&self) -> bool {
+        self.secrets.values().any(|value| matches!(value, BuildValue::Secret(_)))
     }
 
     /// Reads the value of the option. Returns the name of the image, too.
@@ -70,15 +78,24 @@ impl Build {
             network: fields.read("network", |at, value| one_of(at, value, &["host", "none"]))?.map(str::to_owned),
             pull: fields.read("pull", boolean)?.unwrap_or(false),
             no_cache: fields.read("cache", boolean)? == Some(false),
+            on_node: fields.read("on", |at, value| one_of(at, value, &["here", "cluster"]))?.map(|on| on == "cluster"),
         };
         if build.dockerfile.is_some() && build.inline.is_some() {
             return Err("`build.inline` is the Dockerfile, so leave out `build.dockerfile`".into());
         }
+        if build.on_node == Some(false) && build.has_cluster_secrets() {
+            return Err(
+                "`build.secrets`: secrets of the cluster do not reach your machine; leave out `build.on`, or use { env: \"NAME\" }".into(),
+            );
+        }
         let inside = plain_path(&build.context).filter(|_| !Build::is_address(&build.context));
-        if let Some(folder) = inside.clone().filter(|_| build == Build { context: build.context.clone(), ..Build::default() }) {
+        if let Some(folder) =
+            inside.clone().filter(|_| build == Build { context: build.context.clone(), on_node: build.on_node, ..Build::default() })
+        {
             return Ok((folder, build));
         }
         value["context"] = json!(inside.as_ref().unwrap_or(&build.context));
+        value.as_object_mut().into_iter().for_each(|fields| drop(fields.remove("on")));
         value.sort_all_objects();
         let json = value.to_string();
         if json.len() > BYTES_MAX {
@@ -128,10 +145,13 @@ fn values(at: &str, value: &Value, are_secrets: bool) -> Result<BTreeMap<String,
         let value = match only.map(|(field, value)| (field.as_str(), value)) {
             Some(("env", variable)) => BuildValue::Variable(line(&at, variable)?),
             Some(("file", path)) if are_secrets => BuildValue::File(named(&at, &line(&at, path)?, ",\"")?),
+            Some(("secret", name)) if are_secrets => BuildValue::Secret(line(&at, name)?),
             Some(("secret", _)) => {
-                return Err(format!("`{at}`: secrets of the cluster do not reach your machine, which builds; use {{ env: \"NAME\" }}"));
+                return Err(format!("`{at}`: an image shows its arguments, so pass a secret in `build.secrets`"));
             }
-            _ if are_secrets => return Err(format!("`{at}` must be {{ file: \"./path\" }} or {{ env: \"NAME\" }}")),
+            _ if are_secrets => {
+                return Err(format!("`{at}` must be {{ file: \"./path\" }}, {{ env: \"NAME\" }} or cluster.secret(\"name\")"));
+            }
             _ => BuildValue::Text(text(&at, value)?),
         };
         Ok((name, value))
@@ -169,7 +189,8 @@ mod tests {
             (json!("https://me:token@example.org/a.git"), "has a login"),
             (json!({ "inline": "FROM a", "dockerfile": "b" }), "leave out `build.dockerfile`"),
             (json!({ "args": { "A": 1 } }), "`build.args.A` must be a string"),
-            (json!({ "args": { "A": { "secret": "a" } } }), "secrets of the cluster do not reach your machine"),
+            (json!({ "args": { "A": { "secret": "a" } } }), "an image shows its arguments"),
+            (json!({ "on": "here", "secrets": { "a": { "secret": "a" } } }), "secrets of the cluster do not reach your machine"),
             (json!({ "secrets": { "a": "plain" } }), "`build.secrets.a` must be { file"),
             (json!({ "secrets": { "a,src=.disco/admin.key": { "env": "A" } } }), "invalid name"),
             (json!({ "secrets": { "a": { "file": "a,src=.disco/admin.key" } } }), "invalid name"),

@@ -9,6 +9,7 @@ pub(crate) mod address_ranges;
 mod after;
 pub(crate) mod backups;
 pub(crate) mod build;
+pub(crate) mod builds;
 mod container;
 mod fields;
 mod health;

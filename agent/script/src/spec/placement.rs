@@ -20,7 +20,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
-fn labels(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
+pub(super) fn labels(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     let labels = map(at, value)?;
     if labels.len() > LABELS_MAX {
         Err(format!("`{at}` has {} labels, but at most {LABELS_MAX} are allowed", labels.len()))

@@ -11,6 +11,7 @@ use crate::drivers::{
 };
 use disco_model::{
     backup::Backups,
+    builds::BUILDER,
     container::{Image, ImageVolumes},
     digest::Digest,
     image::{full_name, owner},
@@ -77,10 +78,11 @@ pub(super) async fn resolve<'a>(
         let name = registries.project.image_name(&image.name);
         let before = known.by_name.get(&name).copied();
         let pushed = || known.pushed.get(&full_name(&name)).copied();
+        let is_sent = owner(&name).is_some() || name == BUILDER;
         let now = match found.get(&name).copied().or(before.filter(|_| known.stay)).or(known.pinned.get(&name).copied()).or_else(pushed) {
             Some(digest) => digest,
-            None if owner(&name).is_some() && registries.is_plan => continue,
-            None if owner(&name).is_some() => {
+            None if is_sent && registries.is_plan => continue,
+            None if is_sent => {
                 return Err(format!(
                     "service `{service}`: the cluster does not have the image {name} yet; `disco apply` makes and sends it"
                 ));

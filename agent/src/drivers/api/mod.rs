@@ -7,6 +7,7 @@ pub(crate) mod activity;
 mod artifact;
 pub mod authorizer;
 pub mod backup;
+mod build;
 pub mod changes;
 pub mod copies;
 mod images;

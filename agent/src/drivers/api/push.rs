@@ -1,14 +1,20 @@
 //! `disco image push`: stores an image on the managers, without a registry.
 //!
-//! The archive arrives at one manager, and the other managers copy the image from that manager. Only then is the image's name added to the
+//! The archive arrives at one manager, from the client or from a build, and the other managers copy the image from that manager. Only then is the image's name added to the
 //! replicated state. So an image that has a name survives the loss of a node, provided that at least one other manager has copied it
 //! successfully.
 
-use super::{Api, authorizer::denied, tasks::logs::Replies};
+use super::{
+    Api,
+    authorizer::denied,
+    build::{Build, write},
+    tasks::logs::Replies,
+};
 use crate::drivers::images::{ImageName, NewImage};
 use async_channel::Sender;
 use async_io::Timer;
 use disco_model::{
+    builds::BuildOrder,
     digest::Digest,
     ids::NodeId,
     image::{full_name, owner},
@@ -17,8 +23,8 @@ use disco_model::{
 };
 use futures_lite::{AsyncWriteExt, FutureExt, StreamExt, future::pending, stream};
 use proto::{
-    v1::{self, forward_reply::Reply, forward_request::Request as Wire, push_progress::Progress, write_request::Op},
-    wire::refusal::{refuse, wrong_reply},
+    v1::{self, push_progress::Progress, write_request::Op},
+    wire::refusal::refuse,
     with_timeout,
 };
 use smol::Async;
@@ -47,6 +53,8 @@ struct Push {
     api: Arc<Api>,
     /// The image's full name.
     name: String,
+    /// See `ImagePiece::joins`.
+    joins: Option<Vec<Digest>>,
     progress_sender: Sender<Told>,
 }
 
@@ -74,11 +82,13 @@ pub(super) async fn push(
     if !api.authorizer.is_manager(api.node) {
         return Err(refuse("not_a_manager", "this node is a worker; managers keep pushed images"));
     }
+    let order = first.build.map(|start| Build::allowed(&principal, &first.name, &start)).transpose()?;
+    let joins = first.joins.map(|digest| digest.split_whitespace().take(1).map(str::parse).collect()).transpose();
+    let joins = joins.map_err(|why: String| refuse("invalid", why))?;
     let (progress_sender, progress_receiver) = async_channel::bounded(AHEAD);
-    let push = Push { api: api.clone(), name: full_name(&first.name), progress_sender };
+    let push = Push { api: api.clone(), name: full_name(&first.name), joins, progress_sender };
     let work = api.peers.spawner().0.spawn(async move {
-        push.tell(Progress::Ready(v1::Done {})).await;
-        match push.run(pieces).await {
+        match push.run(order, pieces).await {
             Ok(done) => push.tell(Progress::Done(done)).await,
             Err(status) => drop(push.progress_sender.send(Err(status)).await),
         }
@@ -95,38 +105,46 @@ impl Push {
         let _ = self.progress_sender.send(Ok(v1::PushProgress { progress: Some(progress) })).await;
     }
 
-    async fn run(&self, pieces: Streaming<v1::ImagePiece>) -> Result<v1::ImagePushed, Status> {
-        let image = self.receive(pieces).await?;
+    async fn run(&self, order: Option<BuildOrder>, pieces: Streaming<v1::ImagePiece>) -> Result<v1::ImagePushed, Status> {
+        let archive: Replies<Vec<u8>> = match order {
+            Some(order) => Box::pin(Build::start(&self.api, order, &self.name, pieces, self.progress_sender.clone())).await?,
+            None => {
+                Box::pin(stream::try_unfold(pieces, |mut pieces| async { Ok(next(&mut pieces).await?.map(|piece| (piece.data, pieces))) }))
+            }
+        };
+        self.tell(Progress::Ready(v1::Done {})).await;
+        let image = self.receive(archive).await?;
         let (managers, missing) = self.copy_to_managers(&image).await?;
         let (digest, bytes) = (image.digest.to_string(), image.bytes);
-        let set = v1::ImageSet { name: self.name.clone(), digest: digest.clone(), bytes };
-        let write = v1::WriteRequest { client: u64::from_be_bytes(disco_pki::random_bytes()), sequence: 1, op: Some(Op::ImageSet(set)) };
-        // Write with an administrator's rights, because `push` has already checked the caller's rights.
-        match self.api.settle(Principal::Admin, Wire::Write(write)).await? {
-            Reply::Write(reply) => Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index: reply.index }),
-            _ => Err(wrong_reply()),
-        }
+        let set = v1::ImageSet { name: self.name.clone(), digest: digest.clone(), bytes, architectures: image.architectures.clone() };
+        let index = write(&self.api, Op::ImageSet(set)).await?;
+        Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index })
     }
 
     /// Feeds the archive to the child process that reads it.
-    async fn receive(&self, mut pieces: Streaming<v1::ImagePiece>) -> Result<NewImage, Status> {
+    async fn receive(&self, mut archive: Replies<Vec<u8>>) -> Result<NewImage, Status> {
+        // A build takes long to send its first piece, and must not hold up other pushes meanwhile.
+        let mut piece = archive.next().await.transpose()?;
         let failed = |error: io::Error| refuse("internal", format!("cannot read the archive: {error}"));
         let (own_end, child_end) = UnixStream::pair().map_err(failed)?;
         let mut own_end = Async::new(own_end).map_err(failed)?;
         let feed = async {
-            while let Some(piece) = next(&mut pieces).await? {
-                if own_end.write_all(&piece.data).await.is_err() {
+            while let Some(data) = &piece {
+                if own_end.write_all(data).await.is_err() {
                     // The child process has ended. Keep waiting, because `take` will return the reason.
                     return pending().await;
                 }
+                piece = archive.next().await.transpose()?;
             }
             drop(own_end);
             pending().await
         };
-        let taken = async { self.api.images.take(child_end.into(), self.name.clone()).await.map_err(|why| refuse("invalid", why)) };
+        let taken = async {
+            self.api.images.take(child_end.into(), self.name.clone(), self.joins.clone()).await.map_err(|why| refuse("invalid", why))
+        };
         let image = taken.or(feed).await?;
         // Read the rest of the upload, because the archive may have padding after its last file.
-        while next(&mut pieces).await?.is_some() {}
+        while archive.next().await.transpose()?.is_some() {}
         Ok(image)
     }
 

@@ -5,8 +5,9 @@
 
 use super::{
     blobs::Store,
-    manifest::{Blob, Choice, Manifest, parse},
+    manifest::{Blob, Choice, Manifest, bundle, parse},
     name::ImageName,
+    record::ImageRecord,
 };
 use disco_model::{
     digest::Digest,
@@ -35,10 +36,11 @@ struct Contents {
 }
 
 /// Returns the digest of the image. If the archive contains several images, `wanted` is the name of the image to read.
+/// `joins`: see `Work::Import`.
 ///
 /// # Errors
 /// The archive has no such image, or it cannot be read or stored. The error is a message for the user.
-pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>) -> Result<Digest, String> {
+pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>, joins: Option<&[Digest]>) -> Result<Digest, String> {
     let broken = |error| format!("cannot read the archive: {error}");
     let mut tar = Tar::new(inflate(from).map_err(broken)?);
     let mut contents = Contents::default();
@@ -53,11 +55,25 @@ pub(super) fn read(from: impl BufRead, store: &Store, wanted: Option<&str>) -> R
         (None, Some(list)) => contents.old_image(store, &list, wanted)?,
         (None, None) => return Err("it is not an image archive; `docker save` or `podman save` makes one".into()),
     };
+    let digest = joins.map_or(Ok(digest), |others| join(store, digest, others))?;
     let record = store.learn(&digest)?;
-    match record.layers.iter().find(|layer| !store.has(layer)) {
+    match record.files().find(|layer| !store.has(layer)) {
         Some(layer) => Err(format!("the archive lacks the layer {}", layer.digest)),
         None => Ok(digest),
     }
+}
+
+fn join(store: &Store, image: Digest, others: &[Digest]) -> Result<Digest, String> {
+    let mut parts = BTreeMap::new();
+    for other in others {
+        parts.extend(store.learn(other)?.manifests);
+    }
+    let own = ImageRecord::read_one(image, true, &mut |document| store.document(document))?.manifests;
+    if own.is_empty() {
+        return Err("the image does not name its architecture".into());
+    }
+    parts.extend(own);
+    Ok(store.add(bundle(&parts).as_bytes()).map_err(|error| format!("cannot store the image: {error}"))?.digest)
 }
 
 impl Contents {
@@ -161,4 +177,32 @@ fn plain(name: &str) -> String {
         }
     }
     parts.join("/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::drivers::images::manifest::Platform;
+    use std::{env::consts::ARCH, fs};
+
+    #[test]
+    fn a_node_keeps_all_parts_of_a_bundle_and_runs_its_own() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::open(folder.path()).unwrap();
+        let [(own, own_layer), (other, other_layer)] = [ARCH, "riscv64"].map(|arch| {
+            let add = |json: serde_json::Value| store.add(json.to_string().as_bytes()).unwrap();
+            let named = |blob: Blob| json!({ "digest": blob.digest.to_string(), "size": blob.bytes });
+            let (layer, go) = (add(json!(arch)), Platform::of(arch).to_string().replace("linux/", ""));
+            let config = add(json!({ "os": "linux", "architecture": go, "rootfs": { "diff_ids": [layer.digest.to_string()] } }));
+            (add(json!({ "config": named(config), "layers": [named(layer)] })).digest, layer)
+        });
+        assert!(store.learn(&other).unwrap_err().contains("there are linux/riscv64"));
+        let both = join(&store, own, &[join(&store, other, &[]).unwrap()]).unwrap();
+        assert_eq!(join(&store, other, &[own]), Ok(both));
+        let record = store.learn(&both).unwrap();
+        assert_eq!((record.layers, record.manifests.len(), record.documents.len()), (vec![own_layer], 2, 5));
+        assert!(store.complete(&both).is_some());
+        fs::remove_file(store.path(&other_layer.digest)).unwrap();
+        assert!(store.complete(&both).is_none());
+    }
 }

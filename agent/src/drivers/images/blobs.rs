@@ -9,7 +9,7 @@
 
 use super::{
     manifest::Blob,
-    record::{Document, ImageRecord},
+    record::{Document, ImageRecord, PARTS_MAX},
 };
 use disco_model::{
     codec,
@@ -36,7 +36,7 @@ const PART: &str = "part";
 /// Files newer than this are kept, even if nothing needs them.
 const NEW: Duration = Duration::from_secs(3_600);
 /// The size limit of a record. A record contains the image's configuration and some digests.
-const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + (IMAGE_LAYERS_MAX + 8) * 64) as u64;
+const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + PARTS_MAX * (IMAGE_LAYERS_MAX + 8) * 64) as u64;
 
 /// The folder with all images of this node.
 #[derive(Clone, Debug)]
@@ -170,18 +170,19 @@ impl Store {
     /// # Errors
     /// A document is missing or malformed, or the record cannot be written.
     pub(super) fn learn(&self, digest: &Digest) -> Result<ImageRecord, String> {
-        let read = |document| {
-            let (Document::Manifest(digest) | Document::Config(digest)) = document;
-            self.read(&digest, IMAGE_MANIFEST_BYTES_MAX).ok_or_else(|| match self.path(&digest).metadata().map(|about| about.len()) {
-                Ok(bytes) if bytes > IMAGE_MANIFEST_BYTES_MAX as u64 => {
-                    format!("the document {digest} has {bytes} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are allowed")
-                }
-                _ => format!("the document {digest} is missing"),
-            })
-        };
-        let record = ImageRecord::read(*digest, read)?;
+        let record = ImageRecord::read(*digest, |document| self.document(document))?;
         self.write_record(digest, &record).map_err(|error| format!("cannot store the image: {error}"))?;
         Ok(record)
+    }
+
+    pub(super) fn document(&self, document: Document) -> Result<Vec<u8>, String> {
+        let (Document::Manifest(digest) | Document::Config(digest)) = document;
+        self.read(&digest, IMAGE_MANIFEST_BYTES_MAX).ok_or_else(|| match self.path(&digest).metadata().map(|about| about.len()) {
+            Ok(bytes) if bytes > IMAGE_MANIFEST_BYTES_MAX as u64 => {
+                format!("the document {digest} has {bytes} bytes, but at most {IMAGE_MANIFEST_BYTES_MAX} are allowed")
+            }
+            _ => format!("the document {digest} is missing"),
+        })
     }
 
     /// The record of an image, or `None` if the record is missing or damaged.
@@ -191,7 +192,7 @@ impl Store {
 
     /// Like `record`, but also `None` if a blob of the image is missing.
     pub(super) fn complete(&self, digest: &Digest) -> Option<ImageRecord> {
-        self.record(digest).filter(|record| record.layers.iter().chain(&record.documents).all(|blob| self.has(blob)))
+        self.record(digest).filter(|record| record.files().all(|blob| self.has(blob)))
     }
 
     /// Deletes everything except what these images need. Keeps what arrived within the last hour: a process may still be fetching an image,
@@ -210,7 +211,7 @@ impl Store {
             }
             match digest.ok().filter(|digest| images.contains(digest) || is_new(&entry)).and_then(|digest| self.record(&digest)) {
                 Some(record) => {
-                    blobs.extend(record.layers.iter().chain(&record.documents).map(|blob| blob.digest.hex()));
+                    blobs.extend(record.files().map(|blob| blob.digest.hex()));
                     layers.extend(record.config.layers);
                 }
                 None => fs::remove_file(entry.path())?,

@@ -132,7 +132,9 @@ impl Job {
             Work::Platforms { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
                 platforms_of(digest, |document| job.document(&registry, document)).map(Report::Platforms)
             }),
-            Work::Import { name } => archive::read(io::stdin().lock(), &self.store, name.as_deref()).map(Report::Resolved),
+            Work::Import { name, joins } => {
+                archive::read(io::stdin().lock(), &self.store, name.as_deref(), joins.as_deref()).map(Report::Resolved)
+            }
             Work::Read { digest } => self.store.learn(&digest).map(|_| Report::Done),
             Work::Unpack { runner, layers, blobs, missing } => {
                 self.unpack(Path::new(&runner), &layers, &blobs, &missing).map(|()| Report::Done)
@@ -196,7 +198,7 @@ impl Job {
         let record = ImageRecord::read(digest, |document| self.document(&registry, document))?;
         self.store.write_record(&digest, &record).map_err(|error| disk(&error))?;
         let mut missing: Vec<Blob> = Vec::new();
-        for blob in &record.layers {
+        for blob in record.files() {
             if !self.store.has(blob) && !missing.contains(blob) {
                 missing.push(*blob);
             }

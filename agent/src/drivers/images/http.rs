@@ -74,13 +74,9 @@ impl Http {
     /// are used.
     pub(super) fn new(host: &str, authorities: Option<&Path>) -> Http {
         let is_local = is_loopback(host);
-        let authorities = match authorities {
-            Some(path) => vec![path.to_owned()],
-            None => INSTALLED.iter().map(PathBuf::from).collect(),
-        };
         Http {
             public: agent(RootCerts::WebPki, is_local),
-            authorities,
+            authorities: authority_files(authorities),
             private: OnceLock::new(),
             private_hosts: Mutex::default(),
             is_local,
@@ -151,6 +147,11 @@ impl Http {
         }
         answer
     }
+}
+
+/// Where to look for the certificates of additional authorities. The first file that can be read counts.
+pub(super) fn authority_files(given: Option<&Path>) -> Vec<PathBuf> {
+    given.map_or_else(|| INSTALLED.iter().map(PathBuf::from).collect(), |path| vec![path.to_owned()])
 }
 
 fn agent(roots: RootCerts, is_local: bool) -> Agent {

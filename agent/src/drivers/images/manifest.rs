@@ -66,6 +66,16 @@ impl Platform {
         Platform { os: "linux".into(), architecture: architecture.into(), variant: None }
     }
 
+    /// The reverse of `of`. `None`: it names no processor.
+    pub(super) fn arch(&self) -> Option<&str> {
+        match self.architecture.as_str() {
+            "amd64" => Some("x86_64"),
+            "arm64" => Some("aarch64"),
+            "" => None,
+            other => Some(other),
+        }
+    }
+
     /// Its name without the variant. `None`: it names no processor, like that of a signature.
     pub(super) fn family(&self) -> Option<String> {
         (self.os != "unknown" && !self.architecture.is_empty()).then(|| format!("{}/{}", self.os, self.architecture))
@@ -110,6 +120,22 @@ pub(crate) fn choose<'a>(choices: &'a [Choice], wanted: &Platform) -> Result<&'a
 
 fn no_image_for(wanted: &Platform, others: &str) -> String {
     format!("no image for {wanted}; there are {}", if others.is_empty() { "none" } else { others })
+}
+
+/// A bundle is an index that the cluster has made of images for several processors. No registry has them, so a node stores all of them.
+const BUNDLE: &str = r#"{"annotations":{"disco.bundle":"1"},"schemaVersion":2,"manifests":["#;
+
+pub(super) fn is_bundle(json: &[u8]) -> bool {
+    json.starts_with(BUNDLE.as_bytes())
+}
+
+/// Writes a bundle of these manifests, each under its architecture as Rust names it.
+pub(super) fn bundle(parts: &BTreeMap<String, Blob>) -> String {
+    let entry = |(arch, Blob { digest, bytes }): (&String, &Blob)| {
+        let architecture = Platform::of(arch).architecture;
+        format!(r#"{{"digest":"{digest}","size":{bytes},"platform":{{"os":"linux","architecture":"{architecture}"}}}}"#)
+    };
+    format!("{BUNDLE}{}]}}", parts.iter().map(entry).collect::<Vec<_>>().join(","))
 }
 
 #[derive(Deserialize)]

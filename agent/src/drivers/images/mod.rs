@@ -9,6 +9,7 @@ mod blobs;
 mod child;
 mod ecr;
 pub mod fetch;
+mod for_builds;
 mod health;
 mod http;
 mod manifest;
@@ -55,6 +56,7 @@ use smol::{
 };
 use std::{
     collections::BTreeMap,
+    env::consts::ARCH,
     io,
     os::{fd::OwnedFd, unix::net::UnixStream},
     path::{Path, PathBuf},
@@ -212,6 +214,9 @@ impl Images {
     /// runner's socket.
     pub async fn unpack(&self, digest: Digest, runner: &Path, progress: impl Fn(u8)) -> Result<(), String> {
         let record = self.complete(digest).await.ok_or("the image is not on this node")?;
+        if !record.manifests.is_empty() && !record.manifests.contains_key(ARCH) {
+            return Err(format!("the image was not built for {ARCH}; `disco apply` builds it"));
+        }
         let missing = async || {
             let request = Request::Layers { wanted: record.config.layers.clone(), keep: None };
             ask(runner, request).await.map_err(|error| format!("cannot reach the process that runs tasks: {error}"))
@@ -304,7 +309,11 @@ impl Images {
     /// Imports an image from the output of `docker save` or `podman save`, or from an OCI layout. The archive may be compressed. `archive`
     /// is a file, a pipe or a socket. `name` selects the image if the archive contains several. Returns the image's digest.
     pub async fn import(&self, archive: OwnedFd, name: Option<String>) -> Result<Digest, String> {
-        match self.child_with(Duration::ZERO, Work::Import { name }, archive.into(), |_| {}).await? {
+        self.import_with(archive, Work::Import { name, joins: None }).await
+    }
+
+    async fn import_with(&self, archive: OwnedFd, work: Work) -> Result<Digest, String> {
+        match self.child_with(Duration::ZERO, work, archive.into(), |_| {}).await? {
             Report::Resolved(digest) => Ok(digest),
             _ => Err("the archive has no image".into()),
         }

@@ -3,7 +3,7 @@
 //! The documents (index, manifest, configuration) that another node sends for an image cannot be trusted. So this node verifies their
 //! digests. Its child process `discod __fetch` then parses the documents to find out which layers the image has.
 
-use super::{Images, blobs::Part, manifest::Blob, order::Work};
+use super::{Images, blobs::Part, manifest::Blob, order::Work, record::PARTS_MAX};
 use crate::drivers::{
     inbox::ReplicaHandle,
     peers::{ImageDocuments, ImageSource, Peers},
@@ -30,8 +30,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// be busy, and there is no registry to fall back on.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
-/// The maximum number of documents that describe an image: an index, a nested index, a manifest and a configuration.
-const DOCUMENTS_MAX: usize = 4;
+/// The maximum number of documents that describe an image: an index, and a manifest and a configuration for each part of a bundle.
+const DOCUMENTS_MAX: usize = 1 + 2 * PARTS_MAX;
 /// How many received pieces of a file may be queued for writing.
 const AHEAD: usize = 4;
 
@@ -149,7 +149,7 @@ impl Images {
         let missing = helpers::unblock(move || {
             let known = store.record(&digest).ok_or("its record is missing")?;
             let missing: BTreeSet<(Digest, u64)> =
-                known.layers.iter().filter(|layer| !store.has(layer)).map(|layer| (layer.digest, layer.bytes)).collect();
+                known.files().filter(|layer| !store.has(layer)).map(|layer| (layer.digest, layer.bytes)).collect();
             store.check_space(missing.iter().map(|(_, bytes)| bytes).sum())?;
             Ok::<_, String>(missing)
         });

@@ -91,6 +91,9 @@ pub enum Work {
         /// Selects the image if the archive contains several.
         #[n(0)]
         name: Option<String>,
+        /// Makes a bundle of the image, which may be for any processor, and of these stored ones.
+        #[n(1)]
+        joins: Option<Vec<Digest>>,
     },
     /// Parse the documents that describe an image, and store the image's record. The documents must already be in the store. The answer is
     /// `Done`.

@@ -132,7 +132,7 @@ fn a_damaged_archive_gives_a_complete_image_or_none() {
     let is_image = |archive: &[u8]| {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path()).unwrap();
-        archive::read(archive, &store, Some("app:1")).inspect(|digest| assert!(store.complete(digest).is_some())).is_ok()
+        archive::read(archive, &store, Some("app:1"), None).inspect(|digest| assert!(store.complete(digest).is_some())).is_ok()
     };
     assert!(samples.iter().all(|sample| is_image(sample)));
     check(30, mutated(samples).prop_map(signed), |archive| _ = is_image(&archive));

@@ -1,7 +1,7 @@
 //! Images that users have uploaded (pushed) to the cluster. Every manager keeps a copy of each such image, so that no image is lost if one
 //! node fails.
 
-use super::{Images, Transfer, manifest::Blob};
+use super::{Images, Transfer, manifest::Blob, order::Work};
 use async_io::Timer;
 use disco_model::{container::Image, digest::Digest};
 use std::{
@@ -23,23 +23,30 @@ pub struct NewImage {
     pub digest: Digest,
     /// The size of its files.
     pub bytes: u64,
+    /// Empty: it names none.
+    pub(crate) architectures: Vec<String>,
     _transfer: Arc<Transfer>,
 }
 
 impl Images {
-    /// Imports an image from an archive, like `import`. Concurrent calls run one after the other.
-    pub async fn take(&self, archive: OwnedFd, name: String) -> Result<NewImage, String> {
+    /// Imports an image from an archive, like `import`. Concurrent calls run one after the other. `joins`: see `Work::Import`.
+    pub async fn take(&self, archive: OwnedFd, name: String, joins: Option<Vec<Digest>>) -> Result<NewImage, String> {
         let _turn = self.importing.lock().await;
-        let digest = self.import(archive, Some(name)).await?;
+        let digest = self.import_with(archive, Work::Import { name: Some(name), joins }).await?;
         let transfer = self.transfer(digest);
-        let files = self.files(digest).await.ok_or("some of its files are missing")?;
-        Ok(NewImage { digest, bytes: files.iter().map(|file| file.bytes).sum(), _transfer: transfer })
+        let record = self.complete(digest).await.ok_or("some of its files are missing")?;
+        Ok(NewImage {
+            digest,
+            bytes: record.files().map(|file| file.bytes).sum(),
+            architectures: record.manifests.into_keys().collect(),
+            _transfer: transfer,
+        })
     }
 
     /// Returns all files of an image, or `None` if this node lacks any of them. The documents that describe the image come first, followed
     /// by its layers.
     pub(super) async fn files(&self, digest: Digest) -> Option<Vec<Blob>> {
-        self.complete(digest).await.map(|known| known.documents.into_iter().chain(known.layers).collect())
+        self.complete(digest).await.map(|known| known.files().copied().collect())
     }
 
     /// Replaces the list of images that this node must have, and starts to copy the missing images from other nodes.

@@ -1,11 +1,14 @@
 //! The parsed form of an image's JSON documents. A node stores it to avoid parsing the JSON again.
 
-use super::manifest::{Blob, Manifest, Platform, choose, parse, parse_config};
-use disco_model::{container::ImageConfig, digest::Digest};
+use super::manifest::{Blob, Manifest, Platform, choose, is_bundle, parse, parse_config};
+use disco_model::{container::ImageConfig, digest::Digest, service::is_name};
 use minicbor::{Decode, Encode};
+use std::collections::BTreeMap;
 
 /// An index may name another index instead of a manifest. This is the maximum length of such a chain, including the manifest at its end.
 const MANIFESTS_MAX: usize = 3;
+/// The most architectures in a bundle.
+pub(super) const PARTS_MAX: usize = 4;
 
 /// The record of an image.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -18,6 +21,14 @@ pub(super) struct ImageRecord {
     /// The index, the manifest and the configuration. Other nodes need these documents in order to copy the image from this node.
     #[n(2)]
     pub documents: Vec<Blob>,
+    /// In a bundle: the layers for other processors.
+    #[n(3)]
+    #[cbor(default)]
+    pub other_layers: Vec<Blob>,
+    /// The manifest for each architecture. Empty: the image names none, or an earlier release has made the record.
+    #[n(4)]
+    #[cbor(default)]
+    pub manifests: BTreeMap<String, Blob>,
 }
 
 /// A document that describes an image.
@@ -35,22 +46,55 @@ impl ImageRecord {
     /// # Errors
     /// The documents cannot be read, or there is no image for this platform.
     pub(super) fn read(digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<ImageRecord, String> {
-        let platform = Platform::here();
-        let (mut digest, mut documents) = (digest, Vec::new());
+        let json = read(Document::Manifest(digest))?;
+        let choices = match parse(&json)? {
+            Manifest::Index(choices) if is_bundle(&json) && (1..=PARTS_MAX).contains(&choices.len()) => choices,
+            _ => return ImageRecord::read_one(digest, false, &mut read),
+        };
+        let own = choose(&choices, &Platform::here()).unwrap_or(&choices[0]);
+        let mut record = ImageRecord::read_one(own.blob.digest, true, &mut read)?;
+        record.documents.insert(0, Blob { digest, bytes: json.len() as u64 });
+        for choice in choices.iter().filter(|choice| *choice != own) {
+            let other = ImageRecord::read_one(choice.blob.digest, true, &mut read)?;
+            record.documents.extend(other.documents);
+            record.other_layers.extend(other.layers);
+            record.manifests.extend(other.manifests);
+        }
+        Ok(record)
+    }
+
+    /// Reads the image for one processor. `takes_any`: it may be another one than this node has.
+    pub(super) fn read_one(
+        mut digest: Digest,
+        takes_any: bool,
+        read: &mut dyn FnMut(Document) -> Result<Vec<u8>, String>,
+    ) -> Result<ImageRecord, String> {
+        let (platform, mut documents) = (Platform::here(), Vec::new());
         for _ in 0..MANIFESTS_MAX {
             let json = read(Document::Manifest(digest))?;
-            documents.push(Blob { digest, bytes: json.len() as u64 });
+            let manifest = Blob { digest, bytes: json.len() as u64 };
+            documents.push(manifest);
             match parse(&json)? {
-                Manifest::Index(choices) => digest = choose(&choices, &platform)?.blob.digest,
+                Manifest::Index(choices) => {
+                    digest = choose(&choices, &platform).or_else(|why| choices.first().filter(|_| takes_any).ok_or(why))?.blob.digest;
+                }
                 Manifest::Image { config, layers } => {
                     let json = read(Document::Config(config.digest))?;
                     documents.push(Blob { digest: config.digest, bytes: json.len() as u64 });
-                    let config = parse_config(&json, layers.len(), Some(&platform))?;
-                    return Ok(ImageRecord { config, layers, documents }.without_repetitions());
+                    let config = parse_config(&json, layers.len(), (!takes_any).then_some(&platform))?;
+                    let named = serde_json::from_slice::<Platform>(&json).ok();
+                    let manifests =
+                        named.iter().filter_map(Platform::arch).filter(|arch| is_name(arch)).map(|arch| (arch.into(), manifest)).collect();
+                    return Ok(ImageRecord { config, layers, documents, other_layers: Vec::new(), manifests }.without_repetitions());
                 }
             }
         }
         Err("its indexes are nested too deeply".into())
+    }
+
+    /// The documents, and then all layers.
+    pub(super) fn files(&self) -> impl Iterator<Item = &Blob> {
+        self.documents.iter().chain(&self.layers).chain(&self.other_layers)
     }
 
     /// If a layer occurs several times, keeps only its topmost occurrence, because overlayfs refuses to use a folder twice. (Builders often

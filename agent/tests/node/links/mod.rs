@@ -273,6 +273,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         old_processes: Vec::new(),
         network_limits: Vec::new(),
         time_zone: String::new(),
+        architecture: String::new(),
         name: String::new(),
         labels: Default::default(),
         unreached: vec![],

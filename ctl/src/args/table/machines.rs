@@ -219,10 +219,11 @@ or copy it to another machine: `disco --dir DIR status`. Keep it as secret as a 
 folder's certificate became invalid through `disco ca rotate`, or expired after a year without use.
 On a manager, --socket DATA_DIR/control.sock needs no certificate.
 
-What --allow can give to a deploy certificate; `run`, `processes` and `node` can each give away the cluster:
+What --allow can give to a deploy certificate; `run`, `processes`, `node` and `builds` can each give away the cluster:
   run        run() and ENV in cluster.js, and fetch() of the leader's own addresses
   processes  services without an image
   node       options that give something of the node, like its folders, devices, network, or `privileged`
+  builds     builds on a node, which give that node to the Dockerfile
   projects   links to other projects, their images, and paths below their public hosts
   cluster    for the first project: the cluster's options, its number of nodes, and the bucket for its backup",
         parse: issue,

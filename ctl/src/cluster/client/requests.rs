@@ -191,11 +191,11 @@ impl Client {
     /// before the first reply: until then, the client may repeat the request.
     pub async fn push_image(
         &mut self,
-        name: &str,
+        first: &v1::ImagePiece,
         pieces: async_channel::Receiver<Vec<u8>>,
     ) -> Result<Streaming<v1::PushProgress>, CallError> {
         self.call(|mut grpc| {
-            let first = stream::once(v1::ImagePiece { name: name.to_owned(), data: Vec::new() });
+            let first = stream::once(first.clone());
             let all = first.chain(pieces.clone().map(|data| v1::ImagePiece { data, ..Default::default() }));
             async move { grpc.push_image(all).await }
         })

@@ -4,6 +4,7 @@ use super::{borders, kept_data::KeptData};
 use crate::logic::state::State;
 use disco_model::{
     backup::Backups,
+    builds::GIVES,
     limits::COPY_RATE,
     local_volumes::Merge,
     notice,
@@ -32,11 +33,15 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
     let short = |name: &str| project.short_name(name).into_owned();
     // Invalid settings are skipped here. They are reported when the script is applied.
     if let Ok(new) = state.with_settings(&declaration.settings) {
-        let (options, mut texts): (Vec<_>, Vec<_>) = settings(&state.settings, &new).into_iter().unzip();
+        let (mut options, mut texts): (Vec<_>, Vec<_>) = settings(&state.settings, &new).into_iter().unzip();
         if new.network_range.is_some_and(|range| state.tasks_outside(range).next().is_some())
             && let Some(at) = options.iter().position(|option| option == "network_range")
         {
             texts[at].push_str(" (the containers of all projects restart at once)");
+        }
+        if project.is_first() && declaration.builds != state.script.builds {
+            options.push("builds".into());
+            texts.push(format!("builds: {} ({GIVES})", declaration.builds.clone().unwrap_or_default()));
         }
         if !options.is_empty() {
             changes.push(PlannedChange::ClusterChanged { options, changes: texts });

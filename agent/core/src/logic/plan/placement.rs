@@ -216,6 +216,7 @@ impl<'a> FreeCapacity<'a> {
 
     /// The nodes that have the network for a task with this spec.
     fn candidates(&self, spec: &ServiceSpec, among: Option<NodeId>) -> Result<Vec<&Slot<'a>>, String> {
+        let among = spec.builds_on.or(among);
         let all = self.slots.values().filter(|s| among.is_none_or(|node| s.node.id == node));
         let Some(owner) = spec.network_owner() else { return Ok(all.collect()) };
         let newest = self.state.joinable(owner).filter(|task| among.is_none_or(|node| task.node == node)).map(|task| task.version).max();
@@ -247,6 +248,12 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             let labels: Vec<String> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             return Err(format!("no node has the labels {}", labels.join(", ")));
+        }
+        fit.retain(|s| self.state.suits(s.node, spec));
+        if fit.is_empty() {
+            let offered = spec.container.iter().filter_map(|container| self.state.architectures_of(&container.image)).flatten();
+            let offered = offered.map(String::as_str).collect::<Vec<_>>().join(" or ");
+            return Err(format!("its image is for {offered}, and no suitable node has that processor"));
         }
         fit.retain(|s| s.tasks < TASKS_PER_NODE_MAX);
         if fit.is_empty() {

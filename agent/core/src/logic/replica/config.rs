@@ -73,6 +73,8 @@ pub struct Config {
     pub lacks_memory_controller: bool,
     /// The rule of the machine's time zone (see `Zone::parse`). An empty rule means UTC.
     pub time_zone: String,
+    /// See `NodeRecord::architecture`.
+    pub architecture: String,
 }
 
 /// Which log commands this build of the program understands, and how it applies them. `discod` always uses the default. Tests also simulate

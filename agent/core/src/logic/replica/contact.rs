@@ -305,6 +305,7 @@ impl Replica {
                     || self.config.lacks_memory_controller && !self.contact.old_processes.is_told(consensus.term())
                     || self.contact.old_processes.is_news(consensus.term())
                     || self.contact.network_limits.is_news(consensus.term())
+                    || self.state.architecture_change(self.config.node, &self.config.architecture).is_some()
                     || own_update(&self.state, &self.config).is_some()
                     || own_description(&self.state, &self.config) != Description::default()
                     || self.trust.certificate_status_update(&self.state, &self.config).is_some();
@@ -337,6 +338,7 @@ impl Replica {
             wall_ms: self.now.wall,
             task_users: self.config.task_users,
             lacks_memory_controller: self.config.lacks_memory_controller,
+            architecture: self.config.architecture.clone(),
             time_zone: self.config.time_zone.clone(),
             name: self.config.name.clone(),
             labels: self.config.labels.clone(),

@@ -48,9 +48,10 @@ impl Allowances {
     /// Whether a command that results from a node's report may become a log entry. If so, counts it against the node's allowance.
     pub(super) fn take(&mut self, command: &Command, now: u64) -> bool {
         let (node, updates) = match command {
-            Command::TaskSeen { node, .. } | Command::NodeCertificateStatus { node, .. } | Command::NodeDescribe { node, .. } => {
-                (*node, false)
-            }
+            Command::TaskSeen { node, .. }
+            | Command::NodeCertificateStatus { node, .. }
+            | Command::NodeDescribe { node, .. }
+            | Command::NodeArchitecture { node, .. } => (*node, false),
             Command::Volume(VolumeChange::Zone { node, .. }) | Command::NodeDiffered { node, .. } | Command::NodeVisitors { node, .. } => {
                 (*node, false)
             }
@@ -182,7 +183,7 @@ impl Replica {
         }
     }
 
-    /// Adopts the name and the labels from the node's configuration. Earlier releases do not report them.
+    /// Adopts the node's architecture, and the name and the labels from its configuration. Earlier releases do not report them.
     fn handle_reported_description(&mut self, report: &Report) {
         let Some(node) = self.state.nodes.get(&report.node).filter(|_| !report.name.is_empty()) else { return };
         let Description { command, refused_labels } = description(node, &report.name, &report.labels, &self.state);
@@ -190,7 +191,7 @@ impl Replica {
             leading.refused_labels.remove(&report.node);
             leading.refused_labels.extend(refused_labels.map(|why| (report.node, why)));
         }
-        if let Some(command) = command {
+        for command in command.into_iter().chain(self.state.architecture_change(report.node, &report.architecture)) {
             self.propose_soon(command);
         }
     }

@@ -152,6 +152,9 @@ impl Replica {
         let command = match op {
             // Older builds have separate commands for changes to the first project, so convert such a change to the matching command.
             Op::Command(Command::Project { project, change }) => Command::within(project, change),
+            Op::Command(Command::ImageSet { name, digest, bytes, .. }) if !self.state.allows(kinds::BUILDS) => {
+                Command::ImageSet { name, digest, bytes, architectures: None }
+            }
             Op::Command(command) => command,
             Op::TokenCreate { role, ttl_ms, uses, labels } => {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };

@@ -5,6 +5,7 @@
 
 use super::{State, apply::Outcome, events::bounded};
 use disco_model::{
+    builds::{Architectures, BUILDER},
     container::{ContainerSpec, Image, ImageVolumes},
     digest::Digest,
     ids::NodeId,
@@ -22,11 +23,17 @@ impl State {
         self.images.iter().flatten().map(|(name, image)| (name.as_str(), image))
     }
 
-    pub(super) fn image_set(&mut self, name: String, digest: Digest, bytes: u64) -> Outcome {
+    pub(super) fn image_set(&mut self, name: String, digest: Digest, bytes: u64, architectures: Option<Architectures>) -> Outcome {
         let images_max = self.capacity().images;
         if name.len() > IMAGE_NAME_BYTES_MAX || name.chars().any(char::is_control) || full_name(&name) != name {
             return Outcome::refused("invalid", format!("`{}` is no full name of an image", bounded(&name, NAME_BYTES_MAX)));
         }
+        let mut known = self.images.as_ref().and_then(|images| images.get(&name)?.architectures.clone()).unwrap_or_default();
+        if !known.is_empty() {
+            let kept = self.images_of_managers();
+            known.retain(|earlier, _| kept.iter().any(|image| image.digest == Some(*earlier)));
+        }
+        known.extend(architectures.map(|architectures| (digest, architectures)));
         let images = self.images.get_or_insert_default();
         if images.len() >= images_max && !images.contains_key(&name) {
             let why = format!(
@@ -35,7 +42,7 @@ impl State {
             );
             return Outcome::refused("limit", why);
         }
-        let image = PushedImage { digest, bytes, pushed_ms: self.stamp_ms };
+        let image = PushedImage { digest, bytes, pushed_ms: self.stamp_ms, architectures: (!known.is_empty()).then_some(known) };
         let before = images.insert(name.clone(), image);
         if before.is_none_or(|before| before.digest != digest) {
             self.event("image.pushed", &name, &digest.hex()[..12]);
@@ -89,11 +96,12 @@ impl State {
         own.filter_map(|service| known(service.spec().container.as_ref()?)).collect()
     }
 
-    /// The full names of the images that a stored version of a service or of a project refers to.
+    /// The full names of the images that a stored version of a service or of a project refers to, and those that builds need.
     pub(crate) fn needed_images(&self) -> BTreeSet<String> {
         let specs = self.services.values().flat_map(|service| service.specs.values());
         let of_projects = self.images_of_versions().map(|(name, _)| full_name(name)).chain(self.files_of_modules().map(|image| image.name));
-        specs.flat_map(image_names).chain(of_projects).collect()
+        let builders = self.script.builds.iter().map(|options| options.image.clone()).chain([BUILDER.into()]);
+        specs.flat_map(image_names).chain(of_projects).chain(builders).collect()
     }
 
     /// The images that every manager must have. These are the pushed images, and their earlier versions that services may still need. Files

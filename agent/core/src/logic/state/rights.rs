@@ -32,6 +32,9 @@ impl State {
         if self.with_settings(&declaration.settings)? != self.settings {
             rights.need(Permission::Cluster, || "init() changes options of the cluster".into())?;
         }
+        if project.is_first() && declaration.builds != self.script.builds {
+            rights.need(Permission::Cluster, || "cluster.builds() changes how nodes build".into())?;
+        }
         // The first project's bucket gets the backup of the whole cluster.
         let [now, new] = [&self.script.backups, &declaration.backups].map(|backups| backups.as_ref().and_then(|all| all.bucket.as_ref()));
         if project.is_first() && new != now {

@@ -51,6 +51,7 @@ impl State {
         // New volumes need their options, and some are made right now.
         let sizes = self.volume_sizes();
         self.script_mut(project).into_iter().for_each(|script| script.backups.clone_from(&declaration.backups));
+        self.script_mut(project).into_iter().for_each(|script| script.builds.clone_from(&declaration.builds));
         let merged = if self.allows(kinds::LOCAL_VOLUMES) { self.begin_merges(project, &declaration) } else { Vec::new() };
         self.remove_services(&removed);
         let has_versions = self.allows(kinds::VERSIONS);
@@ -124,6 +125,9 @@ impl State {
         }
         if !project.is_first() && declaration.settings != SettingsChange::default() {
             return Err("options of the cluster belong to its first project".into());
+        }
+        if !project.is_first() && declaration.builds.is_some() {
+            return Err("cluster.builds() belongs to the cluster's first project".into());
         }
         self.check_own_bucket(project, declaration)?;
         declaration.backups.iter().try_for_each(|backups| backups.check(self.capacity().volumes))?;

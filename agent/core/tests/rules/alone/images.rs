@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 fn the_node_keeps_pushed_images_and_its_script_knows_them() {
     let digest = Digest::new([1; 32]);
     let mut world = World::new();
-    let push = Command::ImageSet { name: "app:latest".into(), digest, bytes: 5 };
+    let push = Command::ImageSet { name: "app:latest".into(), digest, bytes: 5, architectures: None };
     assert!(matches!(world.ask(Principal::Admin, Op::Command(push)), Answer::Written { .. }));
     let kept = vec![Image { name: "app:latest".into(), digest: Some(digest) }];
     assert_eq!(world.images, kept);

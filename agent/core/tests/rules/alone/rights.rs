@@ -46,6 +46,7 @@ const ADMINS_MAY: &[&str] = &[
     "Volume Rename",
     "Volume Accept",
     "ImageSet",
+    "BuildStart",
     "ImageRemove",
     "AdminIssue",
     "AdminRevoke",

@@ -82,6 +82,7 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl
         old_processes: Vec::new(),
         network_limits: Vec::new(),
         time_zone: String::new(),
+        architecture: String::new(),
         name: String::new(),
         labels: Default::default(),
         unreached: vec![],

@@ -149,7 +149,7 @@ fn only_a_difference_makes_a_version_and_a_rollback_has_its_images() {
         let container = Some(ContainerSpec::new(Image { name: "./app".into(), digest: Some(digest) }).into());
         let draft = Draft { images: [("./app".into(), digest)].into(), ..draft("a", &[]) };
         (
-            Op::Command(Command::ImageSet { name: "./app".into(), digest, bytes: 1 }),
+            Op::Command(Command::ImageSet { name: "./app".into(), digest, bytes: 1, architectures: None }),
             draft,
             vec![("web".into(), ServiceSpec { container, ..spec("a", 0) })],
         )

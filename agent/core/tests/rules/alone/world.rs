@@ -86,6 +86,7 @@ pub fn config(originate: bool) -> Config {
         task_users: TaskUsers::Own,
         lacks_memory_controller: false,
         time_zone: String::new(),
+        architecture: String::new(),
         clients_max: CLIENTS_MAX,
         piece_bytes: disco_model::limits::PIECE_BYTES,
         timings: Timings::default(),

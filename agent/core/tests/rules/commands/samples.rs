@@ -8,6 +8,7 @@ use disco_model::{
     admin::{Issuer, PublicKey, Scope},
     authority::{CertificateStatus, Stage},
     backup::{Backup, Backups, Bucket},
+    builds::{BuildOptions, BuildOrder},
     certificate::{CertificateAuthority, CertificateChange},
     change::LinkTarget,
     command::{Command, Joiner, ProjectChange, Proposal},
@@ -103,7 +104,9 @@ samples! {
     DnsName: [Command::DnsName { name: "example.org".into(), is_set: true }],
     Certificate: [Command::Certificate(CertificateChange::Forget("example.org".into()))],
     Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
-    ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20 }],
+    ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
+    NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
+    BuildStart: [Command::BuildStart(BuildOrder { project: Default::default(), architecture: "x86_64".into(), secrets: Vec::new(), options: Some(build_options()) }.into())],
     ImageRemove: [Command::ImageRemove("app:latest".into())],
     ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],
     ServiceDue: [Command::ServiceDue { service: "web".into(), due_ms: Some(1_000), next_ms: 2_000, node: Some(NodeId(2)) }],
@@ -191,6 +194,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 15] {
         keys: texts("colour"),
         settings: SettingsChange::default(),
         backups: None,
+        builds: None,
     };
     let changes = [
         KvSet { key: "colour".into(), value: vec![1, 2] },
@@ -380,7 +384,8 @@ fn service_set(spec: ServiceSpec) -> Command {
 }
 
 fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
-    let declaration = Declaration { services: BTreeMap::from([("web".into(), spec)]), keys: texts("colour"), settings, backups: None };
+    let declaration =
+        Declaration { services: BTreeMap::from([("web".into(), spec)]), keys: texts("colour"), settings, backups: None, builds: None };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
 
@@ -402,9 +407,14 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         sizes,
         disks,
     }));
+    let builds = (spec.kind() == 8).then(|| build_options().into());
     let services = BTreeMap::from([("web".into(), spec)]);
-    let declaration = Declaration { services, keys: texts("colour"), settings, backups };
+    let declaration = Declaration { services, keys: texts("colour"), settings, backups, builds };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
+}
+
+fn build_options() -> BuildOptions {
+    BuildOptions { image: "app:latest".into(), memory: Some(1 << 20), ..BuildOptions::default() }
 }
 
 fn task_seen(state: TaskState, exit: Exit, fetched: Option<u8>) -> Command {

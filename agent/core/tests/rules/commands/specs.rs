@@ -71,6 +71,7 @@ pub fn full_spec() -> ServiceSpec {
         spread_zones: Some(true),
         public: Some(routed().into()),
         sleep_ms: Some(900_000),
+        builds_on: Some(disco_model::ids::NodeId(1)),
         networks: Some([("back".into(), vec!["web".into()])].into()),
         ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: Some("127.0.0.1".into()) }],
         ..spec_of_kind_7()
@@ -110,6 +111,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         restart_with: None,
         spread_zones: None,
         sleep_ms: None,
+        builds_on: None,
     }
 }
 

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 const MINUTE: u64 = 60_000;
 
 fn push(play: &mut Play, pushed_ms: u64) {
-    let image = PushedImage { digest: Digest::new([1; 32]), bytes: 1, pushed_ms };
+    let image = PushedImage { digest: Digest::new([1; 32]), bytes: 1, pushed_ms, architectures: None };
     play.state.images = Some(BTreeMap::from([("app:latest".into(), image)]));
 }
 

@@ -21,7 +21,7 @@ const OLD: Digest = Digest::new([1; 32]);
 const NEW: Digest = Digest::new([2; 32]);
 
 fn push(cluster: &mut Cluster, name: &str, digest: Digest) -> Outcome {
-    cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1 << 20 })
+    cluster.apply(Command::ImageSet { name: name.into(), digest, bytes: 1 << 20, architectures: None })
 }
 
 fn with_image(name: &str, digest: Digest) -> ServiceSpec {

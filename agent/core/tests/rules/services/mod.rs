@@ -2,6 +2,7 @@
 
 mod addresses;
 mod after;
+mod builds;
 mod cluster;
 mod copies;
 mod disks;

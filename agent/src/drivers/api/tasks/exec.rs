@@ -51,11 +51,7 @@ pub(crate) async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String
     let start = v1::ExecStart { task: task.to_owned(), command: command.to_vec(), ..Default::default() };
     let (_open, rest) = async_channel::bounded(1);
     let input = stream::once(v1::ExecInput { input: Some(In::End(Default::default())) }).chain(rest);
-    let mut outputs = if *node == api.node {
-        run(api, start, None, Box::pin(input.map(Ok))).await?
-    } else {
-        Box::pin(api.peers.task_exec(*node, address, stream::once(v1::ExecInput { input: Some(In::Start(start)) }).chain(input)).await?)
-    };
+    let mut outputs = on_node(api, *node, address, start, input).await?;
     let mut told = Vec::new();
     let end = loop {
         match outputs.next().await.transpose()?.and_then(|next| next.output) {
@@ -72,6 +68,23 @@ pub(crate) async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String
     };
     let last = String::from_utf8_lossy(&told).trim().lines().last().map(|line| format!(": {line}")).unwrap_or_default();
     Err(refuse("unavailable", end + &last))
+}
+
+/// Runs a program for this node itself. The program is ended when `input` ends, or when the result is dropped.
+///
+/// # Errors
+/// The node cannot be reached, or the program cannot run.
+pub(crate) async fn on_node(
+    api: &Arc<Api>,
+    node: NodeId,
+    address: &str,
+    start: v1::ExecStart,
+    input: impl Stream<Item = v1::ExecInput> + Send + 'static,
+) -> Result<Outputs, Status> {
+    if node == api.node {
+        return run(api, start, None, Box::pin(input.map(Ok))).await;
+    }
+    Ok(Box::pin(api.peers.task_exec(node, address, stream::once(v1::ExecInput { input: Some(In::Start(start)) }).chain(input)).await?))
 }
 
 /// A running task and its node.

@@ -10,6 +10,7 @@ use crate::logic::{
     state::{Outcome, State},
 };
 use disco_model::{
+    builds::PlannedBuilds,
     disk::WantedDisks,
     ids::Ticket,
     limits::SCRIPT_CALLS_MAX,
@@ -149,7 +150,7 @@ impl Replica {
     fn plan_of(&self, question: &Question, set: &ModuleSet, report: ScriptReport) -> Plan {
         let (state, project) = (&self.state, &question.project);
         let declared = report.declared.unwrap_or_default();
-        let local_images = declared.local_images().into_iter().collect();
+        let local_images: Vec<String> = declared.local_images().into_iter().collect();
         let local_files = missing_files(project, &declared, state);
         let mut declared = declared.with_full_names(project);
         state.complete(project, &mut declared, true);
@@ -171,6 +172,11 @@ impl Replica {
             users: self.with_plan_input(|input| plan::user_changes(input, project, &declared)).unwrap_or_default(),
             error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
             warnings: [report.warnings, plan::dead_links(state, project, &declared), of_return].concat(),
+            node_builds: state.allows(kinds::BUILDS).then(|| PlannedBuilds {
+                may_build: set.rights.is_none_or(Rights::may_build),
+                is_admin: question.is_admin,
+                ..state.planned_builds(project, &declared, &local_images)
+            }),
             local_images,
             builds: report.builds,
             local_files,

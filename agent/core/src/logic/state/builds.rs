@@ -1,0 +1,134 @@
+//! Builds on nodes (`disco_model::builds`): which node builds, what its task gets, and whose turn it is.
+
+use super::{State, apply::Outcome, events::bounded, services::has_labels};
+use disco_model::{
+    builds::{Architectures, BUILDER, BuildOptions, BuildOrder, PlannedBuilds, secret_path, service_name},
+    codec,
+    container::{ContainerSpec, Content, Image},
+    limits::NAME_BYTES_MAX,
+    node::NodeRecord,
+    project::Project,
+    refusal::Reason,
+    script::Declaration,
+    secret::is_secret_name,
+    service::{Reserve, ServiceRecord, ServiceSpec},
+    task::TaskRecord,
+    units::size,
+};
+
+/// Nodes with this label build before all others.
+const LABEL: &str = "build";
+
+impl State {
+    fn pushed_image(&self, name: &str) -> Option<Image> {
+        Some(Image { name: name.into(), digest: Some(self.images.as_ref()?.get(name)?.digest) })
+    }
+
+    /// `declared` has full names. The caller adds the client's rights.
+    pub(crate) fn planned_builds(&self, project: &Project, declared: &Declaration, local_images: &[String]) -> PlannedBuilds {
+        let of_nodes = |fits: &dyn Fn(&NodeRecord) -> bool| -> Architectures {
+            self.nodes.values().filter(|node| self.takes_tasks(node) && fits(node)).filter_map(|node| node.architecture.clone()).collect()
+        };
+        let wanted = |name: &String| {
+            let full = project.image_name(name);
+            let uses = |spec: &&ServiceSpec| spec.container.as_ref().is_some_and(|container| container.image.name == full);
+            (name.clone(), of_nodes(&|node| declared.services.values().filter(uses).any(|spec| has_labels(node, spec))))
+        };
+        PlannedBuilds {
+            options: if project.is_first() { &declared.builds } else { &self.script.builds }.as_deref().cloned(),
+            wanted: local_images.iter().map(wanted).collect(),
+            of_nodes: of_nodes(&|_| true),
+            of_builder: self.pushed_image(BUILDER).and_then(|image| self.architectures_of(&image).cloned()).unwrap_or_default(),
+            runs_builder: declared
+                .services
+                .values()
+                .filter_map(|spec| spec.container.as_ref())
+                .any(|container| container.image.name == BUILDER),
+            ..PlannedBuilds::default()
+        }
+    }
+
+    pub(super) fn build_start(&mut self, index: u64, order: &BuildOrder) -> Outcome {
+        let max = self.capacity().services;
+        if self.services.len() >= max {
+            return Outcome::because(Reason::TooManyServices { max });
+        }
+        let spec = match self.build_spec(order) {
+            Ok(spec) => spec,
+            Err(why) => return Outcome::refused("invalid", why),
+        };
+        if let Err(refused) = self.open_project(&order.project) {
+            return refused;
+        }
+        self.set_spec(service_name(&order.project, index), spec);
+        Outcome::Done
+    }
+
+    fn build_spec(&self, order: &BuildOrder) -> Result<ServiceSpec, String> {
+        let options = order.options.as_ref().or(self.script.builds.as_deref()).cloned().unwrap_or_default();
+        // The cluster's own secrets have such names.
+        if let Some(name) = order.secrets.iter().find(|name| !is_secret_name(name)) {
+            return Err(format!("no secret can have the name `{}`", bounded(name, NAME_BYTES_MAX)));
+        }
+        let (node, builder) = (self.build_node(order, &options)?, bounded(&options.image, NAME_BYTES_MAX));
+        let image = self.pushed_image(&options.image);
+        let image = image.ok_or_else(|| format!("the cluster lacks the builder image: `disco image push {builder}` sends it"))?;
+        let memory = options.memory.unwrap_or(node.memory / 2);
+        let limits = [("MEMORY", memory), ("CACHE", options.cache_bytes), ("SECONDS", options.deadline_ms.div_ceil(1000))];
+        let container = ContainerSpec {
+            entrypoint: Some(Vec::new()),
+            // The second lets `disco-build` see the memory of steps that run as other users.
+            capabilities_added: vec!["SYS_ADMIN".into(), "SYS_PTRACE".into()],
+            tmpfs: vec!["/run".into()],
+            files: order.secrets.iter().enumerate().map(|(number, name)| (secret_path(number), Content::Secret(name.clone()))).collect(),
+            ..ContainerSpec::new(image)
+        };
+        let spec = ServiceSpec {
+            command: vec!["disco-build".into()],
+            env: limits.into_iter().map(|(name, limit)| (format!("BUILD_{name}"), limit.to_string())).collect(),
+            memory: Some(memory),
+            // A node whose memory is all reserved can still build. If memory does run out, the build is what ends.
+            reserve: Some(Reserve::default()),
+            container: Some(container.into()),
+            builds_on: Some(node.id),
+            ..ServiceSpec::default()
+        };
+        if !self.suits(node, &spec) {
+            return Err(format!("the builder image {builder} is not for {}", order.architecture));
+        }
+        let name = order.project.full_name("build");
+        self.check_service(&order.project, &name, &spec)?;
+        self.missing_secret(&name, &spec).map_or_else(|| Ok(spec.for_single_task()), Err)
+    }
+
+    /// A project always gets the same node, because its cache is there.
+    fn build_node(&self, order: &BuildOrder, options: &BuildOptions) -> Result<&NodeRecord, String> {
+        let fits = |node: &&NodeRecord| {
+            self.takes_tasks(node)
+                && node.architecture.as_ref() == Some(&order.architecture)
+                && options.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
+                && options.memory <= Some(node.memory)
+        };
+        let rank = |node: &&NodeRecord| {
+            let lot = codec::fingerprint(format!("{}{}", order.project, node.id).as_bytes());
+            // Machines of one type differ a little in their memory.
+            (node.labels.contains_key(LABEL), node.member.is_none(), node.memory >> 30, lot)
+        };
+        self.nodes.values().filter(fits).max_by_key(rank).ok_or_else(|| {
+            let labels = options.labels.iter().map(|(key, value)| format!(", the label {key}={value}"));
+            let needs: String = labels.chain(options.memory.map(|memory| format!(", {} of memory", size(memory)))).collect();
+            let architecture = bounded(&order.architecture, NAME_BYTES_MAX);
+            format!("no ready node has the processor {architecture}{needs}; change cluster.builds(), or `place` of the service")
+        })
+    }
+
+    /// Why a build has no task yet: its node makes one after the other, the oldest first.
+    pub(crate) fn waits_for_build(&self, service: &ServiceRecord) -> Option<String> {
+        let node = self.nodes.get(&service.spec().builds_on?)?;
+        let index = |service: &ServiceRecord| service.name.rsplit('~').next()?.parse::<u64>().ok();
+        let is_ahead = |other: &ServiceRecord| other.spec().builds_on == Some(node.id) && index(other) < index(service);
+        let builds = |task: &TaskRecord| !task.seen.state.ended() && self.spec_of(task).is_some_and(|spec| spec.builds_on == Some(node.id));
+        (self.services.values().any(is_ahead) || self.tasks.values().any(builds))
+            .then(|| format!("it waits for another build on {}", node.name))
+    }
+}

@@ -1,0 +1,26 @@
+//! Tells a build how this node reaches registries, and which layers it has, in the files that `disco-build` reads.
+
+use super::{Images, Login, http::authority_files};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use disco_model::{builds::given_file, digest::Digest};
+use disco_os::helpers;
+use serde_json::{Map, json};
+
+impl Images {
+    /// `logins`: by the registry's host. `earlier`: the image that the build replaces.
+    pub(crate) async fn files_for_build(&self, logins: Vec<(String, Login)>, earlier: Option<Digest>) -> Vec<u8> {
+        let auth = |Login { user, password }| json!({ "auth": STANDARD.encode(format!("{user}:{password}")) });
+        let auths: Map<_, _> = logins.into_iter().map(|(host, login)| (host, auth(login))).collect();
+        let paths = authority_files(self.setting.authorities.as_deref());
+        let authorities = helpers::unblock(move || paths.iter().find_map(|path| std::fs::read(path).ok())).await;
+        let known = if let Some(earlier) = earlier { self.files(earlier).await } else { None };
+        let known: String = known.iter().flatten().map(|file| format!("{} {}\n", file.digest.hex(), file.bytes)).collect();
+        [
+            given_file("auth.json", json!({ "auths": auths }).to_string().as_bytes()),
+            given_file("authorities", &authorities.unwrap_or_default()),
+            given_file("mirrors", self.setting.mirrors.join("\n").as_bytes()),
+            given_file("known", known.as_bytes()),
+        ]
+        .concat()
+    }
+}

@@ -1,0 +1,148 @@
+//! Has nodes build an image. This machine sends the sources and shows the log; the image stays in the cluster.
+
+use super::{
+    build_input::BuildInput,
+    builder::Recipe,
+    client::{Client, mismatched},
+};
+use crate::terminal::{
+    message::{ErrorCode, Failure},
+    out::Out,
+    text::size,
+};
+use async_channel::Sender;
+use async_io::Timer;
+use disco_model::{
+    builds::{BuildOrder, PlannedBuilds},
+    codec,
+    project::Project,
+};
+use futures_lite::{FutureExt as _, future::pending};
+use proto::{
+    v1::{self, push_progress::Progress},
+    wire::refusal::code_of,
+};
+use std::{
+    io::{self, BufWriter, ErrorKind, Write},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tonic::{Code, Status, Streaming};
+
+/// Bytes of the input in one message, and how many messages may be queued.
+const PIECE: usize = 16 * 1024;
+const AHEAD: usize = 8;
+/// The pauses before further tries, in seconds. Together they outlast an election, and the loss of a node.
+const PAUSES: [u64; 4] = [1, 2, 5, 10];
+/// How often to say how much of a large folder is sent.
+const TELL_EVERY: Duration = Duration::from_secs(5);
+
+/// Builds for one architecture after the other. Returns the digest of the image that has them all.
+///
+/// # Errors
+/// A build fails, or is interrupted again and again.
+pub async fn build(
+    client: &mut Client,
+    out: Out,
+    project: &Project,
+    recipe: &Recipe<'_>,
+    planned: &PlannedBuilds,
+) -> Result<String, Failure> {
+    let mut digest = String::new();
+    for architecture in &recipe.architectures {
+        let input = Arc::new(BuildInput::of(recipe, architecture)?);
+        let options = Some(planned.options.clone().unwrap_or_default());
+        let order = BuildOrder { project: project.clone(), architecture: architecture.clone(), secrets: input.secrets.clone(), options };
+        let build = Some(v1::BuildStart { order: codec::encode(&order) });
+        let first = v1::ImagePiece { name: project.image_name(recipe.name), joins: Some(digest), build, data: Vec::new() };
+        let mut pauses = PAUSES.into_iter();
+        digest = loop {
+            let (pieces, sent) = async_channel::bounded(AHEAD);
+            let replies = client.push_image(&first, sent).await.map_err(|error| error.failure(recipe.cannot().what()))?;
+            let status = match follow(replies, out, recipe, input.clone(), pieces).await? {
+                Ok(digest) => break digest,
+                Err(status) => status,
+            };
+            let failure = recipe.cannot().because_of(&status);
+            if status.code() != Code::Unavailable && !matches!(code_of(&status), "" | "busy") {
+                return Err(failure);
+            }
+            let pause = pauses.next().ok_or_else(|| failure.coded(ErrorCode::own("interrupted")))?;
+            out.say(format!("the build was interrupted, and begins again: {}", status.message()));
+            Timer::after(Duration::from_secs(pause)).await;
+        };
+    }
+    Ok(digest)
+}
+
+/// Returns the cluster's last word: the digest, or why there is none.
+async fn follow(
+    mut replies: Streaming<v1::PushProgress>,
+    out: Out,
+    recipe: &Recipe<'_>,
+    input: Arc<BuildInput>,
+    pieces: Sender<Vec<u8>>,
+) -> Result<Result<String, Status>, Failure> {
+    let send = async {
+        let to = BufWriter::with_capacity(PIECE, Upload { pieces, out, bytes: 0, told: Instant::now() });
+        match smol::unblock(move || input.write(to)).await {
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(recipe.cannot().caused_by(&error)),
+            _ => pending().await,
+        }
+    };
+    let (ready, is_ready) = async_channel::bounded(1);
+    let mut unfinished = Vec::new();
+    let listen = async {
+        loop {
+            match replies.message().await.map(|reply| reply?.progress) {
+                Ok(Some(Progress::Ready(_))) => drop(ready.try_send(())),
+                Ok(Some(Progress::Log(text))) => {
+                    unfinished.extend(text);
+                    let end = unfinished.iter().rposition(|byte| b"\r\n".contains(byte)).map_or(0, |at| at + 1);
+                    let lines: Vec<u8> = unfinished.drain(..if unfinished.len() - end > PIECE { unfinished.len() } else { end }).collect();
+                    // A slow reader must not keep the connection from answering pings.
+                    smol::unblock(move || show(out, &lines)).await;
+                }
+                Ok(Some(Progress::Copied(_))) => {}
+                Ok(Some(Progress::Done(pushed))) => return Ok(Ok(pushed.digest)),
+                Ok(None) => return Err(mismatched().failure(recipe.cannot().what())),
+                Err(status) => return Ok(Err(status)),
+            }
+        }
+    };
+    let send = async {
+        let _ = is_ready.recv().await;
+        send.await
+    };
+    let last = send.or(listen).await;
+    show(out, &unfinished);
+    last
+}
+
+fn show(out: Out, log: &[u8]) {
+    String::from_utf8_lossy(log).split(['\r', '\n']).filter(|line| !line.is_empty()).for_each(|line| out.say(line));
+}
+
+struct Upload {
+    pieces: Sender<Vec<u8>>,
+    out: Out,
+    bytes: u64,
+    told: Instant,
+}
+
+impl Write for Upload {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let piece = &data[..data.len().min(PIECE)];
+        self.pieces.send_blocking(piece.to_vec()).map_err(|_| ErrorKind::BrokenPipe)?;
+        self.bytes += piece.len() as u64;
+        if self.told.elapsed() > TELL_EVERY {
+            self.out.say(format!("sent {} of the folder so far; .dockerignore can leave files out", size(self.bytes)));
+            self.told = Instant::now();
+        }
+        Ok(piece.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

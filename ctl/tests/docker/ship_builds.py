@@ -1,0 +1,180 @@
+"""Builds on nodes."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+from scene import becomes, outcome, same, says
+from shipyard import BASE, LOGIN, PRIVATE_REGISTRY, Ship
+from world import Failed, run, start
+
+SITE = f'FROM {BASE}\nCOPY . /www\nCMD ["serve"]\n'
+
+
+def web(options: str = "", rest: str = "") -> str:
+    return f'cluster.service("web", {{ build: {{ on: "cluster", {options} }}, stop: {{ signal: "SIGKILL" }}, health: {{ grace: 0 }}, {rest} }});'
+
+
+def inside(s: Ship, script: str) -> str:
+    return " ".join(s.disco("exec", "web", "--", "sh", "-c", script).split())
+
+
+def fails(s: Ship, body: str, **env: str) -> str:
+    try:
+        said = s.apply(body, **env)
+    except Failed as failure:
+        return str(failure)
+    raise Failed(f"the apply has succeeded: {said}")
+
+
+def builds(s: Ship) -> list[str]:
+    return [name for name in s.cluster.services(s.folder) if name.startswith(f"{s.project}/build~")]
+
+
+def caches(s: Ship) -> list[Path]:
+    return [Path(line) for line in run("find", s.cluster.home, "-maxdepth", "8", "-name", "~builds", "-prune").splitlines()]
+
+
+def begin(s: Ship, name: str, awaited: str) -> tuple[subprocess.Popen[bytes], Path]:
+    """Starts an apply, and waits until it has printed `awaited`."""
+    log = s.cluster.work / f"{s.project}-{name}.log"
+    process = start(s.stack, "env", "-C", s.folder, s.cluster.program, "apply", "--yes", log=log)
+    becomes(f"the apply prints {awaited}", lambda: awaited in log.read_text() or log.read_text())
+    return process, log
+
+
+def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
+    bare = {"PATH": "/nowhere"}
+    s.files({"a.log": "", "keep.log": "", "out/junk": "", "index.html": "one", ".dockerignore": "*.log\n!keep.log\nout\nDockerfile\n*.js\n*.yaml"})
+    s.files({"Dockerfile": f'FROM {BASE}\nRUN echo step-$((6*7))\nCOPY . /app\nHEALTHCHECK --interval=1s CMD touch /checked\nCMD ["serve"]'})
+    s.files({"cluster.js": s.script('cluster.service("web", { build: ".", stop: { signal: "SIGKILL" } });')})
+    s.host("ln -s .disco/admin.key link; chmod 751 index.html")
+    says(str(outcome(lambda: s.disco("plan", **bare))), "gives that node to the Dockerfile")
+    says(str(outcome(lambda: s.disco("apply", **bare))), "Build on a node? no")
+    says(s.disco("apply", "--yes", **bare), "step-42", "built image ./")
+    same("files", inside(s, "cd /app; ls -A; stat -c %a index.html; cat link 2>&-; ls /checked"), ".dockerignore index.html keep.log link 751 /checked")
+    same("it builds again", "building on" in s.disco("apply", "--yes", **bare), False)
+    s.host("rm .disco/images; touch -d 2020-01-01 . index.html")
+    says(s.disco("apply", "--yes", **bare), "building on", "nothing to change")
+    s.files({"index.html": "two"})
+    same("the cached step runs", "step-42" in s.disco("apply", "--yes", **bare), False)
+    same("the page", inside(s, "cat /app/index.html"), "two")
+    becomes("the builds", lambda: builds(s), [])
+
+
+def a_build_gets_its_options_and_leaves_no_secret(s: Ship) -> None:
+    secret = os.urandom(8).hex()
+    mounts = " ".join(f"--mount=type=secret,id={name}" for name in "abc")
+    steps = f'ARG WORD\nCOPY --from=more x /x\nRUN {mounts} env; echo "$WORD" >/word; cat /run/secrets/? | wc -c >/count\nCMD ["serve"]'
+    s.files({"other": f"FROM {PRIVATE_REGISTRY}/box AS live\n{steps}\nFROM live\nRUN false", "app/a": "", "more/x": "x ", "token": secret})
+    body = web("""context: "app", dockerfile: "../other", target: "live", args: { WORD: "it's $A" }, contexts: { more: "more" },
+        secrets: { a: { env: "TOKEN" }, b: { file: "token" }, c: secret("npm") }""")
+    says(fails(s, body, TOKEN=secret), "the secret `npm` is not set")
+    s.own_secret("npm", secret)
+    s.own_secret(f"registry/{PRIVATE_REGISTRY}", LOGIN)
+    said = s.apply(body, TOKEN=secret)
+    same("the result", inside(s, "cat /x /word /count"), "x it's $A 48")
+    same("a secret is in the log", secret in said or LOGIN in said, False)
+    # The cache has the layers of the image as plain files.
+    search = f"find .disco -type f -size -4M -print0 2>&- | xargs -0 grep -ls {secret}; true"
+    same("files of nodes with the secret", run("sh", "-c", search, cwd=s.cluster.home), "")
+
+
+def a_compose_file_builds_a_git_address(s: Ship) -> None:
+    repo = s.repo()
+    repo.push({"web/Dockerfile": SITE, "web/index.html": "from git"})
+    start(s.stack, "git", "daemon", "--export-all", f"--base-path={repo.bare.parent}", log=s.folder / "git.log")
+    s.write({"web": f'build: "git://{BASE.split(":")[0]}/{repo.bare.name}#main:web", stop_signal: SIGKILL'})
+    s.disco("apply", "--yes", DISCO_BUILD_ON="cluster")
+    s.expect("web", "cat /www/index.html", "from git")
+
+
+def a_deploy_certificate_needs_a_permission_to_build(s: Ship) -> None:
+    s.admin("cluster.builds();")
+    s.files({"Dockerfile": SITE})
+
+    def connect(*allow: str) -> None:
+        shutil.rmtree(s.folder / ".disco")
+        issued = s.cluster.disco(s.cluster.home, "ca", "issue", "--deploy", s.project, *allow)
+        s.cluster.disco(s.folder, "connect", "-", stdin=issued.encode())
+
+    connect()
+    says(fails(s, web()), "gives that node to the Dockerfile", "--allow builds")
+    connect("--allow", "builds")
+    says(fails(s, web(rest='capabilities: { add: ["SYS_ADMIN"] }')), "--allow node")
+    says(s.apply(web()), "built image")
+
+
+def a_missing_builder_image_is_explained(s: Ship) -> None:
+    outcome(lambda: s.disco("image", "rm", "disco-builder"))
+    s.files({"Dockerfile": SITE})
+    says(fails(s, web(), DISCO_BUILDER=str(s.folder)), "lacks the builder image", f"{s.folder}/disco-builder-", "scripts/builder-image")
+
+
+def a_build_ends_at_its_limits_and_costs_no_request(s: Ship) -> None:
+    s.admin('cluster.builds({ memory: "200MiB" });')
+    s.files({"Dockerfile": SITE, "index.html": "one"})
+    body = web(rest=f'ports: [8080], replicas: "every-node", {s.public()}')
+    s.apply(body)
+    becomes("the page", s.page, "one")
+    with s.visitor():
+        # Two processes that take up to 1 GB each, so that a fault of the limit does not harm the test's machine.
+        eater = """awk 'BEGIN { for (n = 0; n < 100000; n++) all[n] = sprintf("%10000d", n); system("sleep 60") }'"""
+        s.files({"Dockerfile": f"{SITE}USER 1000\nRUN {eater} & {eater}"})
+        says(fails(s, body), "out of memory", "200 MiB")
+        s.admin('cluster.builds({ deadline: "1s" });')
+        s.files({"Dockerfile": f"{SITE}RUN sleep 600"})
+        says(fails(s, body), "took more than 1 s")
+
+
+def a_full_build_cache_loses_its_oldest_images(s: Ship) -> None:
+    def build(megabytes: int) -> str:
+        s.files({"Dockerfile": f'FROM {BASE}\nRUN head -c {megabytes}000000 /dev/zero >/large\nCMD ["serve"]'})
+        said = s.apply(web(), "--no-wait")
+        cache = max(caches(s), key=lambda path: (path / "cache").stat().st_mtime)
+        same("the cache is within its size", int(run("du", "-sk", cache).split()[0]) <= 16 * 1024, True)
+        return said
+
+    s.admin('cluster.builds({ cache: "16MiB" });')
+    says(build(20), "cache is emptied")
+    same("the cache is emptied", "emptied" in build(8) + build(9), False)
+    becomes("the file", lambda: inside(s, "wc -c </large"), "9000000")
+    same("volumes of builds", "build" in s.disco("volume", "ls", "--json"), False)
+
+
+def a_build_waits_for_its_turn_and_ends_with_its_client(s: Ship) -> None:
+    s.files({"Dockerfile": f"{SITE}RUN echo step-$((6*7)); sleep 600", "cluster.js": s.script(web())})
+    first, _ = begin(s, "first", "step-42")
+    s.files({"Dockerfile": SITE})
+    second, log = begin(s, "second", "waits for another build")
+    first.kill()
+    becomes("the second apply", lambda: second.poll() == 0 or log.read_text())
+    becomes("the builds", lambda: builds(s), [])
+
+
+def a_build_begins_again_when_its_node_dies(s: Ship) -> None:
+    if s.cluster.nodes == 1:
+        return
+    s.files({"Dockerfile": f"{SITE}RUN echo step-$((6*7)); sleep 3", "index.html": "one", "cluster.js": s.script(web())})
+    process, log = begin(s, "apply", "step-42")
+    name = re.findall(r"building on (\S+)", log.read_text())[0]
+    s.cluster.kill(next(node for node in s.cluster.node_list() if node["name"] == name))
+    becomes("the apply", lambda: process.poll() == 0 or log.read_text())
+    says(log.read_text(), "begins again")
+    same("the page", inside(s, "cat /www/index.html"), "one")
+    becomes("the builds", lambda: builds(s), [])
+
+
+TOGETHER = [a_machine_without_a_builder_has_a_node_build, a_build_gets_its_options_and_leaves_no_secret, a_compose_file_builds_a_git_address]
+ALONE = [
+    a_missing_builder_image_is_explained,
+    a_deploy_certificate_needs_a_permission_to_build,
+    a_build_ends_at_its_limits_and_costs_no_request,
+    a_full_build_cache_loses_its_oldest_images,
+    a_build_waits_for_its_turn_and_ends_with_its_client,
+    a_build_begins_again_when_its_node_dies,
+]
