@@ -56,7 +56,8 @@ class Forge:
         at = self.folder
         login = f"auth_basic forge; auth_basic_user_file {at}/users;"
         git = f"""ssl_certificate {at}/git.pem; ssl_certificate_key {at}/git.key; access_log {at}/git.log; location / {{
-            include /etc/nginx/fastcgi_params; fastcgi_pass 127.0.0.1:3002; fastcgi_param SCRIPT_FILENAME /usr/lib/git-core/git-http-backend;
+            include /etc/nginx/fastcgi_params; fastcgi_pass 127.0.0.1:3002;
+            fastcgi_param SCRIPT_FILENAME /usr/lib/git-core/git-http-backend;
             fastcgi_param GIT_PROJECT_ROOT {self.repos}; fastcgi_param GIT_HTTP_EXPORT_ALL 1; fastcgi_param PATH_INFO $uri; }}"""
         registry = f"ssl_certificate {at}/registry.pem; ssl_certificate_key {at}/registry.key; location / {{ proxy_pass http://{STORE}; }}"
         servers = {f"{MACHINE}:3000": git, f"{MACHINE}:3001": login + git, REGISTRY: registry, PRIVATE_REGISTRY: login + registry}
@@ -73,8 +74,9 @@ class Forge:
             run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "", "-f", at / name)
         self.key, self.wrong_key = (at / "right").read_text(), (at / "wrong").read_text()
         self.host_key = (at / "host.pub").read_text().strip()
-        settings = f"ListenAddress {MACHINE}:2222\nHostKey {at}/host\nAuthorizedKeysFile {at}/right.pub\nStrictModes no\nAcceptEnv GIT_PROTOCOL\n"
-        write_files(at, {"sshd.conf": settings, "passwd": f"git:*:0:0::{self.repos}:/usr/bin/git-shell\nsshd:*:65534:65534::/:/bin/false\n"})
+        settings = f"ListenAddress {MACHINE}:2222\nHostKey {at}/host\nAuthorizedKeysFile {at}/right.pub\nStrictModes no\n"
+        users = f"git:*:0:0::{self.repos}:/usr/bin/git-shell\nsshd:*:65534:65534::/:/bin/false\n"
+        write_files(at, {"sshd.conf": f"{settings}AcceptEnv GIT_PROTOCOL\n", "passwd": users})
         # The sshd of the test machines is unpacked and not installed, so it gets its users and its folder in a namespace.
         script = f"""mount --bind {at}/passwd /etc/passwd; mount -t tmpfs -o mode=755 run /run; mkdir /run/sshd
             LD_LIBRARY_PATH={TOOLS}/machine/usr/lib/x86_64-linux-gnu exec {TOOLS}/machine/usr/sbin/sshd -D -e -f {at}/sshd.conf"""

@@ -9,7 +9,8 @@ from shipyard import BASE, LOGIN, Ship
 def the_builder_image_clones_and_builds(s: Ship) -> None:
     forge, repo = s.cluster.forge, s.repo()
     repo.push({"Dockerfile": f"FROM {BASE}\nCOPY --link Dockerfile /\nRUN <<EOF\necho built $((6 * 7))\nEOF\n"})
-    s.cluster.disco(s.folder, "image", "push", "tools", stdin=(s.cluster.work / f"builder/disco-builder-{platform.machine()}.tar").read_bytes())
+    archive = s.cluster.work / f"builder/disco-builder-{platform.machine()}.tar"
+    s.cluster.disco(s.folder, "image", "push", "tools", stdin=archive.read_bytes())
     s.files({"in/git.pem": forge.ca.read_text(), "in/registry/ca.crt": forge.registry_ca.read_text(), "in/key": forge.key})
     s.apply("""cluster.service("tools", { image: "tools", replicas: 0, capabilities: { add: ["SYS_ADMIN"] },
         volumes: ["./in:/in:ro", "store:/var/lib/containers"] });""")

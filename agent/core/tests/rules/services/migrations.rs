@@ -1,6 +1,7 @@
 //! Tests `update.before`.
 
 use crate::services::cluster::{Cluster, spec};
+use disco_core::logic::state::Outcome;
 use disco_model::{
     command::Command,
     health::Milestone,
@@ -44,7 +45,7 @@ fn migrating(next: ServiceSpec) -> Cluster {
 }
 
 fn after(cluster: &mut Cluster, command: Command) -> String {
-    cluster.apply(command);
+    assert_eq!(cluster.apply(command), Outcome::Done);
     cluster.settle();
     programs(cluster)
 }
@@ -116,6 +117,8 @@ fn none_begins_while_the_last_may_run_on_a_lost_node() {
     assert_problem(&cluster, "it had not ended after 300 s");
     assert_eq!(after(&mut cluster, Command::ServiceRestart("web".into())), "a removed");
     assert_problem(&cluster, "may still run on the lost node");
+    // A manager gives up its seat before it leaves.
+    cluster.apply(Command::MemberClear(node));
     assert_eq!(after(&mut cluster, Command::NodeRemove(node)), "a migrate-b");
 }
 

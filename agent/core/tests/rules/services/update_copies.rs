@@ -20,6 +20,7 @@ fn update(cluster: &mut Cluster, program: &str) -> String {
     let mut spec = with(program, &["data"]);
     spec.container.as_mut().expect("it has an image").image.name = program.into();
     spec.update.rollback = program != "stays";
+    spec.before = (program == "migrates").then(|| vec!["migrate".into()]);
     let backups = cluster.state.script.backups.clone();
     let declaration = Declaration { services: [("db".into(), spec.clone())].into(), backups, ..Declaration::default() };
     let said = format!("{:?}", plan::changes(&cluster.state, &Project::FIRST, &declaration, &Default::default(), false));
@@ -37,6 +38,17 @@ fn go_on(cluster: &mut Cluster) {
     });
     cluster.plan();
     cluster.settle();
+}
+
+#[test]
+fn a_migration_waits_for_the_copy_and_runs_at_the_volume() {
+    let mut cluster = with_db();
+    copy_of(&mut cluster, 5);
+    update(&mut cluster, "migrates");
+    assert_eq!(cluster.state.tasks_of("db~before").count(), 0);
+    assert_eq!(complete(&mut cluster), ["data"]);
+    go_on(&mut cluster);
+    assert_eq!((cluster.newest("db~before").node, cluster.newest("db").version), (cluster.newest("db").node, 1));
 }
 
 #[test]

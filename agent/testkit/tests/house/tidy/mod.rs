@@ -286,7 +286,8 @@ fn scripts_run_and_end_only_what_they_started() {
         if text.starts_with("#!") && !runs {
             broken.push(format!("{name}: is not executable"));
         }
-        if !text.starts_with("#!") && path.extension().is_none() {
+        let is_setting = ["Dockerfile", ".dockerignore", ".gitignore"].iter().any(|setting| path.ends_with(setting));
+        if !text.starts_with("#!") && path.extension().is_none() && !is_setting {
             broken.push(format!("{name}: its first line must name the program that runs it"));
         }
     }
