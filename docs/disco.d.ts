@@ -278,6 +278,32 @@ declare class Cluster {
    * `keep`: copies are kept at least this long, and up to twice as long; default "60d", from "1d" to "366d".
    */
   backups(options: { to?: "node" | "s3" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
+  /**
+   * In configure() of the first project: keeps `project` at the newest commit of a branch (docs/deploy.md). This grants builds: whoever can
+   * push to the branch gets root on the node that builds.
+   */
+  deploy(project: string, from: {
+    /** "https://HOST/PATH", "ssh://git@HOST/PATH" or "git@HOST:PATH" */
+    git: string;
+    /** default: the repository's own */
+    branch?: string;
+    /** has the cluster.js or the Compose file; default "." */
+    folder?: string;
+    /** USER:TOKEN, or a private SSH key */
+    login?: Secret;
+    /** for SSH: what `ssh-keyscan HOST` prints */
+    host_key?: string;
+    /** for HTTPS: a private certificate authority, as PEM */
+    ca?: string;
+    /** the time between two polls; default "1m" */
+    every?: Duration;
+    /** a request for /.disco/deploy/PROJECT/SECRET on any public name makes it poll at once */
+    webhook?: Secret;
+    /** variables for Compose files and "disco/env" */
+    env?: Record<string, string | Secret>;
+    /** further permissions of its deploy certificate */
+    allow?: ("run" | "processes" | "node" | "projects")[];
+  }): void;
   /** Calls `body` for each such event while this node leads. Call on() while cluster.js loads, in init() or in configure(). */
   on(event: EventName, body: (event: ClusterEvent) => unknown | Promise<unknown>): void;
 }
@@ -306,6 +332,7 @@ type EventName =
   | "image.pushed" | "image.removed"
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"
   | "script.reloaded" | "script.failed"
+  | "commit" | "deploy.done" | "deploy.failed" // of cluster.deploy(): `subject` is the project, `text` the id of the commit
   | "ca.introduced" | "ca.certifying" | "ca.showing" | "ca.replaced"
   | "ingress.full" | "ingress.restarted" // a node refuses visitors at a limit, or its process for them has died
   | "certificate.ready" | "certificate.failing" // of a public name; `text` says until when, or what is wrong

@@ -1,6 +1,14 @@
 //! The payload of `Command::Project`: changes within one project.
 
-use super::{project::Project, rights::Rights, script::Declaration, service::ServiceSpec, topic::Topic, version::Version};
+use super::{
+    deploy::{DeployReport, DeployWish, Pass},
+    project::Project,
+    rights::Rights,
+    script::Declaration,
+    service::ServiceSpec,
+    topic::Topic,
+    version::Version,
+};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -73,6 +81,12 @@ pub enum ProjectChange {
         #[n(1)]
         rights: Rights,
     },
+    #[n(20)]
+    DeployReport(#[n(0)] DeployReport),
+    #[n(21)]
+    DeployWish(#[n(0)] DeployWish),
+    #[n(22)]
+    DeployPass(#[n(0)] Pass),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -91,6 +105,10 @@ impl ProjectChange {
             KvSet { .. } | KvDelete(_) => Topic::Keys(project),
             ModulesPut(_) | ModulesRollback | ReturnTo(_) => Topic::Modules(project),
             ServiceSet { .. } => Topic::Service(project),
+            DeployReport(_) => Topic::Modules(project),
+            // A git server also has commits that nobody has accepted, like those of forks.
+            DeployWish(_) => Topic::Cluster,
+            DeployPass(_) => Topic::Leader,
             Declare { .. } => Topic::Declaration(project),
             Remove | SecretRemove(_) | Links { .. } => Topic::Cluster,
             ScriptError(_) | ScriptLed(_) | SecretSet { .. } | Apply(_) | LimitedReturn { .. } => Topic::Leader,
@@ -103,6 +121,7 @@ impl ProjectChange {
             Declare { declaration, .. } => declaration.kind().max(6),
             ServiceSet { spec, .. } => spec.kind().max(6),
             KvSet { .. } | KvDelete(_) | ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove => 6,
+            DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
         }
@@ -112,6 +131,7 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
+            DeployReport(_) | DeployWish(_) | DeployPass(_) => false,
             KvDelete(_)
             | ModulesRollback
             | ScriptError(_)

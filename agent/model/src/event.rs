@@ -15,6 +15,7 @@ pub const NAMES: &str = "leader follower \
     image.pushed image.removed \
     cluster.scaled cluster.below_min cluster.recovered cluster.at_min cluster.destroyed cluster.clock cluster.upgraded \
     script.reloaded script.failed \
+    commit deploy.done deploy.failed \
     ca.introduced ca.certifying ca.showing ca.replaced \
     ingress.full ingress.restarted \
     certificate.ready certificate.failing \
@@ -44,11 +45,16 @@ impl Event {
     }
 }
 
+/// Whether the first project also gets the events with this name that are about another project. It declares the deploys.
+pub fn is_also_for_first(name: &str) -> bool {
+    matches!(name.split('.').next(), Some("commit" | "deploy"))
+}
+
 /// Like `Event::project`, but takes only the event's name and subject.
 pub fn project_of(name: &str, subject: &str) -> Option<Project> {
     match name.split('.').next() {
         Some("service" | "task") => Some(Project::of(subject)),
-        Some("script") => Project::parse(subject),
+        Some("script" | "commit" | "deploy") => Project::parse(subject),
         _ => None,
     }
 }

@@ -23,6 +23,7 @@ mod compat;
 pub mod container;
 pub mod copies;
 mod copy_record;
+pub mod deploy;
 pub mod digest;
 pub mod disk;
 pub mod dns;

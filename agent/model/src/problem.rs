@@ -78,6 +78,8 @@ coded! {
         DnsNeedsAddress = "dns_needs_address" { node: String },
         /// `project` is `/` for the first one.
         ScriptFailed = "script_failed" { project: String, why: String },
+        GitFails = "git_fails" { project: String, git: String, why: String },
+        DeployFailed = "deploy_failed" { project: String, commit: String, why: String },
         NoticesFail = "notices_fail" { url: String, why: String },
     }
 }
@@ -168,6 +170,8 @@ impl Problem {
             DnsFails { name, .. } => format!("dns of {name}"),
             DnsNeedsAddress { node } => format!("dns of node {node}"),
             ScriptFailed { project, .. } => format!("script{}", of_project(project)),
+            GitFails { project, .. } => format!("git of {project}"),
+            DeployFailed { project, commit, .. } => format!("commit {commit:.12} of {project}"),
             NoticesFail { .. } => "notices".into(),
         }
     }
@@ -380,6 +384,10 @@ impl fmt::Display for Problem {
                 "the cluster sets no DNS records for node {node}: other nodes know it by a name, and a DNS record needs an IP address"
             ),
             ScriptFailed { project, why } => write!(f, "the script{} failed: {why}", of_project(project)),
+            GitFails { project, git, why } => write!(f, "project `{project}` gets no commits from {git}: {why}"),
+            DeployFailed { project, commit, why } => {
+                write!(f, "commit {commit:.12} of project `{project}` failed: {why}; see `disco logs --build --project {project}`")
+            }
             NoticesFail { url, why } => write!(f, "cannot post problems to {url}: {why}; the URL is set by `notify` in cluster.js"),
         }
     }

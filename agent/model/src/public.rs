@@ -189,7 +189,7 @@ impl PublicName {
 /// Formats the name as it is written in cluster.js.
 impl fmt::Display for PublicName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.host.is_empty() { "true" } else { &self.host })?;
+        f.write_str(if self.host.is_empty() && !self.is_webhook() { "true" } else { &self.host })?;
         f.write_str(if self.path == "/" { "" } else { &self.path })
     }
 }

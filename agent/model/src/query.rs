@@ -206,6 +206,7 @@ pub enum Query {
     Secrets(Project),
     /// The stored versions of a project, oldest first.
     History(Project),
+    Deploy(Project),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -384,6 +385,8 @@ pub enum View {
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
     History(Vec<VersionView>),
+    /// `None`: no `cluster.deploy` names the project.
+    Deploy(Option<alloc::boxed::Box<super::deploy::DeployView>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -122,6 +122,9 @@ impl Rights {
     pub fn check_service(self, full_name: &str, spec: &ServiceSpec, address: Option<&str>) -> Result<(), String> {
         let project = Project::of(full_name);
         let name = project.short_name(full_name);
+        if spec.deploy.is_some() {
+            self.need(Permission::Cluster, || "cluster.deploy() gives out a deploy certificate".into())?;
+        }
         if let Some((permission, right)) = self.lacks(spec) {
             return Err(permission.missing(&format!("service `{name}` {right}")));
         }

@@ -48,6 +48,9 @@ pub struct ModuleSet {
     /// `None`: whoever applied it may do everything.
     #[n(8)]
     pub rights: Option<Rights>,
+    /// The newest commit from which `cluster.deploy` has made it.
+    #[n(9)]
+    pub commit: Option<String>,
 }
 
 /// The replicated record of one project's script.

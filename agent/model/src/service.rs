@@ -3,6 +3,7 @@
 use super::{
     codec,
     container::{ContainerSpec, Content, MountSource},
+    deploy::{DeployRecord, Source},
     health::{Check, Health, Milestone},
     ids::{NodeId, TaskNumber},
     limits::NAME_BYTES_MAX,
@@ -150,6 +151,9 @@ pub struct ServiceSpec {
     /// The service is a build on this node (`model::builds`). It gets the node's cache, and a low priority. No script can declare this.
     #[n(31)]
     pub builds_on: Option<NodeId>,
+    /// Set if `cluster.deploy` has declared the service.
+    #[n(35)]
+    pub deploy: Option<Box<Source>>,
 }
 
 impl Default for ServiceSpec {
@@ -179,6 +183,7 @@ impl Default for ServiceSpec {
             external: None,
             command_secrets: None,
             schedule: None,
+            deploy: None,
             public: None,
             reserve: None,
             restart_with: None,
@@ -231,6 +236,7 @@ impl ServiceSpec {
             || self.before.is_some()
             || self.sleep_ms.is_some()
             || self.builds_on.is_some()
+            || self.deploy.is_some()
             || self.ports.iter().any(|port| port.at.is_some())
             || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
     }
@@ -311,6 +317,7 @@ impl ServiceSpec {
             public,
             restart_with,
             sleep_ms: None,
+            deploy: None,
             ..self.clone()
         }
     }
@@ -358,6 +365,7 @@ impl ServiceSpec {
             reserve,
             restart_with,
             spread_zones,
+            deploy,
             networks,
             sleep_ms,
             builds_on: _,
@@ -396,6 +404,7 @@ impl ServiceSpec {
         options.extend(env_secrets.iter().flatten().map(|(key, name)| option(&format!("env.{key}"), [secret(name)])));
         options.extend(links.iter().flatten().map(|(name, service)| option(&format!("links.{name}"), [service.clone()])));
         options.extend(networks.iter().flatten().map(|(network, names)| option(&format!("networks.{network}"), names.clone())));
+        options.extend(deploy.iter().flat_map(|source| source.options()));
         options.extend(public.iter().flat_map(|public| public.options()));
         options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
         options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));
@@ -501,6 +510,9 @@ pub struct ServiceRecord {
     /// The task of the migration that has stopped this update, or the one from which the service went back.
     #[n(15)]
     pub failed_migration: Option<TaskNumber>,
+    /// See `ServiceSpec::deploy`.
+    #[n(18)]
+    pub deploy: Option<Box<DeployRecord>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -26,6 +26,7 @@ pub struct Draft {
     pub secrets: BTreeMap<String, StackSecret<SecretValue>>,
     /// The images that the plan has shown, by their names in the cluster.
     pub images: BTreeMap<String, Digest>,
+    pub commit: Option<String>,
 }
 
 /// A version as the log has it. See `ModuleSet` for the fields.
@@ -39,6 +40,8 @@ pub struct Version {
     pub images: Option<BTreeMap<String, Digest>>,
     #[n(3)]
     pub rights: Option<Rights>,
+    #[n(4)]
+    pub commit: Option<String>,
 }
 
 /// What a plan is made for.
@@ -69,6 +72,7 @@ pub struct VersionView {
     pub files: Vec<String>,
     pub images: Vec<String>,
     pub secrets: Vec<String>,
+    pub commit: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,8 @@ use crate::{
     folder::context::{ClusterFile, Context, Identity, JOURNAL},
     terminal::message::Failure,
 };
-use disco_model::ids::NodeId;
+use disco_model::{deploy::Briefing, ids::NodeId};
+use disco_pki::pem;
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
@@ -32,12 +33,23 @@ impl Access {
         Access { cluster, addresses, managers, ca: ca_pem, certificate: certificate_pem, key: key_pem }
     }
 
+    pub fn of_briefing(Briefing { cluster: (id, name), managers, authorities, certificate, key, .. }: &Briefing) -> Access {
+        let (managers, addresses) = managers.iter().map(|(id, address)| (id.to_string(), address.clone())).unzip();
+        Access {
+            cluster: ClusterFile { id: id.to_string(), name: name.clone(), provider: String::new() },
+            addresses,
+            managers,
+            ca: authorities.iter().map(|ca| pem::certificate_to_pem(&ca.0)).collect(),
+            certificate: pem::certificate_to_pem(&certificate.0),
+            key: pem::key_to_pem(key.as_bytes()),
+        }
+    }
+
     /// Reads the access data from this folder's `.disco/`.
     ///
     /// # Errors
     /// The folder has no cluster or no certificate, or its files are damaged.
-    #[cfg(test)]
-    fn of(context: &Context) -> Result<Access, Failure> {
+    pub fn of(context: &Context) -> Result<Access, Failure> {
         let lacks = || Failure::negative(format!("{} is not connected to a cluster", context.folder.display()));
         let (cluster, identity) = (context.cluster()?.ok_or_else(lacks)?, context.identity()?.ok_or_else(lacks)?);
         Ok(Access::new(cluster, context.addresses()?, identity))
@@ -103,7 +115,7 @@ mod tests {
     use super::*;
     use crate::args::Global;
     use disco_model::ids::ClusterId;
-    use disco_pki::{Authority, new_key, pem, public_key};
+    use disco_pki::{Authority, new_key, public_key};
 
     fn context() -> (tempfile::TempDir, Context) {
         let dir = tempfile::tempdir().unwrap();

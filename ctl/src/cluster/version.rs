@@ -5,6 +5,9 @@ use crate::folder::modules::Modules;
 use disco_model::project::Project;
 use proto::v1::{self, project_write::Change};
 
+/// `cluster.deploy` sets it for its `disco apply`.
+pub const COMMIT_VARIABLE: &str = "DISCO_DEPLOY_COMMIT";
+
 /// `planned` is the plan of these modules. Returns the log index of the version.
 ///
 /// # Errors
@@ -12,7 +15,11 @@ use proto::v1::{self, project_write::Change};
 pub async fn send(client: &mut Client, project: &Project, modules: &Modules, planned: &v1::PlanReply) -> Result<u64, CallError> {
     let v1::PlanRequest { files, secrets, .. } = modules.request(project);
     if planned.knows_versions {
-        return Ok(client.change(project, Change::Apply(v1::Apply { files, secrets, images: planned.images.clone() })).await?.index);
+        let commit = std::env::var(COMMIT_VARIABLE).ok();
+        return Ok(client
+            .change(project, Change::Apply(v1::Apply { files, secrets, images: planned.images.clone(), commit }))
+            .await?
+            .index);
     }
     // For f15b0fb3, and until an upgrade from it is finished: each secret is a write of its own.
     for v1::StackSecret { name, value, .. } in secrets {

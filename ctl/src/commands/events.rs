@@ -44,7 +44,7 @@ pub async fn run(mut session: ClusterSession, all: bool, follow: bool, stale: bo
 fn print(session: &ClusterSession, project: Option<&Project>, answer: read_reply::Result, last: &mut u64) -> Result<usize, Failure> {
     let read_reply::Result::Events(v1::Events { events }) = answer else { return Err(mismatched().failure(CANNOT)) };
     let is_meant = |event: &v1::Event| match (project, event::project_of(&event.name, &event.subject)) {
-        (Some(project), Some(of)) => *project == of,
+        (Some(project), Some(of)) => *project == of || project.is_first() && event::is_also_for_first(&event.name),
         _ => true,
     };
     for event in events.iter().filter(|event| event.id > *last && is_meant(event)) {

@@ -23,17 +23,20 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
     let project = session.project()?;
     let versions = read(&mut session.client, &project, stale).await?;
     if session.out.json {
-        let object = |v1::Version { number, applied_ms, state, previous, files, images, secrets, is_current: _ }| json!({ "version": number, "applied_ms": applied_ms, "state": state, "previous": previous, "files": files, "images": images, "secrets": secrets });
+        let object = |v1::Version { number, applied_ms, state, previous, files, images, secrets, commit, is_current: _ }| json!({ "version": number, "applied_ms": applied_ms, "state": state, "previous": previous, "files": files, "images": images, "secrets": secrets, "commit": commit });
         session.out.document(&versions.into_iter().map(object).collect())?;
         return Ok(Exit::Done);
     }
-    let mut table = Table::new(&["VERSION", "APPLIED", "STATE", "CHANGES"]);
+    let commits = usize::from(versions.iter().any(|version| version.commit.is_some()));
+    let mut table = Table::new(&[&["VERSION", "APPLIED", "STATE"], &["COMMIT"][..commits], &["CHANGES"]].concat());
     for version in &versions {
         let applied = format!("{} ago", age(now_ms(), version.applied_ms));
         let is_gone = |previous: &u32| versions.iter().all(|other| other.number != *previous);
         let changes =
             version.previous.filter(is_gone).map_or_else(|| changes(version), |gone| format!("(version {gone} is no longer kept)"));
-        table.row(&[&version.number.to_string(), &applied, &version.state.replace('_', " "), &changes]);
+        let commit = format!("{:.12}", version.commit.as_deref().unwrap_or("-"));
+        let (number, state) = (version.number.to_string(), version.state.replace('_', " "));
+        table.row(&[&[&*number, &*applied, &*state], &[&*commit][..commits], &[&*changes]].concat());
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
     Ok(Exit::Done)

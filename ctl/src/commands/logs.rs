@@ -18,7 +18,10 @@ use crate::{
         text::Paint,
     },
 };
-use disco_model::project::Project;
+use disco_model::{
+    deploy::{SERVICE_PREFIX, service_of},
+    project::Project,
+};
 use futures_lite::future::poll_once;
 use proto::v1;
 use std::{
@@ -49,6 +52,13 @@ fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsReques
         requests: wanted.requests,
         removed: false,
     }
+}
+
+/// `disco logs --build`.
+pub async fn of_deploys(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Failure> {
+    let (project, _) = super::deploy::command::find(&mut session).await?;
+    session.context.project = Some(Project::FIRST.to_string());
+    run(session, Logs { service: service_of(&project), ..wanted }).await
 }
 
 pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Failure> {
@@ -114,7 +124,8 @@ pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Fail
 /// There is no such service, or the service cannot have a task with this name.
 fn is_known_task(status: &v1::Status, request: &v1::LogsRequest) -> Result<bool, Failure> {
     let service = service::find(&status.services, &request.service)?;
-    if request.requests && service.public.is_empty() {
+    // A webhook is not among the public names.
+    if request.requests && service.public.is_empty() && !service.name.starts_with(SERVICE_PREFIX) {
         let failure = Failure::negative(format!("service `{}` has no visitors from outside", service.name));
         return Err(failure.hint("the option `public` in cluster.js opens a service to them"));
     }

@@ -10,6 +10,7 @@ pub mod ca;
 mod compat;
 pub mod connect;
 pub mod copy;
+mod deploy;
 pub mod destroy;
 mod doctor;
 pub mod eval;
@@ -88,6 +89,9 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Project(command) => project::run(session()?, command).await,
         Command::Service(command) => service::run(session()?, command).await,
         Command::Logs(wanted) => logs::run(session()?, wanted).await,
+        Command::BuildLogs(wanted) => logs::of_deploys(session()?, wanted).await,
+        Command::Deploy { wish, wait } => deploy::command::run(session()?, wish, wait).await,
+        Command::DeployTask => deploy::task::run(out, spawner).await,
         Command::Link(command) => link::run(session()?, command).await,
         Command::Top => top::run(session()?).await,
         Command::Metrics { listen, health } => metrics::run(session()?, spawner, listen, health).await,

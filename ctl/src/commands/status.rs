@@ -40,7 +40,8 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, watch: bool, st
     if session.out.json {
         session.out.document(&to_json(&status, &public))?;
     } else {
-        session.out.data(to_text(&status, &public, session.out.paint))?;
+        let logs = super::deploy::command::logs_of_failed(&mut session.client, &status).await;
+        session.out.data(to_text(&status, &public, session.out.paint) + &logs)?;
     }
     Ok(if healthy(&status) { Exit::Done } else { Exit::No })
 }

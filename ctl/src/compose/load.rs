@@ -14,7 +14,7 @@ use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
 /// The files that `docker compose` finds by itself, and the override files of which it merges the first one into them.
-const DEFAULTS: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+pub const DEFAULTS: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const OVERRIDES: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 /// The variable that names a stack. Compose also sets it, and files use it to build names.

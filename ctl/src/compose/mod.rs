@@ -26,6 +26,8 @@ mod yaml;
 #[cfg(test)]
 mod tests;
 
+pub use load::DEFAULTS;
+
 use budget::{Budget, VALUE_BYTES};
 use disco_model::limits::{NAME_BYTES_MAX, SERVICES_MAX};
 use files::{Files, ReadFile};

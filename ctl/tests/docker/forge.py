@@ -62,6 +62,8 @@ class Forge:
         registry = f"ssl_certificate {at}/registry.pem; ssl_certificate_key {at}/registry.key; location / {{ proxy_pass http://{STORE}; }}"
         servers = {f"{MACHINE}:3000": git, f"{MACHINE}:3001": login + git, REGISTRY: registry, PRIVATE_REGISTRY: login + registry}
         blocks = "".join(f"server {{ listen {address} ssl; client_max_body_size 0; {text} }}" for address, text in servers.items())
+        # A build step can wait here for a branch.
+        blocks += f"server {{ listen {MACHINE}:3003; root {self.repos}; }}"
         store = {"version": "0.1", "storage": {"filesystem": {"rootdirectory": f"{at}/images"}}, "http": {"addr": STORE}}
         write_files(at, {"users": LOGIN.replace(":", ":{PLAIN}"), "nginx.conf": nginx_settings(at, blocks), "store.yml": json.dumps(store)})
         self.serve(3002, "/usr/sbin/fcgiwrap", "-s", "tcp:127.0.0.1:3002")
@@ -76,9 +78,9 @@ class Forge:
         self.host_key = (at / "host.pub").read_text().strip()
         settings = f"ListenAddress {MACHINE}:2222\nHostKey {at}/host\nAuthorizedKeysFile {at}/right.pub\nStrictModes no\n"
         users = f"git:*:0:0::{self.repos}:/usr/bin/git-shell\nsshd:*:65534:65534::/:/bin/false\n"
-        write_files(at, {"sshd.conf": f"{settings}AcceptEnv GIT_PROTOCOL\n", "passwd": users})
+        write_files(at, {"sshd.conf": f"{settings}AcceptEnv GIT_PROTOCOL\n", "etc/passwd": users})
         # The sshd of the test machines is unpacked and not installed, so it gets its users and its folder in a namespace.
-        script = f"""mount --bind {at}/passwd /etc/passwd; mount -t tmpfs -o mode=755 run /run; mkdir /run/sshd
+        script = f"""mount -t overlay -o lowerdir={at}/etc:/etc etc /etc; mount -t tmpfs -o mode=755 run /run; mkdir /run/sshd
             LD_LIBRARY_PATH={TOOLS}/machine/usr/lib/x86_64-linux-gnu exec {TOOLS}/machine/usr/sbin/sshd -D -e -f {at}/sshd.conf"""
         self.serve(2222, "unshare", "-m", "sh", "-ec", script)
 

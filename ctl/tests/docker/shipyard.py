@@ -17,7 +17,7 @@ from typing import Any
 
 from box import image
 from forge import LOGIN, PRIVATE_REGISTRY, REGISTRY, Forge, Repo, write_files
-from scene import Scene, outcome, processes
+from scene import Scene, becomes, outcome, processes
 from sites import DOMAIN, Sites, listening
 from world import COMMAND_SECONDS, ROOT, Failed, programs, run
 
@@ -68,6 +68,11 @@ class Yard(Sites):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self.port = 0
+
+    def mend(self) -> None:
+        """Starts the nodes again that a scene has killed."""
+        self.disco(self.home, "bootstrap", "--yes")
+        becomes("the nodes", lambda: [(node["state"], node["role"]) for node in self.node_list()], [("ready", "manager")] * self.nodes)
 
     def https_port(self) -> int:
         if not self.port:

@@ -5,6 +5,7 @@
 
 pub mod admins;
 pub mod coded;
+mod deploys;
 pub mod from_proto;
 pub mod json;
 pub mod projects;

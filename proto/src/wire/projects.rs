@@ -30,6 +30,7 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         Wire::ModulesRollback(v1::ModulesRollback {}) => ProjectChange::ModulesRollback,
         Wire::Apply(apply) => return Ok(Op::Apply { project, draft: Box::new(draft(apply)?) }),
         Wire::ReturnTo(to) => ProjectChange::ReturnTo(to.version),
+        Wire::Deploy(change) => super::deploys::change(change)?,
         Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
         Wire::SecretSet(set) => return Ok(Op::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
         Wire::SecretRemove(remove) => ProjectChange::SecretRemove(remove.name),
@@ -40,11 +41,11 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
     Ok(Op::Command(Command::Project { project, change }))
 }
 
-fn draft(v1::Apply { files, secrets, images }: v1::Apply) -> Result<Draft, Status> {
+fn draft(v1::Apply { files, secrets, images, commit }: v1::Apply) -> Result<Draft, Status> {
     let secret = |v1::StackSecret { name, stack, value }| (name, StackSecret { stack, value: SecretValue::new(value) });
     let image = |(name, digest): (String, String)| Ok((name, digest.parse().map_err(|_| invalid("images", &digest))?));
     let images = images.into_iter().map(image).collect::<Result<_, Status>>()?;
-    Ok(Draft { files: files.into_iter().collect(), secrets: secrets.into_iter().map(secret).collect(), images })
+    Ok(Draft { files: files.into_iter().collect(), secrets: secrets.into_iter().map(secret).collect(), images, commit })
 }
 
 /// # Errors
@@ -72,6 +73,7 @@ pub fn query(read: v1::ProjectRead) -> Result<Query, Status> {
         Wire::KvGet(get) => Query::ProjectKey { project, key: get.key },
         Wire::KvList(list) => Query::ProjectKeys { project, prefix: list.prefix, after: list.after, limit: list.limit },
         Wire::Secrets(v1::SecretList {}) => Query::Secrets(project),
+        Wire::Deploy(v1::Done {}) => Query::Deploy(project),
         Wire::History(v1::HistoryQuery {}) => Query::History(project),
     })
 }
@@ -82,7 +84,8 @@ pub fn secrets(secrets: Vec<SecretView>) -> v1::Secrets {
 }
 
 pub(super) fn history(versions: Vec<VersionView>) -> v1::History {
-    let version = |VersionView { number, applied_ms, standing, is_current, previous, files, images, secrets }| v1::Version {
+    let version = |VersionView { number, applied_ms, standing, is_current, previous, files, images, secrets, commit }| v1::Version {
+        commit,
         number,
         applied_ms,
         state: standing.as_str().into(),

@@ -65,6 +65,7 @@ pub fn read_reply(index: u64, view: View) -> v1::ReadReply {
         View::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
         View::Admins(admins) => Wire::Admins(admins::listing(admins)),
         View::History(versions) => Wire::History(projects::history(versions)),
+        View::Deploy(view) => Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default()),
         View::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
         View::Events(events) => Wire::Events(v1::Events { events: events.into_iter().map(event).collect() }),
         View::Member(view) => Wire::Member(v1::Member {
@@ -318,7 +319,14 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
     v1::Service {
         schedule: record.spec().schedule.as_deref().map(Schedule::to_string).unwrap_or_default(),
         next_run_ms: runs.and_then(|runs| runs.next_ms).unwrap_or_default(),
-        public: record.spec().public.iter().flat_map(|public| &public.names).map(PublicName::to_string).collect(),
+        public: record
+            .spec()
+            .public
+            .iter()
+            .flat_map(|public| &public.names)
+            .filter(|name| !name.is_webhook())
+            .map(PublicName::to_string)
+            .collect(),
         runs: runs.map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect()).unwrap_or_default(),
         held_files: record.held_files.iter().flatten().map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() }).collect(),
         network,

@@ -355,6 +355,7 @@ impl Machine {
             lacks_memory_controller: false,
             time_zone: String::new(),
             architecture: String::new(),
+            sign_deploy: |_, _, key, _, _| Some(key.to_vec()),
         };
         let replica = Replica::new(config, self.disk.durable.clone(), seed, clock.read(world))
             .unwrap_or_else(|error| panic!("violation: a node does not start from its own disk: {error}"));

@@ -3,6 +3,7 @@
 
 use disco_model::{
     address_range::AddressRange,
+    deploy::is_webhook_path,
     ingress::{IngressTable, Route, ServedCertificate},
     public::PublicName,
 };
@@ -51,10 +52,11 @@ pub(super) enum Called {
 impl Table {
     pub(super) fn new(told: IngressTable) -> Table {
         let mut table = Table { thumbprint: told.thumbprint, trusted_proxies: told.trusted_proxies, ..Table::default() };
-        let services: BTreeSet<&str> = told.routes.iter().map(|route| route.service.as_str()).collect();
-        let first = told.routes.iter().find(|route| route.redirect.is_none());
+        let sites = || told.routes.iter().filter(|route| !route.name.is_webhook());
+        let services: BTreeSet<&str> = sites().map(|route| route.service.as_str()).collect();
+        let first = sites().find(|route| route.redirect.is_none());
         let nodes = PublicName::of_nodes().host;
-        table.of_addresses = match (told.routes.iter().any(|route| route.name.host == nodes), first) {
+        table.of_addresses = match (sites().any(|route| route.name.host == nodes), first) {
             (true, _) => Some(nodes),
             // With a single public service, there is no doubt what a visitor wants.
             (false, Some(first)) if services.len() == 1 => Some(first.name.host.clone()),
@@ -103,6 +105,11 @@ impl Table {
     /// Finds the route for a request. `host` is the host that the request names, in lower case. `is_here` says whether the visitor is on
     /// this machine.
     pub(super) fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<Route>, Called)> {
+        if is_webhook_path(path)
+            && let Some(route) = self.routes.get("").into_iter().flatten().find(|route| route.name.is_webhook() && route.name.covers(path))
+        {
+            return Some((route.clone(), Called::Address));
+        }
         let is_address = host.starts_with('[') || host == "localhost" || host.parse::<Ipv4Addr>().is_ok();
         let (host, called) = match host.strip_suffix(LOCAL) {
             _ if is_address => (self.of_addresses.as_deref()?, Called::Address),

@@ -182,13 +182,26 @@ pub(crate) fn start(
     {
         return Err(format!("it uses the node's network, so its port {} cannot be remapped: leave out `public`", port.port));
     }
-    let ports = match container.host_network {
+    let ports = match container.host_network && order.spec.deploy.is_none() {
         // The program binds the declared port itself, so the node cannot assign a different port.
         true => order.spec.ports.iter().map(|port| (port.port, port.port)).collect(),
         false => ports::assign(&order.spec.ports, address, &earlier, taken)?,
     };
     let machine = rustix::system::uname();
-    let mut plan = Plan::new(image, order, &request.secrets, container, node, &machine.nodename().to_string_lossy())?;
+    // The tasks of several deploys share the node's network, so each is told a free port.
+    let with_free_ports = order.spec.deploy.as_ref().map(|_| {
+        let mut order = order.clone();
+        order.spec.ports.iter_mut().for_each(|spec| spec.port = ports[&spec.port]);
+        order
+    });
+    let mut plan = Plan::new(
+        image,
+        with_free_ports.as_ref().unwrap_or(order),
+        &request.secrets,
+        container,
+        node,
+        &machine.nodename().to_string_lossy(),
+    )?;
     plan.root.is_rootless = syscall::effective_uid() != 0;
     if plan.root.is_rootless && container.host_pids && means.cgroups.is_none() {
         return Err(

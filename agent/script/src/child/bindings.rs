@@ -161,7 +161,7 @@ fn bridge(context: &Context) -> Rc<Bridge> {
 /// Creates the object `native` for `prelude.js`.
 pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
     let native = JsObject::with_object_proto(context.intrinsics());
-    let functions: [(&str, Native); 15] = [
+    let functions: [(&str, Native); _] = [
         ("host", host),
         ("fetch", fetch_url),
         ("run", run_program),
@@ -175,6 +175,7 @@ pub(super) fn native(context: &mut Context) -> JsResult<JsObject> {
         ("check_key", check_key),
         ("check_builds", check_builds),
         ("check_backups", check_backups),
+        ("check_deploy", check_deploy),
         ("display", display),
         ("duration_ms", duration),
     ];
@@ -331,6 +332,12 @@ fn check_builds(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResul
 /// `check_backups(JSON)`: throws if the options of `cluster.volume()` or `cluster.backups()` are wrong.
 fn check_backups(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     spec::backups::read(&json(args, 0, context)?).map_err(|why| JsNativeError::typ().with_message(why))?;
+    Ok(JsValue::undefined())
+}
+
+/// `check_deploy(project, JSON)`: throws if the arguments of `cluster.deploy()` are wrong.
+fn check_deploy(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    spec::deploy::read(&string(args, 0, context)?, &json(args, 1, context)?).map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsValue::undefined())
 }
 

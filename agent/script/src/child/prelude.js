@@ -79,7 +79,7 @@
   }
 
   /** What configure() declared. A function's number is its index in `bodies`; the parent process uses the same numbers. */
-  const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), backups: undefined, registrations: [], bodies: [], warnings: [] };
+  const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), deploys: new Map(), backups: undefined, registrations: [], bodies: [], warnings: [] };
 
   /** For the stacks that release f15b0fb3 has read: their services have no `networks`, so those that share one get links. */
   function join_old_stacks() {
@@ -618,6 +618,15 @@
       native.check_builds(json);
       recorded.builds = JSON.parse(json);
     }
+    deploy(project, from) {
+      not_in_client("cluster.deploy()");
+      if (native.mode() === "live") throw new Error("cluster.deploy() works in configure(), not later");
+      text("the project's name", project);
+      if (recorded.deploys.has(project)) throw new Error(`cluster.deploy("${project}") is called twice: a project has one repository`);
+      const json = JSON.stringify(from ?? null);
+      native.check_deploy(project, json);
+      recorded.deploys.set(project, JSON.parse(json));
+    }
     backups(options) {
       not_in_client("cluster.backups()");
       if (native.mode() === "live") throw new Error("cluster.backups() works in configure(), not later");
@@ -827,6 +836,7 @@
       return JSON.stringify({
         services: Object.fromEntries([...recorded.services].map(([name, { spec }]) => [name, spec])),
         keys: Object.fromEntries(recorded.keys),
+        deploys: Object.fromEntries(recorded.deploys),
         volumes: Object.fromEntries(recorded.volumes),
         builds: recorded.builds,
         backups: recorded.backups,

@@ -47,6 +47,14 @@ impl Declared {
         }
         declaration.backups = spec::backups::with_storage(value, &options["storage"])?;
         declaration.builds = value.get("builds").map(spec::builds::read).transpose()?.map(Box::new);
+        for (project, options) in value["deploys"].as_object().into_iter().flatten() {
+            let (name, mut spec) = spec::deploy::read(project, options)?;
+            // Nodes that never build need no builder image.
+            spec.labels = declaration.builds.as_ref().map(|builds| builds.labels.clone()).unwrap_or_default();
+            if declaration.services.insert(name.clone(), spec).is_some() {
+                return Err(format!("cluster.deploy(\"{project}\") needs the name `{name}` for its service: rename yours"));
+            }
+        }
         let registrations = value["registrations"].as_array().map_or(&[][..], Vec::as_slice);
         if registrations.len() > REGISTRATIONS_MAX {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));

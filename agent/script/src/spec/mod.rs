@@ -11,6 +11,7 @@ pub(crate) mod backups;
 pub(crate) mod build;
 pub(crate) mod builds;
 mod container;
+pub(crate) mod deploy;
 mod fields;
 mod health;
 mod links;

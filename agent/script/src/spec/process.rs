@@ -56,7 +56,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     Ok(())
 }
 
-fn environment(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
+pub(super) fn environment(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
     let variables = contents(at, value)?;
     // environ(7): the name ends at the first `=`.
     match variables.keys().find(|name| name.is_empty() || name.contains(['=', '\0'])) {

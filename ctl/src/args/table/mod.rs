@@ -24,7 +24,7 @@ pub use volumes::VolumeCommand;
 
 use super::spec::{self, Flag, Operand};
 use crate::terminal::message::Failure;
-use disco_model::spelling::nearest;
+use disco_model::{deploy::DeployWish, spelling::nearest};
 use std::net::SocketAddr;
 
 /// A row of the table: one command.
@@ -106,6 +106,13 @@ pub enum Command {
     Project(ProjectCommand),
     Service(ServiceCommand),
     Logs(Logs),
+    /// `service` is empty.
+    BuildLogs(Logs),
+    Deploy {
+        wish: Option<DeployWish>,
+        wait: bool,
+    },
+    DeployTask,
     Top,
     Link(LinkCommand),
     /// `listen`: serve the metrics at this address.
@@ -251,15 +258,18 @@ pub fn commands() -> impl Iterator<Item = &'static Spec> {
     .flatten()
 }
 
-/// Commands that only the completion scripts run. `--help` does not list them.
-const HIDDEN: &[Spec] = &[Spec {
-    words: &["__names"],
-    operands: &[needs("KIND")],
-    flags: &[],
-    summary: "",
-    about: "",
-    parse: |w| Ok(Command::Names(w.required(0))),
-}];
+/// Commands that only programs run. `--help` does not list them.
+const HIDDEN: &[Spec] = &[
+    Spec {
+        words: &["__names"],
+        operands: &[needs("KIND")],
+        flags: &[],
+        summary: "",
+        about: "",
+        parse: |w| Ok(Command::Names(w.required(0))),
+    },
+    Spec { words: &["__deploy"], operands: &[], flags: &[], summary: "", about: "", parse: |_| Ok(Command::DeployTask) },
+];
 
 /// The command with exactly these words.
 pub fn find(words: &[String]) -> Option<&'static Spec> {

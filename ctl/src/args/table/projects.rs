@@ -1,6 +1,8 @@
 //! The commands for projects: folders that share one cluster.
 
-use super::{Command, STALE, Spec, YES, needs};
+use super::{Command, STALE, Spec, YES, needs, switch, valued};
+use crate::{args::spec::ParsedArguments, terminal::message::Failure};
+use disco_model::deploy::DeployWish;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProjectCommand {
@@ -16,6 +18,20 @@ pub const SPECS: &[Spec] = &[
         summary: "connect this folder to a running cluster",
         about: "FILE contains the line that `disco ca issue -` printed. With `-`, reads the line from standard input.",
         parse: |w| Ok(Command::Connect(w.required(0))),
+    },
+    Spec {
+        words: &["deploy"],
+        operands: &[],
+        flags: &[
+            switch("retry", "look for a new commit now, and deploy even one that has failed"),
+            valued("commit", "ID", "deploy this commit, and stay at it"),
+            switch("unpin", "follow the branch again, after --commit or a rollback"),
+            switch("no-wait", "do not wait for the result"),
+        ],
+        summary: "show or choose the commit of a project that comes from git",
+        about: "cluster.deploy() in the first project names the repository. The exit status is 1 if the last commit has failed,
+or if new commits cannot arrive.",
+        parse: deploy,
     },
     Spec {
         words: &["project", "ls"],
@@ -35,6 +51,16 @@ pub const SPECS: &[Spec] = &[
     },
 ];
 
+fn deploy(words: &ParsedArguments) -> Result<Command, Failure> {
+    let pin = words.value("commit").map(|commit| DeployWish::Pin(commit.into()));
+    let mut wishes =
+        [words.switch("retry").then_some(DeployWish::Retry), pin, words.switch("unpin").then_some(DeployWish::Unpin)].into_iter().flatten();
+    match (wishes.next(), wishes.next()) {
+        (wish, None) => Ok(Command::Deploy { wish, wait: !words.switch("no-wait") }),
+        _ => Err(Failure::error("give only one of --retry, --commit and --unpin")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -45,6 +71,7 @@ mod tests {
         each_line_means([
             ("project ls", Command::Project(ProjectCommand::Ls { stale: false })),
             ("project rm blog --yes", Command::Project(ProjectCommand::Rm { name: "blog".into(), yes: true })),
+            ("deploy --commit ab12", Command::Deploy { wish: Some(DeployWish::Pin("ab12".into())), wait: true }),
             ("connect -", Command::Connect("-".into())),
         ]);
     }

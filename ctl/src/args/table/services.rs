@@ -124,7 +124,7 @@ image has a newer version, and changes nothing else. `disco apply` does the same
     },
     Spec {
         words: &["logs"],
-        operands: &[needs("SERVICE")],
+        operands: &[may_have("SERVICE")],
         flags: &[
             FOLLOW,
             valued("since", "TIME", "only lines since TIME: 5m (5 minutes ago), 14:30 or '2026-12-22 14:30'"),
@@ -132,6 +132,7 @@ image has a newer version, and changes nothing else. `disco apply` does the same
             Flag { short: Some('n'), ..valued("tail", "N", "only the newest N lines of each task") },
             switch("times", "begin each line with its time"),
             switch("requests", "show the latest requests to a public service instead"),
+            switch("build", "show how the project's commits were built and deployed instead"),
         ],
         summary: "print the output of a service's tasks on all nodes, in order of time",
         about: "Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if a part of the logs
@@ -233,8 +234,14 @@ fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
         let lines = text.parse::<u32>().ok().filter(|n| *n > 0);
         lines.ok_or_else(|| Failure::error(format!("`{text}` is not a number of lines")).hint("give a whole number, 1 or more"))
     });
-    Ok(Command::Logs(Logs {
-        service: words.required(0),
+    let command = match (words.operand(0), words.switch("build")) {
+        (Some(_), false) => Command::Logs,
+        (None, true) => Command::BuildLogs,
+        (None, false) => return Err(Failure::error("`disco logs` needs SERVICE").hint("`disco service ls` lists the services")),
+        (Some(_), true) => return Err(Failure::error("`--build` takes no service").hint("name the project with `--project`")),
+    };
+    Ok(command(Logs {
+        service: words.operand(0).unwrap_or_default().to_owned(),
         task: words.value("task").map(str::to_owned),
         follow: words.switch("follow"),
         since,

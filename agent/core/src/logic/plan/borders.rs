@@ -2,6 +2,7 @@
 
 use crate::logic::state::{SecretChanges, SetBy, State};
 use disco_model::{
+    deploy::Source,
     open_port::OpenPort,
     planned::PlannedChange,
     project::Project,
@@ -19,7 +20,8 @@ pub(super) fn gained(project: &Project, old: Option<&ServiceSpec>, new: &Service
 fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<String> {
     let ports = spec.ports.iter().filter(|port| !port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
     let names = spec.public.iter().flat_map(|public| &public.names);
-    let names = names.map(|name| if name.host.is_empty() { "the nodes' addresses".to_owned() } else { name.to_string() });
+    let names =
+        names.map(|name| if name.host.is_empty() && !name.is_webhook() { "the nodes' addresses".to_owned() } else { name.to_string() });
     let foreign = spec.links.iter().flatten().filter(|(_, target)| !project.owns(target));
     let local = spec.ports.iter().filter(|port| port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
     let networks = spec.network_names().filter(|network| !project.owns(network));
@@ -35,7 +37,10 @@ fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<Stri
         ("reads the secret", secrets.collect::<BTreeSet<_>>().into_iter().map(|name| format!("`{name}`")).collect()),
     ];
     let lists = lists.into_iter().filter(|(_, items)| !items.is_empty()).map(|(words, items)| format!("{words} {}", items.join(", ")));
-    spec.node_rights().iter().map(ToString::to_string).chain(lists).collect()
+    let deploys = spec.deploy.as_deref().into_iter().map(|Source { project, git, rights, .. }| {
+        format!("deploys project `{project}` from {git} and grants it {rights}: whoever can push there gets root on the node that builds")
+    });
+    deploys.chain(spec.node_rights().iter().map(ToString::to_string)).chain(lists).collect()
 }
 
 /// Like `port 80`, `ports 5000-5099/udp`.

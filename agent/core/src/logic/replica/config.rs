@@ -9,6 +9,7 @@ use disco_model::{
     codec,
     codec::DecodeError,
     command::{KINDS_KNOWN, Proposal},
+    deploy::Source,
     ids::{ClusterId, NodeId},
     io::Keyring,
     limits::{
@@ -75,7 +76,11 @@ pub struct Config {
     pub time_zone: String,
     /// See `NodeRecord::architecture`.
     pub architecture: String,
+    pub sign_deploy: SignDeploy,
 }
+
+/// Makes a deploy certificate. The same arguments give the same bytes. `None`: the key is not that of the CA.
+type SignDeploy = fn(ca_key: &[u8], ca: &[u8], public_key: &[u8], source: &Source, stamp_ms: u64) -> Option<Vec<u8>>;
 
 /// Which log commands this build of the program understands, and how it applies them. `discod` always uses the default. Tests also simulate
 /// older builds, and builds that apply commands wrongly.

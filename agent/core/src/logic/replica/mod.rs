@@ -55,6 +55,7 @@ mod notify;
 mod old_data;
 mod outbox;
 mod own_seat;
+mod passes;
 mod propose;
 mod reads;
 mod recovery;

@@ -127,10 +127,18 @@ impl Replica {
     /// Handles requests with a deploy certificate. Such a client may plan and apply one project, and read that project's status.
     fn handle_deploy(&mut self, ticket: Ticket, own: &Project, rights: Option<Rights>, request: Request) {
         match request {
+            Request::Write { op: Op::Command(Command::Project { change: ProjectChange::DeployReport(_), .. }), .. }
+                if !self.state.may_report_deploy(own, rights) =>
+            {
+                self.outbox.refuse(ticket, "denied", only_deploys(own))
+            }
             Request::Write { id, op } if op.topic() == Topic::Modules(own.clone()) => self.handle_write(ticket, id, op, None, rights),
             Request::Read { stale, query: Query::Status } => self.handle_read(ticket, stale, Query::ProjectStatus(own.clone())),
             Request::Read { stale, query: Query::History(project) } if project == *own => {
                 self.handle_read(ticket, stale, Query::History(project))
+            }
+            Request::Read { stale, query: Query::Deploy(project) } if project == *own => {
+                self.handle_read(ticket, stale, Query::Deploy(project))
             }
             Request::Plan { project, of } if project == *own => self.handle_plan(ticket, project, of, false, rights),
             _ => self.outbox.refuse(ticket, "denied", only_deploys(own)),
@@ -413,6 +421,7 @@ fn limited(command: Command, rights: Rights) -> Option<Command> {
     };
     let apply = |version| ProjectChange::Apply(Box::new(Version { rights: Some(rights), ..version }));
     let change = match change {
+        report @ ProjectChange::DeployReport(_) => report,
         ProjectChange::Apply(version) => apply(*version),
         ProjectChange::ModulesPut(files) => apply(Version { files, ..Version::default() }),
         ProjectChange::ModulesRollback => ProjectChange::LimitedReturn { number: None, rights },

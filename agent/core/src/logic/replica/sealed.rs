@@ -40,7 +40,7 @@ pub(super) fn seal_version(keyring: &Keyring, project: &Project, draft: Draft) -
         let sealed = seal(&sealer, &SecretName::new(project.clone(), &name), &value).map_err(refuse)?;
         secrets.insert(name, StackSecret { stack, value: sealed.into() });
     }
-    Ok(Version { files: draft.files, secrets: Some(secrets), images: Some(draft.images), rights: None })
+    Ok(Version { files: draft.files, secrets: Some(secrets), images: Some(draft.images), rights: None, commit: draft.commit })
 }
 
 fn seal(sealer: &Sealer, key: &SecretName, value: &SecretValue) -> Result<Vec<u8>, String> {

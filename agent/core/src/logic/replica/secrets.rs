@@ -4,6 +4,7 @@ use super::{
     Replica,
     certificates::add_certificates,
     hidden::add_hidden_nodes,
+    passes::add_briefings,
     sealed::{open_named, open_secret},
 };
 use disco_model::{
@@ -17,10 +18,11 @@ use disco_model::{
 impl Replica {
     /// Builds the orders for a node (its tasks and everything that they need) from this manager's copy of the state.
     pub(super) fn orders_for(&self, node: NodeId) -> Orders {
-        let tasks = self.state.orders_of(node);
+        let mut tasks = self.state.orders_of(node);
         let next_images = self.state.next_images_of(node);
         let needed = self.state.secrets_for(&tasks, &next_images);
-        let secrets = needed.filter_map(|(key, record)| Some((key.clone(), open_secret(key, record, &self.config)?))).collect();
+        let mut secrets = needed.filter_map(|(key, record)| Some((key.clone(), open_secret(key, record, &self.config)?))).collect();
+        add_briefings(&mut tasks, &mut secrets, &self.state, &self.config);
         let mut ingress = self.state.ingress_of(node, |key| open_named(key, &self.state, &self.config));
         add_certificates(&mut ingress, &self.state, &self.config);
         let mut links = Box::new(self.state.links_of(node));

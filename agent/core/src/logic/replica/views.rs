@@ -39,6 +39,7 @@ impl Replica {
             Query::Member => View::Member(member_view(&self.state, &self.seat, &self.applied)),
             Query::Admins => View::Admins(self.state.admins.clone()),
             Query::History(project) => View::History(self.state.history(project)),
+            Query::Deploy(project) => View::Deploy(self.state.deploy_view(project)),
             Query::Secrets(project) => View::Secrets(secrets_view(project, &self.state)),
         }
     }
@@ -63,6 +64,7 @@ impl Replica {
         status.notes.extend(self.state_notes());
         status.notes.extend(stranded_notes(&self.state, &self.config));
         status.notes.extend(self.memory_note());
+        status.notes.extend(self.state.deploy_notes());
         status.notes.extend(backup_note(&self.state).or_else(|| self.leading.as_ref()?.uploads.note(&self.state)));
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         explain(&mut status.services, unplaced);
@@ -86,6 +88,7 @@ impl Replica {
         problems.extend(self.time.clock_problems(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now));
         problems.extend(self.state_problems());
         problems.extend(self.label_problems());
+        problems.extend(self.state.deploy_problems());
         problems.extend(self.network_problems());
         problems.extend(self.monitors.disks.full_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono));
         if let Some(leading) = &self.leading {

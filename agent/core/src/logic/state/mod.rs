@@ -16,6 +16,7 @@ mod capacity;
 mod certificates;
 mod clients;
 mod copies;
+mod deploys;
 mod described;
 mod disks;
 mod events;

@@ -101,6 +101,9 @@ impl State {
             ProjectChange::ScriptLed(term) => self.script_led(project, term),
             ProjectChange::ServiceSet { name, spec } => self.service_set_by_script(project, name, *spec),
             ProjectChange::Links { service, links } => self.service_links(project, service, links),
+            ProjectChange::DeployReport(report) => self.deploy_report(project, index, report),
+            ProjectChange::DeployWish(wish) => self.deploy_wish(project, wish),
+            ProjectChange::DeployPass(pass) => self.deploy_pass(project, pass),
             ProjectChange::Remove => self.project_remove(project),
             ProjectChange::SecretSet { name, sealed } => self.secret_set(project, name, sealed),
             ProjectChange::SecretRemove(name) => self.secret_remove(project, &name),
@@ -110,6 +113,10 @@ impl State {
     fn project_remove(&mut self, project: &Project) -> Outcome {
         if project.is_first() {
             return Outcome::refused("invalid", "the first project ends with the cluster; `disco destroy` ends both".into());
+        }
+        if self.deploy_of(project).is_some() {
+            let why = format!("the next commit would bring it back: take cluster.deploy(\"{project}\") out of the first project");
+            return Outcome::refused("in_use", why);
         }
         let Some(record) = self.projects.as_mut().and_then(|projects| projects.remove(project)) else { return no_project(project) };
         // A state whose other projects were all removed must have the same encoding as a state that never had any.

@@ -78,7 +78,9 @@ impl State {
         let is_new = |new: &&PublicName| !known.is_some_and(|known| public_names(known.spec()).any(|old| old == *new));
         for new in public_names(spec).filter(is_new) {
             let mut others = self.services.values().filter(|other| !project.owns(&other.name));
-            if others.any(|other| public_names(other.spec()).any(|taken| taken.host == new.host)) {
+            if others
+                .any(|other| public_names(other.spec()).any(|taken| taken.host == new.host && !taken.is_webhook() && !new.is_webhook()))
+            {
                 rights.need(Permission::Projects, || format!("service `{short}` is public at {new}, on a host of another project"))?;
             }
         }

@@ -123,6 +123,7 @@ impl State {
                     update_copies,
                     migration,
                     failed_migration: None,
+                    deploy: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
@@ -145,6 +146,11 @@ impl State {
         // A restart of a version that has worked has nothing to do with the copies before it.
         service.update_copies.take_if(|_| cause != Cause::Change && service.roll == Rollout::Done);
         let next = service.version + 1;
+        let old = service.spec();
+        if cause == Cause::Secret || (&old.deploy, &old.env, &old.env_secrets) != (&spec.deploy, &spec.env, &spec.env_secrets) {
+            service.deploy.take_if(|_| spec.deploy.is_none());
+            service.deploy.iter_mut().for_each(|record| record.start_over());
+        }
         if cause == Cause::Change {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
                 if service.specs.get(&task.version).is_some_and(|runs| task.outlasts(runs, &spec)) {
@@ -222,6 +228,9 @@ impl State {
             let way = if is_of_image { "; declare its `replicas` instead, or `image_volumes: false`" } else { "" };
             let why = format!("service `{name}` runs at most once: only one task may write to its volume {volume}{way}");
             return Outcome::refused("invalid", why);
+        }
+        if replicas > 1 && service.spec().deploy.is_some() {
+            return Outcome::refused("invalid", format!("service `{name}` deploys a project: 0 pauses it, and 1 lets it run again"));
         }
         if replicas > 1 && service.spec().schedule.is_some() {
             return Outcome::refused("invalid", format!("service `{name}` has a schedule: 0 pauses it, and 1 lets it run again"));
@@ -432,6 +441,9 @@ impl State {
         }
         if spec.links.as_ref().is_some_and(|links| links.len() > links_max) {
             return Err(format!("service `{name}`: at most {links_max} links"));
+        }
+        if spec.deploy.is_some() && !project.is_first() {
+            return Err("cluster.deploy() belongs in the cluster's first project".into());
         }
         spec.check_sleep().map_err(|why| format!("service `{name}`: {why}"))?;
         spec.check_network(name).map_err(|why| format!("service `{name}`: {why}"))?;

@@ -33,14 +33,18 @@ impl State {
         }
         self.open_project(project).expect("`check_version` has found room for it");
         self.adopt_rules_of_kind_8(project);
-        let Version { files, secrets, images, rights } = version;
-        let set = ModuleSet { version: index, pushed_ms: self.stamp_ms, files, secrets, images, rights, ..ModuleSet::default() };
+        let Version { files, secrets, images, rights, commit } = version;
+        let is_by_hand = commit.is_none();
+        let set = ModuleSet { version: index, pushed_ms: self.stamp_ms, files, secrets, images, rights, commit, ..ModuleSet::default() };
         let add = if self.allows(kinds::VERSIONS) { add_numbered } else { add_as_before };
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         let is_new = add(script, set);
         (script.version, script.is_return, script.return_rights) = (index, None, None);
         // The error came from the previous modules, so clear it.
         script.error.clear();
+        if is_new && is_by_hand {
+            self.note_version_by_hand(project);
+        }
         if is_new {
             self.call_leader_again(project);
         }
@@ -80,6 +84,7 @@ impl State {
             let name = bounded(name, NAME_BYTES_MAX);
             return refused("stale", format!("the image {name} was pushed again since the plan was made; run `disco apply` again"));
         }
+        version.commit.iter().try_for_each(|commit| self.check_commit(project, commit))?;
         self.check_room_for(project)
     }
 
@@ -111,6 +116,14 @@ impl State {
     }
 
     pub(super) fn modules_rollback(&mut self, project: &Project, number: Option<u32>, rights: Option<Rights>) -> Outcome {
+        let outcome = self.return_to(project, number, rights);
+        if outcome == Outcome::Done {
+            self.pin_after_rollback(project);
+        }
+        outcome
+    }
+
+    pub(super) fn return_to(&mut self, project: &Project, number: Option<u32>, rights: Option<Rights>) -> Outcome {
         let version = match self.rollback_target(project, number) {
             Ok(set) => set.version,
             Err(refused) => return refused,
@@ -163,7 +176,17 @@ impl State {
             let previous = script.previous_of(set);
             let [files, images, secrets] =
                 previous.and_then(|number| script.with_number(number)).map(|old| differences(project, old, set)).unwrap_or_default();
-            VersionView { number, applied_ms: set.pushed_ms, standing, is_current, previous, files, images, secrets }
+            VersionView {
+                number,
+                applied_ms: set.pushed_ms,
+                standing,
+                is_current,
+                previous,
+                files,
+                images,
+                secrets,
+                commit: set.commit.clone(),
+            }
         };
         script.numbered().map(view).collect()
     }
@@ -176,6 +199,7 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
     let same = script.sets.iter_mut().find(|known| known.version == script.version && is_same(known, &set));
     if let Some(known) = same {
         (known.version, known.files, known.rights) = (set.version, set.files, set.rights);
+        known.commit = set.commit.or(known.commit.take());
         return false;
     }
     set.number = Some(script.sets.back().and_then(|last| last.number).unwrap_or(0) + 1);

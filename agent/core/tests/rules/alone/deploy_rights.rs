@@ -19,11 +19,11 @@ use disco_model::{
     version::{Draft, PlanOf},
 };
 
-fn blog() -> Project {
+pub fn blog() -> Project {
     Project::parse("blog").expect("the name is valid")
 }
 
-fn deployer(project: &Project, allow: &str) -> Principal {
+pub fn deployer(project: &Project, allow: &str) -> Principal {
     Principal::Deploy(project.clone(), Some(Rights::parse(allow).expect("the permissions exist")))
 }
 
@@ -33,7 +33,7 @@ fn container(change: impl FnOnce(&mut ContainerSpec)) -> ServiceSpec {
     ServiceSpec { container: Some(container.into()), ..ServiceSpec::default() }
 }
 
-fn ordinary() -> ServiceSpec {
+pub fn ordinary() -> ServiceSpec {
     container(|_| ())
 }
 
@@ -46,12 +46,12 @@ fn public(name: &str) -> ServiceSpec {
     ServiceSpec { public: Some(Public { names, ..Public::default() }.into()), ..ordinary() }
 }
 
-fn web(spec: ServiceSpec) -> Declaration {
+pub fn web(spec: ServiceSpec) -> Declaration {
     Declaration { services: [("web".into(), spec)].into(), ..Declaration::default() }
 }
 
 /// Answers the calls of scripts until none is due. Returns the rights with which `configure` ran.
-fn run_scripts(world: &mut World, declaration: &Declaration) -> Option<Rights> {
+pub fn run_scripts(world: &mut World, declaration: &Declaration) -> Option<Rights> {
     assert_eq!(world.hook(), Some(Hook::Configure));
     let rights = world.calls.iter().next().and_then(|(_, call)| call.modules.rights);
     while let Some(hook) = world.hook() {
@@ -62,7 +62,7 @@ fn run_scripts(world: &mut World, declaration: &Declaration) -> Option<Rights> {
 }
 
 /// Modules that differ from all earlier ones.
-fn draft(world: &World) -> Draft {
+pub fn draft(world: &World) -> Draft {
     Draft { files: [("cluster.js".into(), format!("// {}", world.asked))].into(), ..Draft::default() }
 }
 
@@ -83,7 +83,7 @@ fn error_of(world: &mut World, project: &Project) -> String {
 }
 
 /// Plans, and applies whatever the plan says. Returns the error, which must be the same in both.
-fn apply(world: &mut World, principal: &Principal, project: &Project, declaration: &Declaration) -> String {
+pub fn apply(world: &mut World, principal: &Principal, project: &Project, declaration: &Declaration) -> String {
     let draft = draft(world);
     let planned = plan(world, principal, project, PlanOf::Draft(draft.clone()), declaration);
     let answer = world.ask(principal.clone(), Op::Apply { project: project.clone(), draft: draft.into() });

@@ -4,6 +4,7 @@ mod backups;
 mod basics;
 mod certificates;
 mod deploy_rights;
+mod deploys;
 mod dns;
 mod images;
 mod projects;

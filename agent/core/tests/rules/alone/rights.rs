@@ -58,6 +58,8 @@ const ADMINS_MAY: &[&str] = &[
     "Project Remove",
     "Project SecretRemove",
     "Project Links",
+    "Project DeployReport",
+    "Project DeployWish",
 ];
 const SCRIPTS_MAY: &[&str] = &[
     "Scale",
@@ -74,7 +76,8 @@ const SCRIPTS_MAY: &[&str] = &[
     "Project KvDelete",
     "Project ServiceSet",
 ];
-const DEPLOYS_MAY: &[&str] = &["ModulesPut", "ModulesRollback", "Project ModulesPut", "Project ModulesRollback", "Project ReturnTo"];
+const DEPLOYS_MAY: &[&str] =
+    &["ModulesPut", "ModulesRollback", "Project ModulesPut", "Project ModulesRollback", "Project ReturnTo", "Project DeployReport"];
 
 fn name(command: &Command) -> String {
     let change = match command {

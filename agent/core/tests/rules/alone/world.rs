@@ -87,6 +87,7 @@ pub fn config(originate: bool) -> Config {
         lacks_memory_controller: false,
         time_zone: String::new(),
         architecture: String::new(),
+        sign_deploy: |_, _, key, _, _| Some(key.to_vec()),
         clients_max: CLIENTS_MAX,
         piece_bytes: disco_model::limits::PIECE_BYTES,
         timings: Timings::default(),

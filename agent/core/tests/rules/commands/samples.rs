@@ -13,6 +13,7 @@ use disco_model::{
     change::LinkTarget,
     command::{Command, Joiner, ProjectChange, Proposal},
     copies::{CopyFacts, CopyRecord, MoveStep},
+    deploy,
     digest::Digest,
     disk::DiskChange,
     dns::DnsProvider,
@@ -186,7 +187,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 15] {
+fn project_changes() -> [(&'static str, ProjectChange); 18] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -213,8 +214,16 @@ fn project_changes() -> [(&'static str, ProjectChange); 15] {
             secrets: Some([("blog-KEY".into(), StackSecret { stack: "blog".into(), value: vec![1, 2].into() })].into()),
             images: Some([("nginx".into(), disco_model::digest::Digest::new([1; 32]))].into()),
             rights: Some(Default::default()),
+            commit: Some("c".repeat(40)),
         })),
         ReturnTo(1),
+        DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::Fault::default()) }),
+        DeployWish(deploy::DeployWish::Pin("c".repeat(40))),
+        DeployPass(deploy::Pass {
+            task: TaskNumber(1),
+            key: PublicKey(vec![1; 32]),
+            certificate: disco_model::authority::Certificate(vec![1]),
+        }),
         LimitedReturn { number: Some(1), rights: Rights::default() },
         Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
     ];
@@ -233,6 +242,9 @@ fn project_changes() -> [(&'static str, ProjectChange); 15] {
             SecretRemove(_) => "ProjectChange::SecretRemove",
             Links { .. } => "ProjectChange::Links",
             Apply(_) => "ProjectChange::Apply",
+            DeployReport(_) => "ProjectChange::DeployReport",
+            DeployWish(_) => "ProjectChange::DeployWish",
+            DeployPass(_) => "ProjectChange::DeployPass",
             ReturnTo(_) => "ProjectChange::ReturnTo",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",
         };

@@ -353,6 +353,7 @@ impl Walker {
                     ProjectChange::KvDelete(key) => *key = format!("k{}", number % 20),
                     ProjectChange::ModulesPut(files) => files.values_mut().for_each(|text| *text = format!("// {}", number % 7)),
                     ProjectChange::Declare { version, .. } => *version = script.map_or(0, |script| script.version),
+                    ProjectChange::Apply(version) if !one_in(5) => version.commit = None,
                     ProjectChange::Remove if !one_in(5) => *change = ProjectChange::ModulesRollback,
                     _ => {}
                 }

@@ -36,7 +36,11 @@ impl Disco for DiscoService {
 
     async fn read(&self, request: Request<v1::ReadRequest>) -> Result<Response<v1::ReadReply>, Status> {
         let principal = self.0.authorizer.listed_or_manager(&request, "read the cluster's state")?;
-        self.0.activity.note(Work::Asked);
+        // The task of a deploy asks every second, which would keep the node from ever giving back memory.
+        let is_routine = |read: &v1::ProjectRead| matches!(read.query, Some(v1::project_read::Query::Deploy(_)));
+        if !matches!(&request.get_ref().query, Some(v1::read_request::Query::Project(read)) if is_routine(read)) {
+            self.0.activity.note(Work::Asked);
+        }
         match self.0.settle(principal, Wire::Read(request.into_inner())).await? {
             Reply::Read(reply) => Ok(Response::new(reply)),
             _ => Err(wrong_reply()),

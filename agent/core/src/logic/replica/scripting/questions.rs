@@ -114,7 +114,7 @@ impl Replica {
         })?;
         let version = seal_version(keyring, project, draft).map_err(|why| Outcome::Refused { code: "invalid", why, reason: None })?;
         self.state.check_version(project, &version)?;
-        let Version { files, secrets, images, rights } = version;
+        let Version { files, secrets, images, rights, commit: _ } = version;
         Ok(ModuleSet { pushed_ms: self.state.stamp_ms, files, secrets, images, rights, ..ModuleSet::default() })
     }
 

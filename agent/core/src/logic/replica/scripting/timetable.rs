@@ -320,6 +320,7 @@ impl Replica {
 fn event_for_project(project: &Project, event: &Event) -> Option<Event> {
     let subject = match event.project() {
         None => event.subject.clone(),
+        Some(of) if disco_model::event::is_also_for_first(&event.name) && (project.is_first() || of == *project) => event.subject.clone(),
         Some(of) if of != *project => return None,
         // The subject of an event about the script itself is the project's name.
         Some(_) if event.subject == project.name() => String::new(),

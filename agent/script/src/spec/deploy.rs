@@ -1,0 +1,173 @@
+//! Reads `cluster.deploy()`, and makes the service that carries it out.
+
+use super::{
+    fields::{Fields, cut, duration, plain_path, text, texts},
+    process::environment,
+    secrets::content,
+};
+use disco_model::{
+    builds::BUILDER,
+    container::Content,
+    deploy::{APPLY_PREFIX, LOGIN_VARIABLE, SERVICE_PREFIX, Source, WEBHOOK_VARIABLE, service_of},
+    limits::NAME_BYTES_MAX,
+    project::Project,
+    public::{Public, PublicName},
+    rights::{Permission, Rights},
+    service::{PortSpec, ServiceSpec, is_new_name},
+};
+use serde_json::{Value, json};
+
+const KNOWN: &[&str] = &["git", "branch", "folder", "login", "host_key", "ca", "every", "webhook", "env", "allow"];
+const URL_BYTES_MAX: usize = 512;
+
+/// Returns the name and the spec of the service.
+///
+/// # Errors
+/// An option is wrong. The message says how to write it.
+pub(crate) fn read(project: &str, options: &Value) -> Result<(String, ServiceSpec), String> {
+    service(project, options).map_err(|why| format!("cluster.deploy(\"{}\"): {why}", cut(project)))
+}
+
+fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), String> {
+    let most = NAME_BYTES_MAX - SERVICE_PREFIX.len();
+    let project = Project::parse(project).filter(|_| is_new_name(project) && project.len() <= most);
+    let project = project.ok_or_else(|| format!("name a project other than the first, with 1 to {most} letters, digits, `-` and `_`"))?;
+    let (name, fields) = (service_of(&project), Fields::of(options, "", KNOWN, &[])?);
+    // It calls the managers at their own addresses, which may be loopback addresses.
+    let task = json!({
+        "image": BUILDER, "command": ["disco", "__deploy"], "network": "host", "init": true, "image_volumes": false,
+        "update": { "order": "stop-first" },
+    });
+    let mut spec = super::parse(&name, &task)?;
+    let mut variables: Vec<_> = fields.read("env", environment)?.into_iter().flatten().collect();
+    variables.iter_mut().for_each(|(name, _)| name.insert_str(0, APPLY_PREFIX));
+    variables.extend(fields.read("login", secret)?.map(|login| (LOGIN_VARIABLE.into(), login)));
+    if let Some(webhook) = fields.read("webhook", secret)? {
+        variables.push((WEBHOOK_VARIABLE.into(), webhook));
+        spec.ports.push(PortSpec { port: 80, public: None, udp: false, at: None });
+        spec.public = Some(Box::new(Public { names: vec![PublicName::webhook(&project)], ..Public::default() }));
+    }
+    for (variable, value) in variables {
+        match value {
+            Content::Text(text) => spec.env.insert(variable, text),
+            Content::Secret(secret) => spec.env_secrets.get_or_insert_default().insert(variable, secret),
+        };
+    }
+    spec.deploy = Some(Box::new(source(project, &fields)?));
+    Ok((name, spec))
+}
+
+fn source(project: Project, fields: &Fields) -> Result<Source, String> {
+    let git = fields.read("git", text)?.ok_or("`git` is missing: give the URL of the repository")?;
+    let has = |field| fields.get(field).is_some();
+    match is_ssh(&git)? {
+        true if !has("login") => return Err("SSH needs `login`: a secret with a private key that has no passphrase".into()),
+        true if !has("host_key") => return Err("SSH needs `host_key`: the server's public key, as `ssh-keyscan HOST` prints it".into()),
+        false if has("host_key") => return Err("`host_key` is for SSH; for HTTPS with a private authority, use `ca`".into()),
+        _ if has("ca") && !git.starts_with("https://") => return Err("`ca` is for a URL that begins with https://".into()),
+        _ => {}
+    }
+    let ca = fields.read("ca", text)?;
+    if ca.as_ref().is_some_and(|ca| !ca.contains("-----BEGIN CERTIFICATE-----") || ca.contains("PRIVATE KEY")) {
+        return Err("`ca` must be the text of a certificate in PEM, without a key".into());
+    }
+    let every_ms = fields.read("every", duration)?.unwrap_or(60_000);
+    if every_ms < 1000 {
+        return Err("`every` must be at least \"1s\"".into());
+    }
+    let folder = plain_path(&fields.read("folder", text)?.unwrap_or(".".into()));
+    let allowed = [fields.read("allow", texts)?.unwrap_or_default(), vec![Permission::Builds.as_str().into()]].concat();
+    let permissions = || Permission::ALL.map(Permission::as_str).join(", ");
+    Ok(Source {
+        project,
+        git,
+        branch: fields.read("branch", branch)?.unwrap_or_default(),
+        folder: folder.ok_or("`folder` must be a path inside the repository, like \"app\"")?,
+        host_keys: fields.read("host_key", host_keys)?.unwrap_or_default(),
+        ca: ca.unwrap_or_default(),
+        every_ms,
+        rights: Rights::parse(&allowed.join(",")).ok_or_else(|| format!("`allow` may list {}", permissions()))?,
+    })
+}
+
+/// The errors leave the URL out, because it may have a token.
+fn is_ssh(url: &str) -> Result<bool, String> {
+    let parts = match url.split_once("://") {
+        Some((scheme @ ("https" | "http" | "ssh"), rest)) => rest.split_once('/').map(|parts| (scheme == "ssh", parts)),
+        Some(_) => None,
+        None => url.split_once(':').map(|parts| (true, parts)),
+    };
+    let is_plain = |part: &str| !part.is_empty() && !part.starts_with(['-', ':']) && part.chars().all(|c| c.is_ascii_graphic());
+    let parts = parts.filter(|(_, (host, path))| is_plain(host) && is_plain(path) && !host.contains('/') && url.len() <= URL_BYTES_MAX);
+    let (is_ssh, (host, _)) = parts.ok_or("`git` must be like https://HOST/PATH, ssh://git@HOST/PATH or git@HOST:PATH")?;
+    if host.rsplit_once('@').is_some_and(|(user, _)| !is_ssh || user.contains(':')) {
+        return Err("`git` must not contain a login: put USER:TOKEN into a secret, and name that in `login`".into());
+    }
+    Ok(is_ssh)
+}
+
+fn branch(at: &str, value: &Value) -> Result<String, String> {
+    let name = text(at, value)?;
+    // git-check-ref-format(1).
+    let is_wrong = name.is_empty() || name.contains("..") || name.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c));
+    if is_wrong { Err(format!("`{at}` must be the name of one branch, like \"main\", not `{}`", cut(&name))) } else { Ok(name) }
+}
+
+/// Takes lines of `ssh-keyscan` and of `.pub` files.
+fn host_keys(at: &str, value: &Value) -> Result<String, String> {
+    let key = |line: &str| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        words.windows(2).find(|pair| pair[1].starts_with("AAAA")).map(|pair| pair.join(" ") + "\n")
+    };
+    let keys: Option<String> =
+        text(at, value)?.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(key).collect();
+    keys.filter(|keys| !keys.is_empty())
+        .ok_or_else(|| format!("`{at}` must be like \"ssh-ed25519 AAAA…\", as `ssh-keyscan HOST` prints it"))
+}
+
+fn secret(at: &str, value: &Value) -> Result<Content, String> {
+    if value.is_object() { content(at, value) } else { Err(format!("`{at}` must be a secret, like secret(\"{at}\")")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_form_of_an_ssh_server_is_read() {
+        for (git, key) in [("git@a.org:me/b.git", "ssh-rsa AAAAB root@a"), ("ssh://git@[::1]:22/b", "# a\nssh-a.org ssh-rsa AAAAB\n")] {
+            let (name, spec) = read("blog", &json!({ "git": git, "login": { "secret": "key" }, "host_key": key })).expect(git);
+            assert_eq!((name.as_str(), spec.secrets().collect::<Vec<_>>()), ("deploy-blog", vec!["key"]));
+            let source = spec.deploy.expect("it deploys");
+            assert_eq!((source.host_keys.as_str(), source.rights.words()), ("ssh-rsa AAAAB\n", vec!["builds"]));
+        }
+    }
+
+    #[test]
+    fn a_wrong_option_is_named_without_showing_a_token() {
+        let login = json!({ "secret": "key" });
+        for (mut options, expected) in [
+            (json!({ "git": "https://me:hunter2@a.org/b" }), "must not contain a login"),
+            (json!({ "git": "https://hunter2@a.org/b" }), "must not contain a login"),
+            (json!({ "git": "file:///b" }), "`git` must be like"),
+            (json!({ "git": "ext::b" }), "`git` must be like"),
+            (json!({ "git": "-a:b" }), "`git` must be like"),
+            (json!({ "git": "a.org/b" }), "`git` must be like"),
+            (json!({ "git": "git@a.org:b" }), "SSH needs `login`"),
+            (json!({ "git": "git@a.org:b", "login": login }), "SSH needs `host_key`"),
+            (json!({ "git": "git@a.org:b", "login": login, "host_key": "SHA256:abc" }), "`host_key` must be like"),
+            (json!({ "login": "me:hunter2" }), "`login` must be a secret"),
+            (json!({ "branch": "v*" }), "one branch"),
+            (json!({ "folder": "../a" }), "inside the repository"),
+            (json!({ "ca": "./ca.pem" }), "in PEM"),
+            (json!({ "every": 10 }), "at least"),
+            (json!({ "allow": ["all"] }), "may list run"),
+            (json!({ "tag": "v1" }), "no field `tag`"),
+        ] {
+            options.as_object_mut().expect("it is an object").entry("git").or_insert(json!("https://a.org/b"));
+            let error = read("blog", &options).expect_err(expected);
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+        }
+        assert!(read("/", &json!({})).is_err_and(|error| error.contains("other than the first")));
+    }
+}

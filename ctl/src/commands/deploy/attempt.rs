@@ -1,0 +1,127 @@
+//! One attempt at a commit: fetches its files, and runs `disco apply` on them.
+//!
+//! A project can make `disco apply` read any file and any variable. So that runs as another user than git, with other variables.
+
+use super::programs::{self, Tail};
+use crate::{
+    args::Global,
+    cluster::{access::Access, version::COMMIT_VARIABLE},
+    compose::{
+        DEFAULTS,
+        reading::{Reading, stack_name},
+    },
+    folder::{context::Context, guard::OWN, modules::ENTRY},
+    terminal::{message::Failure, out::Out},
+};
+use disco_model::deploy::{APPLY_PREFIX, Source};
+use proto::{v1::DeployFault, with_timeout};
+use serde_json::Value;
+use std::{
+    env, fs, io,
+    os::unix::{fs::symlink, process::CommandExt as _},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+/// Has the keys of the cluster, beside the files of the commit. So they are in no build context.
+const WORK: &str = "/work";
+const FILES: &str = "/work/commit";
+/// Mounted files keep their owner, and many images expect that of a person's checkout.
+const USER: u32 = 1000;
+const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
+/// The codes of errors for which the commit is not to blame.
+const PASSING: [&str; 5] = ["interrupted", "unanswered", "unavailable", "busy", "unlisted"];
+
+/// Returns `None` if the services run as the commit declares.
+pub async fn run(source: &Source, commit: &str, access: &Access, out: Out) -> Option<DeployFault> {
+    let mut log = Tail::default();
+    let mut tell = |line: &str| {
+        out.say(line);
+        log.push(line);
+    };
+    let steps = async {
+        fetch(source, commit, &mut tell).await?;
+        let folder = prepare(source, access).map_err(|failure| fault(failure.in_one_line(), false))?;
+        apply(source, commit, &folder, &mut tell).await
+    };
+    let fault = steps.await.err();
+    clean();
+    fault.map(|fault| DeployFault { log: log.0, ..fault })
+}
+
+fn fault(why: String, is_cut_short: bool) -> DeployFault {
+    DeployFault { why, is_cut_short, log: String::new() }
+}
+
+fn clean() {
+    // If something stays, `fetch` cannot make the folder, and says so.
+    let _ = fs::remove_dir_all(WORK);
+}
+
+async fn fetch(source: &Source, commit: &str, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
+    clean();
+    fs::create_dir(WORK).map_err(|e| fault(format!("cannot make {WORK}: {e}"), true))?;
+    let mut said = Tail::default();
+    let git = programs::run(programs::git(source, &["checkout", commit, FILES]), Stdio::null(), |line| {
+        tell(line);
+        said.push(line);
+    });
+    let why = match with_timeout(FETCH_MAX, git).await {
+        Some(Ok(ended)) if ended.status.success() => return Ok(()),
+        Some(Ok(_)) => said.in_one_line(),
+        Some(Err(error)) => error.to_string(),
+        None => format!("it took more than {} minutes", FETCH_MAX.as_secs() / 60),
+    };
+    Err(fault(format!("cannot fetch it: {why}"), true))
+}
+
+/// Makes a project folder of the files, and returns it.
+fn prepare(source: &Source, access: &Access) -> Result<PathBuf, Failure> {
+    let broken = |error: io::Error| Failure::error("cannot prepare its files").caused_by(&error);
+    let folder = Path::new(FILES).join(&source.folder).canonicalize().ok().filter(|real| real.starts_with(FILES) && real.is_dir());
+    let folder = folder.ok_or_else(|| Failure::negative(format!("it has no folder {}", source.folder)))?;
+    if folder.join(ENTRY).symlink_metadata().is_err() {
+        let neither = || format!("it has neither {ENTRY} nor compose.yaml in {}; `folder` names another place", source.folder);
+        let file = DEFAULTS.iter().find(|name| folder.join(name).exists()).ok_or_else(|| Failure::negative(neither()))?;
+        fs::write(folder.join(ENTRY), script_for(source.project.name(), file)).map_err(broken)?;
+    }
+    let keys = Context::new(&Global { dir: Some(WORK.into()), ..Global::default() })?;
+    access.write(&keys)?;
+    symlink(keys.disco(), folder.join(OWN)).and_then(|()| give_away(Path::new(WORK))).map_err(broken)?;
+    Ok(folder)
+}
+
+/// The stack is named after the project, so that no commit renames its volumes.
+fn script_for(project: &str, compose_file: &str) -> String {
+    let attributes = Reading { traefik: true, ..Reading::default() }.attributes(&stack_name(project));
+    format!(
+        "import stack from \"./{compose_file}\" {attributes};\nexport const project = \"{project}\";\n\
+         export function configure(cluster) {{\n  cluster.stack(stack);\n}}\n"
+    )
+}
+
+fn give_away(path: &Path) -> io::Result<()> {
+    if path.symlink_metadata()?.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| give_away(&entry?.path()))?;
+    }
+    std::os::unix::fs::lchown(path, Some(USER), Some(USER))
+}
+
+async fn apply(source: &Source, commit: &str, folder: &Path, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("disco").args(["apply", "--yes", "--json", "--project", source.project.name()]).current_dir(folder).uid(USER).gid(USER);
+    command.env_clear().envs(env::vars().filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value))));
+    command.env("DISCO_BUILD_ON", "cluster").env(COMMIT_VARIABLE, commit);
+    let mut error = Value::Null;
+    let applying = programs::run(command, Stdio::null(), |line| match serde_json::from_str::<Value>(line) {
+        Ok(mut last) if last["error"]["code"].is_string() => error = last["error"].take(),
+        _ => tell(line),
+    });
+    let status = applying.await.map_err(|e| fault(format!("cannot run `disco apply`: {e}"), true))?.status;
+    match error["message"].as_str() {
+        _ if status.success() => Ok(()),
+        Some(why) => Err(fault(why.into(), PASSING.iter().any(|code| error["code"] == *code))),
+        None => Err(fault(format!("`disco apply` has ended with {status}"), true)),
+    }
+}

@@ -1,0 +1,8 @@
+//! `cluster.deploy`: the command for people, and the program of the task that follows a repository.
+
+mod attempt;
+pub mod command;
+mod programs;
+mod requests;
+pub mod task;
+mod webhook;
