@@ -507,7 +507,8 @@ impl Observed {
                 // Nor does it include the updates of the other members of a quorum, or the copies and migrations before its own update and
                 // before those that it waits for.
                 let service = &state.services[name];
-                if (is_any_out && state.awaits_its_turn(service)) || (is_any_prepared && state.is_held_back(service)) {
+                let is_queued = state.waits_for_build(service).is_some();
+                if is_queued || (is_any_out && state.awaits_its_turn(service)) || (is_any_prepared && state.is_held_back(service)) {
                     rolling.since = now;
                 }
             }

@@ -124,7 +124,7 @@ impl State {
 
     /// Why a build has no task yet: its node makes one after the other, the oldest first.
     pub(crate) fn waits_for_build(&self, service: &ServiceRecord) -> Option<String> {
-        let node = self.nodes.get(&service.spec().builds_on?)?;
+        let node = self.nodes.get(&service.spec().builds_on?).filter(|_| self.tasks_of(&service.name).next().is_none())?;
         let index = |service: &ServiceRecord| service.name.rsplit('~').next()?.parse::<u64>().ok();
         let is_ahead = |other: &ServiceRecord| other.spec().builds_on == Some(node.id) && index(other) < index(service);
         let builds = |task: &TaskRecord| !task.seen.state.ended() && self.spec_of(task).is_some_and(|spec| spec.builds_on == Some(node.id));

@@ -47,6 +47,9 @@ fn a_node_makes_one_build_after_the_other_and_a_lost_node_none() {
     assert_eq!(names.each_ref().map(|name| cluster.spread(name)), [[0, 1, 0], [0, 0, 0], [0, 0, 0], [0, 0, 1]]);
     assert_eq!(cluster.service(&names[0]).spec().memory, Some(1 << 29));
     cluster.change_leader(0);
+    cluster.settle();
+    // The wait is longer than the deadline of an update.
+    cluster.advance(600_000);
     cluster.apply(Command::ServiceRemove(names[0].clone()));
     cluster.plan();
     assert_eq!(cluster.unplaced()[&names[1]], ["it waits for another build on n2"], "the first task has not ended");
