@@ -5,18 +5,22 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import signal
+import socket
 import subprocess
+import time
 from pathlib import Path
 
 from scene import becomes, outcome, same, says
 from shipyard import BASE, LOGIN, PRIVATE_REGISTRY, Ship
-from world import Failed, run, start
+from world import MACHINE, Failed, run, start
 
 SITE = f'FROM {BASE}\nCOPY . /www\nCMD ["serve"]\n'
 
 
 def web(options: str = "", rest: str = "") -> str:
-    return f'cluster.service("web", {{ build: {{ on: "cluster", {options} }}, stop: {{ signal: "SIGKILL" }}, health: {{ grace: 0 }}, {rest} }});'
+    quick = 'stop: { signal: "SIGKILL" }, health: { grace: 0 }'
+    return f'cluster.service("web", {{ build: {{ on: "cluster", {options} }}, {quick}, {rest} }});'
 
 
 def inside(s: Ship, script: str) -> str:
@@ -49,14 +53,16 @@ def begin(s: Ship, name: str, awaited: str) -> tuple[subprocess.Popen[bytes], Pa
 
 def a_machine_without_a_builder_has_a_node_build(s: Ship) -> None:
     bare = {"PATH": "/nowhere"}
-    s.files({"a.log": "", "keep.log": "", "out/junk": "", "index.html": "one", ".dockerignore": "*.log\n!keep.log\nout\nDockerfile\n*.js\n*.yaml"})
-    s.files({"Dockerfile": f'FROM {BASE}\nRUN echo step-$((6*7))\nCOPY . /app\nHEALTHCHECK --interval=1s CMD touch /checked\nCMD ["serve"]'})
-    s.files({"cluster.js": s.script('cluster.service("web", { build: ".", stop: { signal: "SIGKILL" } });')})
+    s.files({"a.log": "", "keep.log": "", "out/junk": "", "index.html": "one"})
+    s.files({".dockerignore": "*.log\n!keep.log\nout\nDockerfile\n*.js\n*.yaml"})
+    s.files({"Dockerfile": f'FROM {BASE}\nRUN echo step-$((6*7))\nCOPY . /app\nHEALTHCHECK --interval=1s CMD touch /checked'})
+    s.files({"cluster.js": s.script('cluster.service("web", { build: ".", command: ["serve"], stop: { signal: "SIGKILL" } });')})
     s.host("ln -s .disco/admin.key link; chmod 751 index.html")
     says(str(outcome(lambda: s.disco("plan", **bare))), "gives that node to the Dockerfile")
     says(str(outcome(lambda: s.disco("apply", **bare))), "Build on a node? no")
     says(s.disco("apply", "--yes", **bare), "step-42", "built image ./")
-    same("files", inside(s, "cd /app; ls -A; stat -c %a index.html; cat link 2>&-; ls /checked"), ".dockerignore index.html keep.log link 751 /checked")
+    found = inside(s, "cd /app; ls -A; stat -c %a index.html; cat link 2>&-; ls /checked")
+    same("files", found, ".dockerignore index.html keep.log link 751 /checked")
     same("it builds again", "building on" in s.disco("apply", "--yes", **bare), False)
     s.host("rm .disco/images; touch -d 2020-01-01 . index.html")
     says(s.disco("apply", "--yes", **bare), "building on", "nothing to change")
@@ -88,7 +94,7 @@ def a_compose_file_builds_a_git_address(s: Ship) -> None:
     repo = s.repo()
     repo.push({"web/Dockerfile": SITE, "web/index.html": "from git"})
     start(s.stack, "git", "daemon", "--export-all", f"--base-path={repo.bare.parent}", log=s.folder / "git.log")
-    s.write({"web": f'build: "git://{BASE.split(":")[0]}/{repo.bare.name}#main:web", stop_signal: SIGKILL'})
+    s.write({"web": f'build: "git://{MACHINE}/{repo.bare.name}#main:web", stop_signal: SIGKILL'})
     s.disco("apply", "--yes", DISCO_BUILD_ON="cluster")
     s.expect("web", "cat /www/index.html", "from git")
 
@@ -159,6 +165,7 @@ def a_build_waits_for_its_turn_and_ends_with_its_client(s: Ship) -> None:
 def a_build_begins_again_when_its_node_dies(s: Ship) -> None:
     if s.cluster.nodes == 1:
         return
+    s.stack.callback(s.cluster.mend)
     s.files({"Dockerfile": f"{SITE}RUN echo step-$((6*7)); sleep 3", "index.html": "one", "cluster.js": s.script(web())})
     process, log = begin(s, "apply", "step-42")
     name = re.findall(r"building on (\S+)", log.read_text())[0]
@@ -169,7 +176,32 @@ def a_build_begins_again_when_its_node_dies(s: Ship) -> None:
     becomes("the builds", lambda: builds(s), [])
 
 
-TOGETHER = [a_machine_without_a_builder_has_a_node_build, a_build_gets_its_options_and_leaves_no_secret, a_compose_file_builds_a_git_address]
+def a_build_outlasts_an_election(s: Ship) -> None:
+    if s.cluster.nodes == 1:
+        return
+    step = f"RUN echo step-$((6*7)); until nc {MACHINE} 7077 -e true; do sleep 0.5; done"
+    s.files({"Dockerfile": SITE + step, "cluster.js": s.script(web())})
+    process, log = begin(s, "apply", "step-42")
+    first = next(node for node in s.cluster.node_list() if node["leader"])
+    pid = int(re.findall(r"pid=(\d+)", run("ss", "-Hltnp", "src", first["address"]))[0])
+
+    def is_replaced() -> bool:
+        os.kill(pid, signal.SIGSTOP)
+        time.sleep(2)
+        os.kill(pid, signal.SIGCONT)
+        return any(node["leader"] and node["id"] != first["id"] for node in s.cluster.node_list())
+
+    becomes("another leader", is_replaced)
+    s.stack.enter_context(socket.create_server((MACHINE, 7077)))
+    becomes("the apply", lambda: process.poll() == 0 or log.read_text())
+    same("tries", log.read_text().count("building on"), 1)
+
+
+TOGETHER = [
+    a_machine_without_a_builder_has_a_node_build,
+    a_build_gets_its_options_and_leaves_no_secret,
+    a_compose_file_builds_a_git_address,
+]
 ALONE = [
     a_missing_builder_image_is_explained,
     a_deploy_certificate_needs_a_permission_to_build,
@@ -178,3 +210,4 @@ ALONE = [
     a_build_waits_for_its_turn_and_ends_with_its_client,
     a_build_begins_again_when_its_node_dies,
 ]
+SOAK = [a_build_outlasts_an_election]
