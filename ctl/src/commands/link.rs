@@ -55,7 +55,7 @@ async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<
     if session.out.json {
         session.out.document(&found.iter().map(|(node, link)| to_json(node, link)).collect())?;
     } else {
-        session.out.data(found.iter().map(|(node, link)| reason(&node.name, link)).collect::<Vec<_>>().join("\n"))?;
+        session.out.data(found.iter().map(|(node, link)| reason(&node.name, link) + "\n").collect::<String>())?;
     }
     let works = found.iter().all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
     Ok(if works { Exit::Done } else { Exit::No })
