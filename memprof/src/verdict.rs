@@ -13,8 +13,8 @@ const STATE_MAX: u64 = 10_000_000;
 /// The highest budget allowed for a short peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
 /// The only peaks that may exceed `PEAK_MAX`, each with the highest budget allowed for it. The process that copies a volume keeps the index
-/// of the repository in memory, and each open connection of a visitor takes about 16 KB.
-const LARGER_PEAKS: [(&str, u64); 2] = [("node-that-copies", 24_000_000), ("node-with-1000-visitors", 25_000_000)];
+/// of the repository in memory.
+const LARGER_PEAKS: [(&str, u64); 1] = [("node-that-copies", 24_000_000)];
 /// A peak fails only above this multiple of its budget. What a sample finds depends on which processes happen to overlap at that moment.
 const PEAK_FAILS_AT: u64 = 2;
 /// The maximum growth of anonymous memory when work is repeated, in bytes. More growth than this is treated as a leak.
