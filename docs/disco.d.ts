@@ -289,6 +289,8 @@ declare class Cluster {
     branch?: string;
     /** has the cluster.js or the Compose file; default "." */
     folder?: string;
+    /** the Compose file below `folder`, if it has another name or place; a cluster.js is then not read */
+    compose?: string;
     /** USER:TOKEN, or a private SSH key */
     login?: Secret;
     /** for SSH: what `ssh-keyscan HOST` prints */
@@ -299,7 +301,7 @@ declare class Cluster {
     every?: Duration;
     /** a request for /.disco/deploy/PROJECT/SECRET on any public name makes it poll at once */
     webhook?: Secret;
-    /** variables for Compose files and "disco/env" */
+    /** variables for Compose files, a missing .env, and "disco/env" */
     env?: Record<string, string | Secret>;
     /** further permissions of its deploy certificate */
     allow?: ("run" | "processes" | "node" | "projects")[];

@@ -3,26 +3,21 @@
 //! It declares a service of the first project. The task of that service asks the git server, runs `disco apply`, and reports both. The
 //! state decides which commit is next.
 
+pub use super::deploy_record::{Attempt, DeployRecord, Fault, Pass, Pin, Source};
 use super::{
-    admin::PublicKey,
     authority::Certificate,
-    ids::{ClusterId, NodeId, TaskNumber},
+    ids::{ClusterId, NodeId},
     project::Project,
     public::PublicName,
     rights::Rights,
     secret::SecretValue,
-    units::{duration, option},
 };
-use alloc::{
-    format,
-    string::{String, ToString},
-    vec::Vec,
-};
+use alloc::{format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The name of the service is this and the name of the project.
 pub const SERVICE_PREFIX: &str = "deploy-";
-const WEBHOOKS: &str = "/.disco/deploy/";
+pub const WEBHOOKS: &str = "/.disco/deploy/";
 /// The task's variable with its [`Briefing`], in hexadecimal.
 pub const BRIEFING_VARIABLE: &str = "DEPLOY_BRIEFING";
 pub const LOGIN_VARIABLE: &str = "DEPLOY_LOGIN";
@@ -56,134 +51,14 @@ pub fn is_webhook_path(path: &str) -> bool {
     path.starts_with(WEBHOOKS)
 }
 
-/// The options of `cluster.deploy`. Its secrets are variables of the service.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Source {
-    #[n(0)]
-    pub project: Project,
-    #[n(1)]
-    pub git: String,
-    /// Empty: the repository's own.
-    #[n(2)]
-    pub branch: String,
-    #[n(3)]
-    pub folder: String,
-    /// One `TYPE KEY` in each line.
-    #[n(4)]
-    pub host_keys: String,
-    /// PEM. Empty: the usual authorities.
-    #[n(5)]
-    pub ca: String,
-    #[n(6)]
-    pub every_ms: u64,
-    #[n(7)]
-    pub rights: Rights,
-}
-
 impl Source {
-    pub(super) fn options(&self) -> [(String, Vec<String>); 7] {
-        let Source { project: _, git, branch, folder, host_keys, ca, every_ms, rights } = self;
-        let (every, allow) = (&duration(*every_ms), &rights.to_string());
-        [("git", git), ("branch", branch), ("folder", folder), ("host_key", host_keys), ("ca", ca), ("every", every), ("allow", allow)]
-            .map(|(name, text)| option(name, text.lines().map(String::from)))
-    }
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct DeployRecord {
-    /// The newest commit of the branch.
-    #[n(0)]
-    pub head: Option<String>,
-    /// Why the last poll has failed.
-    #[n(1)]
-    pub git_error: Option<String>,
-    /// Nothing begins before the next poll, which is due at once.
-    #[n(2)]
-    pub awaits_poll: bool,
-    #[n(3)]
-    pub pin: Option<Pin>,
-    /// It stays if it is cut short, until the next one begins.
-    #[n(4)]
-    pub building: Option<Attempt>,
-    /// The commit that needs no further attempt.
-    #[n(5)]
-    pub settled: Option<String>,
-    #[n(6)]
-    pub deployed: Option<String>,
-    #[n(7)]
-    pub failed: Option<(String, Fault)>,
-    /// The version to which the project returns if the attempt fails.
-    #[n(8)]
-    pub fallback: Option<u32>,
-    #[n(9)]
-    pub pass: Option<Pass>,
-}
-
-impl DeployRecord {
-    pub fn wanted(&self) -> Option<&String> {
-        match &self.pin {
-            Some(Pin::Commit(commit)) => Some(commit),
-            Some(Pin::Version(_)) => None,
-            None => self.head.as_ref(),
-        }
+    pub fn project(&self) -> Project {
+        Project::of(&format!("{}/", self.project))
     }
 
-    /// The commit with which an idle task begins.
-    pub fn next(&self) -> Option<&String> {
-        self.wanted().filter(|wanted| Some(*wanted) != self.settled.as_ref() && !self.awaits_poll && self.git_error.is_none())
+    pub fn rights(&self) -> Rights {
+        Rights::parse(&self.allow).unwrap_or_default()
     }
-
-    /// Ends the attempt, and asks for a new one even if the commit is the same.
-    pub fn start_over(&mut self) {
-        (self.building, self.settled, self.awaits_poll) = (None, None, true);
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Pin {
-    #[n(0)]
-    Commit(#[n(0)] String),
-    /// By a rollback.
-    #[n(1)]
-    Version(#[n(0)] u32),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Attempt {
-    /// Of the log entry with which it began.
-    #[n(0)]
-    pub index: u64,
-    #[n(1)]
-    pub commit: String,
-    /// 1 for the first attempt at this commit.
-    #[n(2)]
-    pub tries: u32,
-    /// The id of the first event after its beginning.
-    #[n(3)]
-    pub first_event: u64,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Fault {
-    #[n(0)]
-    pub why: String,
-    /// The last lines.
-    #[n(1)]
-    pub log: String,
-    /// The commit may not be to blame.
-    #[n(2)]
-    pub is_cut_short: bool,
-}
-
-/// The deploy certificate of one task. Nodes accept it only while that task is wanted.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Pass {
-    #[n(0)]
-    pub task: TaskNumber,
-    #[n(1)]
-    pub key: PublicKey,
-    #[n(2)]
-    pub certificate: Certificate,
 }
 
 /// What the task tells the cluster.

@@ -24,6 +24,7 @@ pub mod container;
 pub mod copies;
 mod copy_record;
 pub mod deploy;
+mod deploy_record;
 pub mod digest;
 pub mod disk;
 pub mod dns;

@@ -3,7 +3,7 @@
 use super::{
     codec,
     container::{ContainerSpec, Content, MountSource},
-    deploy::{DeployRecord, Source},
+    deploy_record::{DeployRecord, Source},
     health::{Check, Health, Milestone},
     ids::{NodeId, TaskNumber},
     limits::NAME_BYTES_MAX,

@@ -68,7 +68,7 @@ pub(crate) fn replica_config(
         architecture: std::env::consts::ARCH.into(),
         time_zone: wall_clock::zone_rule(),
         sign_deploy: |ca_key, ca, key, source, stamp_ms| {
-            disco_pki::Authority::open(ca_key, ca).ok()?.sign_deploy(key, &source.project, Some(source.rights), stamp_ms).ok()
+            disco_pki::Authority::open(ca_key, ca).ok()?.sign_deploy(key, &source.project(), Some(source.rights()), stamp_ms).ok()
         },
     })
 }

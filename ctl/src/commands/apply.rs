@@ -72,7 +72,11 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
     session.remember(&status).await;
     progress.line(format!("loaded {}", modules.summary()));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-    let rolled = rollout::until_rolled(&mut session.client, &awaited(&project, &changes, &status), |words| progress.line(words)).await;
+    // Nobody reads the warnings of a commit, or answers its questions. Files that are held back are a problem in the status.
+    let is_commit = std::env::var_os(version::COMMIT_VARIABLE).is_some();
+    let mut names = awaited(&project, &changes, &status);
+    names.extend(unfinished(&project, &status).into_iter().filter(|name| is_commit && !names.contains(name)).collect::<Vec<_>>());
+    let rolled = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await;
     // Repair the provider's resources after the rollout of the services. Do so even if the rollout has failed.
     provider::repair_or_warning(&session.context, session.out);
     // A service may fail just because it lacks its new files.
@@ -80,7 +84,10 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
         Ok(status) => Some(status.clone()),
         Err(_) => session.client.status(false).await.ok(),
     };
-    let held = status.map(|status| held_files::of(&project, &status)).unwrap_or_default();
+    let mut held = status.map(|status| held_files::of(&project, &status)).unwrap_or_default();
+    if is_commit {
+        held.drain(..).for_each(|held| session.out.say(format!("warning: {}", held_files::describe(&held))));
+    }
     if let Some(failure) = rolled.as_ref().err().filter(|_| !held.is_empty()) {
         session.out.say(format!("warning: {}", failure.in_one_line()));
     }

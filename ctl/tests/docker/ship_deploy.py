@@ -79,7 +79,7 @@ def a_failed_commit_and_a_rollback_both_outlast_polls(s: Ship) -> None:
             becomes(event, lambda event=event: s.disco("kv", "get", event).strip(), commit)
         polled_twice(s, repo)
         says(s.refused("deploy", "--retry"), bad)
-        same("attempts", s.disco("logs", "--build").count(f"deploying commit {bad}"), 2)
+        becomes("failures", lambda: s.disco("logs", "--build").count("`disco deploy --retry` tries again"), 2)
         two = repo.push(site(s, "two"), amend=True)
         reaches(s, "deployed", two)
         same("after a force push", (s.page(), state(s)["failed"], commits(s)), ("two", None, [one, two]))
@@ -122,6 +122,25 @@ def a_compose_file_comes_over_ssh_once_the_keys_are_right(s: Ship) -> None:
     says(state(s)["failed"]["log"], "no database")
     becomes("the old version", lambda: s.sh("web", "get localhost"), "tulip")
     same("the key in the log", forge.key.splitlines()[2] in s.disco("logs", "--build"), False)
+
+
+def a_chosen_compose_file_gets_its_env_file_and_keeps_its_data(s: Ship) -> None:
+    repo, word = s.repo(), 'a"$b\\c'
+
+    def push(volume: str, seed: str) -> str:
+        web = f"image: '{BASE}', env_file: .env, volumes: ['{volume}:/rows', '../data:/data']"
+        compose = f"services:\n  web: {{ {web} }}\nvolumes: {{ {volume}: }}\n"
+        return repo.push({"ops/live.yml": compose, "data/db": seed, "cluster.js": 'require("cluster");'})
+
+    one = push("rows", "one")
+    follow(s, repo, f'every: "1s", compose: "ops/live.yml", env: {{ WORD: {json.dumps(word)} }}')
+    reaches(s, "deployed", one)
+    s.expect("web", "echo mine | tee /rows/db >/data/db; env | grep WORD", f"WORD={word}")
+    push("renamed", "one")
+    reaches(s, "failed", "would begin empty")
+    reaches(s, "deployed", push("rows", "two"))
+    s.expect("web", "cat /rows/db /data/db", "mine mine")
+    says(str(s.problems()), "./data")
 
 
 def of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret(s: Ship) -> None:
@@ -209,13 +228,14 @@ def deploys_go_on_with_a_new_certificate_authority(s: Ship) -> None:
     one = repo.push(site(s, "one"))
     follow(s, repo)
     reaches(s, "deployed", one)
-    s.cluster.disco(s.cluster.home, "ca", "rotate")
+    s.cluster.disco(s.cluster.home, "ca", "rotate", "--yes")
     s.cluster.access = s.cluster.disco(s.cluster.home, "ca", "issue", "-").encode()
     repo.push(site(s, "two"))
     becomes("the new page", s.page, "two")
 
 
 TOGETHER = [
+    a_chosen_compose_file_gets_its_env_file_and_keeps_its_data,
     a_failed_commit_and_a_rollback_both_outlast_polls,
     a_compose_file_comes_over_ssh_once_the_keys_are_right,
     of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret,

@@ -4,6 +4,7 @@
 
 use super::{protocol::head::Request, wire::events::now_ms};
 use disco_model::{
+    deploy::WEBHOOKS,
     ingress::Route,
     limits::{REQUEST_PATH_CHARS_MAX, REQUESTS_KEPT},
     task::TaskNumber,
@@ -174,8 +175,8 @@ impl Requests {
 
     pub(super) fn begin(&self, route: Arc<Route>, address: IpAddr, host: &str, request: &Request) -> Running<'_> {
         let (mut text, method, path) = (self.known().spare.pop().unwrap_or_default(), request.method.as_str(), request.path());
-        // The rest of the path is a secret.
-        let path = if route.name.is_webhook() { &route.name.path } else { path };
+        // The rest of the path is a secret, also if no webhook has it.
+        let path = if path.starts_with(WEBHOOKS) { WEBHOOKS } else { path };
         let path = if path.len() > REQUEST_PATH_CHARS_MAX { &path.chars().take(REQUEST_PATH_CHARS_MAX).collect::<String>() } else { path };
         let parts = [host, " ", &method[..method.len().min(METHOD_CHARS_MAX)], " ", path];
         text.clear();

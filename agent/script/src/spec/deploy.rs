@@ -17,7 +17,7 @@ use disco_model::{
 };
 use serde_json::{Value, json};
 
-const KNOWN: &[&str] = &["git", "branch", "folder", "login", "host_key", "ca", "every", "webhook", "env", "allow"];
+const KNOWN: &[&str] = &["git", "branch", "folder", "compose", "login", "host_key", "ca", "every", "webhook", "env", "allow"];
 const URL_BYTES_MAX: usize = 512;
 
 /// Returns the name and the spec of the service.
@@ -78,15 +78,20 @@ fn source(project: Project, fields: &Fields) -> Result<Source, String> {
     let folder = plain_path(&fields.read("folder", text)?.unwrap_or(".".into()));
     let allowed = [fields.read("allow", texts)?.unwrap_or_default(), vec![Permission::Builds.as_str().into()]].concat();
     let permissions = || Permission::ALL.map(Permission::as_str).join(", ");
+    let is_yaml = |path: &String| path.ends_with(".yaml") || path.ends_with(".yml");
+    let compose = fields
+        .read("compose", text)?
+        .map(|path| plain_path(&path).filter(is_yaml).ok_or("`compose` must be a path like \"ops/compose.yaml\""));
     Ok(Source {
-        project,
+        project: project.name().into(),
+        compose: compose.transpose()?.unwrap_or_default(),
         git,
         branch: fields.read("branch", branch)?.unwrap_or_default(),
         folder: folder.ok_or("`folder` must be a path inside the repository, like \"app\"")?,
         host_keys: fields.read("host_key", host_keys)?.unwrap_or_default(),
         ca: ca.unwrap_or_default(),
         every_ms,
-        rights: Rights::parse(&allowed.join(",")).ok_or_else(|| format!("`allow` may list {}", permissions()))?,
+        allow: Rights::parse(&allowed.join(",")).ok_or_else(|| format!("`allow` may list {}", permissions()))?.to_string(),
     })
 }
 
@@ -139,7 +144,7 @@ mod tests {
             let (name, spec) = read("blog", &json!({ "git": git, "login": { "secret": "key" }, "host_key": key })).expect(git);
             assert_eq!((name.as_str(), spec.secrets().collect::<Vec<_>>()), ("deploy-blog", vec!["key"]));
             let source = spec.deploy.expect("it deploys");
-            assert_eq!((source.host_keys.as_str(), source.rights.words()), ("ssh-rsa AAAAB\n", vec!["builds"]));
+            assert_eq!((source.host_keys.as_str(), source.rights().words()), ("ssh-rsa AAAAB\n", vec!["builds"]));
         }
     }
 

@@ -10,7 +10,11 @@ use crate::{
         DEFAULTS,
         reading::{Reading, stack_name},
     },
-    folder::{context::Context, guard::OWN, modules::ENTRY},
+    folder::{
+        context::Context,
+        guard::OWN,
+        modules::{ENTRY, ENTRY_VARIABLE, ENV_FILE_VARIABLE},
+    },
     terminal::{message::Failure, out::Out},
 };
 use disco_model::deploy::{APPLY_PREFIX, Source};
@@ -81,24 +85,25 @@ fn prepare(source: &Source, access: &Access) -> Result<PathBuf, Failure> {
     let broken = |error: io::Error| Failure::error("cannot prepare its files").caused_by(&error);
     let folder = Path::new(FILES).join(&source.folder).canonicalize().ok().filter(|real| real.starts_with(FILES) && real.is_dir());
     let folder = folder.ok_or_else(|| Failure::negative(format!("it has no folder {}", source.folder)))?;
-    if folder.join(ENTRY).symlink_metadata().is_err() {
-        let neither = || format!("it has neither {ENTRY} nor compose.yaml in {}; `folder` names another place", source.folder);
-        let file = DEFAULTS.iter().find(|name| folder.join(name).exists()).ok_or_else(|| Failure::negative(neither()))?;
-        fs::write(folder.join(ENTRY), script_for(source.project.name(), file)).map_err(broken)?;
-    }
     let keys = Context::new(&Global { dir: Some(WORK.into()), ..Global::default() })?;
     access.write(&keys)?;
     symlink(keys.disco(), folder.join(OWN)).and_then(|()| give_away(Path::new(WORK))).map_err(broken)?;
     Ok(folder)
 }
 
-/// The stack is named after the project, so that no commit renames its volumes.
-fn script_for(project: &str, compose_file: &str) -> String {
+/// The script for a Compose file. The stack is named after the project, so that no commit renames its volumes.
+fn script_for(Source { project, compose, folder: shown, .. }: &Source, folder: &Path) -> Result<Option<String>, String> {
+    let file = match DEFAULTS.iter().find(|name| folder.join(name).exists()) {
+        _ if !compose.is_empty() => Value::from(compose.as_str()),
+        _ if folder.join(ENTRY).symlink_metadata().is_ok() => return Ok(None),
+        Some(name) => Value::from(format!("./{name}")),
+        None => return Err(format!("it has neither {ENTRY} nor compose.yaml in {shown}; `folder` or `compose` names another place")),
+    };
     let attributes = Reading { traefik: true, ..Reading::default() }.attributes(&stack_name(project));
-    format!(
-        "import stack from \"./{compose_file}\" {attributes};\nexport const project = \"{project}\";\n\
+    Ok(Some(format!(
+        "import stack from {file} {attributes};\nexport const project = \"{project}\";\n\
          export function configure(cluster) {{\n  cluster.stack(stack);\n}}\n"
-    )
+    )))
 }
 
 fn give_away(path: &Path) -> io::Result<()> {
@@ -110,8 +115,12 @@ fn give_away(path: &Path) -> io::Result<()> {
 
 async fn apply(source: &Source, commit: &str, folder: &Path, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("disco").args(["apply", "--yes", "--json", "--project", source.project.name()]).current_dir(folder).uid(USER).gid(USER);
-    command.env_clear().envs(env::vars().filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value))));
+    command.arg0("disco").args(["apply", "--yes", "--json", "--project", &source.project]).current_dir(folder).uid(USER).gid(USER);
+    let given = || env::vars().filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value)));
+    let line =
+        |(name, value): (String, String)| format!("{name}=\"{}\"\n", value.replace('\\', "\\\\").replace('"', "\\\"").replace('$', "\\$"));
+    command.env_clear().envs(given()).envs(given().next().map(|_| (ENV_FILE_VARIABLE, given().map(line).collect::<String>())));
+    command.envs(script_for(source, folder).map_err(|why| fault(why, false))?.map(|script| (ENTRY_VARIABLE, script)));
     command.env("DISCO_BUILD_ON", "cluster").env(COMMIT_VARIABLE, commit);
     let mut error = Value::Null;
     let applying = programs::run(command, Stdio::null(), |line| match serde_json::from_str::<Value>(line) {

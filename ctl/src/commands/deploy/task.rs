@@ -46,6 +46,8 @@ struct Follower {
     session: ClusterSession,
     source: Source,
     known: v1::Deploy,
+    /// What the last poll has found.
+    head: Option<String>,
     running: Option<Running>,
 }
 
@@ -64,14 +66,14 @@ enum Woken {
 pub async fn run(out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     let mut follower = Follower::new(out, spawner)?;
     let (caller, calls) = async_channel::bounded(1);
-    webhook::serve(&follower.source.project, spawner, caller.clone())?;
+    webhook::serve(&follower.source.project(), spawner, caller.clone())?;
     follower.refresh().await?;
     let every = Duration::from_millis(follower.source.every_ms);
     let (mut polled, mut pause) = (Instant::now(), Duration::ZERO);
     loop {
         if polled.elapsed() >= pause || follower.known.awaits_poll {
             follower.poll().await?;
-            (polled, pause) = (Instant::now(), if follower.known.git_error.is_some() { every.min(POLL_AGAIN) } else { every });
+            (polled, pause) = (Instant::now(), if follower.head.is_none() { every.min(POLL_AGAIN) } else { every });
         }
         follower.follow(spawner).await?;
         let time = async {
@@ -108,24 +110,25 @@ impl Follower {
             session: ClusterSession::open(&global, out, spawner)?,
             source: briefing.source,
             known: v1::Deploy::default(),
+            head: None,
             running: None,
         })
     }
 
     async fn refresh(&mut self) -> Result<(), Failure> {
-        self.known = read(&mut self.session.client, &self.source.project, false).await.map_err(|e| e.failure(CANNOT))?;
+        self.known = read(&mut self.session.client, &self.source.project(), false).await.map_err(|e| e.failure(CANNOT))?;
         Ok(())
     }
 
     /// Troubles the leader only if something seems to have changed.
     async fn look(&mut self) -> Result<(), Failure> {
-        let seen = read(&mut self.session.client, &self.source.project, true).await;
+        let seen = read(&mut self.session.client, &self.source.project(), true).await;
         if seen.is_ok_and(|seen| seen == self.known) { Ok(()) } else { self.refresh().await }
     }
 
     /// Returns the log index. `None`: somebody has asked for something else meanwhile.
     async fn report(&mut self, step: Step) -> Result<Option<u64>, Failure> {
-        let index = match send(&mut self.session.client, &self.source.project, step).await {
+        let index = match send(&mut self.session.client, &self.source.project(), step).await {
             Err(CallError::Refused { coded, .. }) if coded.code == "stale" => None,
             sent => Some(sent.map_err(|e| e.failure(CANNOT))?),
         };
@@ -137,7 +140,11 @@ impl Follower {
         // An error may say after how many milliseconds it came.
         let words = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
         let known = &self.known;
-        let step = match programs::head(&self.source).await {
+        let found = programs::head(&self.source).await;
+        let has_worked = std::mem::replace(&mut self.head, found.clone().ok()).is_some();
+        let step = match found {
+            // One failure is no problem yet.
+            Err(_) if has_worked && !known.awaits_poll => return Ok(()),
             Ok(head) if known.awaits_poll || known.git_error.is_some() || known.head.as_ref() != Some(&head) => Step::Head(head),
             Err(why) if known.awaits_poll || !known.git_error.as_ref().is_some_and(|told| words(&why).starts_with(&words(told))) => {
                 self.session.out.say(format!("cannot read {}: {why}", self.source.git));
@@ -155,7 +162,9 @@ impl Follower {
             running.work.cancel().await;
             out.say(format!("commit {} is called off", running.commit));
         }
-        let Some(commit) = self.known.next.clone().filter(|_| self.running.is_none()) else { return Ok(()) };
+        // Another deploy certificate could report a commit that is not on the branch.
+        let is_sure = self.known.is_pinned || self.known.next == self.head;
+        let Some(commit) = self.known.next.clone().filter(|_| is_sure && self.running.is_none()) else { return Ok(()) };
         let status = self.session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
         self.session.remember(&status).await;
         let Some(attempt) = self.report(Step::Begin(commit.clone())).await?.filter(|index| *index == self.known.attempt) else {
@@ -176,6 +185,10 @@ impl Follower {
         let Running { attempt, commit, .. } = self.running.take().expect("it has just ended");
         let how = fault.as_ref().map_or("is deployed".into(), |fault| format!("has failed: {}", fault.why));
         self.session.out.say(format!("commit {commit} {how}"));
-        self.report(Step::End(v1::DeployEnd { attempt, fault })).await.map(drop)
+        self.report(Step::End(v1::DeployEnd { attempt, fault })).await?;
+        if self.known.failed == Some(commit) && self.known.building.is_none() {
+            self.session.out.say("the project keeps the version that it had, or returns to it; `disco deploy --retry` tries again");
+        }
+        Ok(())
     }
 }

@@ -30,6 +30,9 @@ use std::{
 
 /// The entry module of a cluster's script.
 pub const ENTRY: &str = "cluster.js";
+/// `cluster.deploy` passes the texts of cluster.js and of a missing `.env` in these. As files, they would get into images.
+pub const ENTRY_VARIABLE: &str = "DISCO_DEPLOY_SCRIPT";
+pub const ENV_FILE_VARIABLE: &str = "DISCO_DEPLOY_ENV_FILE";
 /// The way out if a service asks for a protection that Disco cannot give.
 pub const DO_WITHOUT: &str = "if the service can do without this protection, take it out of the Compose file";
 /// Size limit for a Compose file, and for each file that it names.
@@ -70,11 +73,13 @@ impl Modules {
     /// # Errors
     /// There is no cluster.js, an imported file is missing, hidden or outside of the folder, or the modules are too many or too large.
     pub fn collect(context: &Context) -> Result<Modules, Failure> {
-        if !Modules::are_there(context) {
+        let given = env::var(ENTRY_VARIABLE);
+        if given.is_err() && !Modules::are_there(context) {
             return Err(Failure::negative(format!("there is no {ENTRY} in {}", context.folder.display()))
                 .hint("`disco init` writes the files of a new project; use `--dir` for another folder"));
         }
-        let text = module(context, ENTRY).map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
+        let text =
+            given.or_else(|_| module(context, ENTRY)).map_err(|why| Failure::negative(format!("cannot send {ENTRY}")).because(why))?;
         let mut modules = BTreeMap::from([(ENTRY.to_owned(), text)]);
         let (mut found, mut volumes, mut readings) = (Modules::default(), BTreeMap::new(), BTreeMap::new());
         let mut open = VecDeque::from([ENTRY.to_owned()]);
@@ -236,6 +241,9 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 pub fn stack(context: &Context, name: &str, reading: &Reading) -> Result<Stack, Failure> {
     let others = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
+        if let Some(text) = env::var(ENV_FILE_VARIABLE).ok().filter(|_| path.ends_with(".env") && !path.exists()) {
+            return Ok(text.into_bytes());
+        }
         let (bytes, outside) = guard::read(&context.folder, path, COMPOSE_BYTES_MAX)?;
         others.borrow_mut().extend(outside);
         Ok(bytes)

@@ -37,8 +37,8 @@ fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<Stri
         ("reads the secret", secrets.collect::<BTreeSet<_>>().into_iter().map(|name| format!("`{name}`")).collect()),
     ];
     let lists = lists.into_iter().filter(|(_, items)| !items.is_empty()).map(|(words, items)| format!("{words} {}", items.join(", ")));
-    let deploys = spec.deploy.as_deref().into_iter().map(|Source { project, git, rights, .. }| {
-        format!("deploys project `{project}` from {git} and grants it {rights}: whoever can push there gets root on the node that builds")
+    let deploys = spec.deploy.as_deref().into_iter().map(|Source { project, git, allow, .. }| {
+        format!("deploys project `{project}` from {git} and grants it {allow}: whoever can push there gets root on the node that builds")
     });
     deploys.chain(spec.node_rights().iter().map(ToString::to_string)).chain(lists).collect()
 }

@@ -5,7 +5,6 @@
 use super::Config;
 use crate::logic::{seal::derived_key, state::State, token::key_of_hash};
 use disco_model::{
-    admin::PublicKey,
     authority::Certificate,
     codec,
     command::{Command, ProjectChange},
@@ -24,14 +23,14 @@ pub(super) fn pass_changes(state: &State, config: &Config) -> impl Iterator<Item
     state.deploys().filter_map(|(service, source)| {
         let task = state.tasks_of(&service.name).filter(|task| task.wanted && task.version == service.version).last()?;
         let (ca_key, seed) = keys(state, config, task.number)?;
-        let key = PublicKey(key_of_hash(&seed)?.0);
+        let key = key_of_hash(&seed)?.0;
         if let Some((pass, _)) = state.pass_of(service).filter(|(pass, _)| pass.task == task.number) {
             let is_old = state.stamp_ms > task.placed_ms + ADMIN_CERTIFICATE_TTL_MS / 2;
             return (is_old || pass.key != key).then_some(Command::TaskStop(task.number));
         }
-        let certificate = Certificate((config.sign_deploy)(ca_key, &state.ca, &key.0, source, state.stamp_ms)?);
+        let certificate = (config.sign_deploy)(ca_key, &state.ca, &key, source, state.stamp_ms)?;
         let change = ProjectChange::DeployPass(Pass { task: task.number, key, certificate });
-        Some(Command::Project { project: source.project.clone(), change })
+        Some(Command::Project { project: source.project(), change })
     })
 }
 
@@ -59,7 +58,7 @@ fn briefing(order: &TaskOrder, state: &State, config: &Config) -> Option<Briefin
         cluster: (state.cluster, state.name.clone()),
         managers: state.nodes.values().filter(|node| node.member.is_some()).map(|node| (node.id, node.address.clone())).collect(),
         authorities: state.authorities().trusted,
-        certificate: pass.certificate.clone(),
+        certificate: Certificate(pass.certificate.clone()),
         key: SecretValue::new([&BEFORE_SEED[..], &keys(state, config, pass.task)?.1].concat()),
     })
 }

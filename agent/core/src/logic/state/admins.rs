@@ -17,7 +17,7 @@ impl State {
     pub(super) fn admin_access(&self) -> Option<AdminAccess> {
         let admins = self.admins.as_ref()?;
         Some(AdminAccess {
-            keys: admins.listed.iter().map(|admin| &admin.key).chain(self.keys_of_passes()).cloned().collect(),
+            keys: admins.listed.iter().map(|admin| admin.key.clone()).chain(self.keys_of_passes()).collect(),
             revoked: admins.revoked.clone(),
             unlisted: self.stamp_ms < admins.unlisted_until_ms,
         })

@@ -10,7 +10,8 @@ use disco_model::{
     problem::Problem,
     project::Project,
     rights::Rights,
-    service::ServiceRecord,
+    script::Declaration,
+    service::{Rollout, ServiceRecord, ServiceSpec},
     task::{TaskRecord, TaskState},
 };
 use std::ops::Bound;
@@ -43,13 +44,13 @@ impl State {
         Some((pass, self.tasks.get(&pass.task).filter(|task| task.wanted && task.version == service.version)?))
     }
 
-    pub(super) fn keys_of_passes(&self) -> impl Iterator<Item = &PublicKey> {
-        self.deploys().filter_map(|(service, _)| Some(&self.pass_of(service)?.0.key))
+    pub(super) fn keys_of_passes(&self) -> impl Iterator<Item = PublicKey> {
+        self.deploys().filter_map(|(service, _)| Some(PublicKey(self.pass_of(service)?.0.key.clone())))
     }
 
     /// Whoever reports chooses what is applied, and so must have all the rights with which that is done.
     pub(crate) fn may_report_deploy(&self, project: &Project, rights: Option<Rights>) -> bool {
-        self.deploy_of(project).is_none_or(|(_, source)| Rights::common(rights, Some(source.rights)) == Some(source.rights))
+        self.deploy_of(project).is_none_or(|(_, source)| Rights::common(rights, Some(source.rights())) == Some(source.rights()))
     }
 
     pub(super) fn deploy_pass(&mut self, project: &Project, pass: Pass) -> Outcome {
@@ -60,6 +61,7 @@ impl State {
 
     pub(super) fn deploy_wish(&mut self, project: &Project, wish: DeployWish) -> Outcome {
         let Some(record) = self.deploy_mut(project) else { return not_deployed(project) };
+        let is_retry = wish == DeployWish::Retry;
         match (wish, &record.pin) {
             (DeployWish::Retry, Some(Pin::Version(number))) => {
                 let why = format!("a rollback has pinned version {number}; `disco deploy --unpin` follows the branch again");
@@ -72,6 +74,11 @@ impl State {
             (DeployWish::Unpin, _) => record.pin = None,
         }
         record.start_over();
+        // An apply that declares the same again would leave these as they are.
+        let stopped = self.services.values().filter(|one| is_retry && project.owns(&one.name) && matches!(one.roll, Rollout::Stopped(_)));
+        for name in stopped.map(|service| service.name.clone()).collect::<Vec<_>>() {
+            self.service_restart(&name);
+        }
         Outcome::Done
     }
 
@@ -96,6 +103,7 @@ impl State {
                 let good = in_force.filter(|(_, is_of_commit)| !is_of_commit || record.deployed.is_some());
                 record.fallback = record.fallback.or(good.and_then(|(number, _)| number));
                 (record.building, record.settled) = (Some(Attempt { index, commit, tries, first_event }), None);
+                record.is_by_hand = false;
                 if tries > TRIES_MAX {
                     let why = format!("{TRIES_MAX} attempts were cut short");
                     self.end_attempt(project, Some(Fault { why, ..Fault::default() }));
@@ -125,7 +133,7 @@ impl State {
         self.event("deploy.failed", project.name(), &commit);
         // The version may have replaced some tasks already.
         if fallback.is_some() && self.script_of(project).and_then(|script| script.current()?.number) != fallback {
-            self.return_to(project, fallback, self.deploy_of(project).map(|(_, source)| source.rights));
+            self.return_to(project, fallback, self.deploy_of(project).map(|(_, source)| source.rights()));
         }
     }
 
@@ -133,6 +141,20 @@ impl State {
     pub(super) fn check_commit(&self, project: &Project, commit: &str) -> Result<(), Outcome> {
         let building = self.deploy_of(project).and_then(|(service, _)| service.deploy.as_ref()?.building.as_ref());
         if building.is_some_and(|attempt| attempt.commit == commit) { Ok(()) } else { Err(overtaken()) }
+    }
+
+    /// Nobody reads the plan of a commit, so a database would begin empty under its new name, and all would look well.
+    pub(super) fn check_keeps_volumes(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
+        let merges = self.merges_for(project, declaration);
+        let counts = |name: &&str| !name.starts_with('/') && merges.iter().all(|merge| merge.from != *name && merge.into != *name);
+        let declared = || declaration.services.values().flat_map(ServiceSpec::data);
+        let used = self.services.values().filter(|service| project.owns(&service.name)).flat_map(|service| service.spec().data());
+        let left = used.filter(counts).find(|name| self.volume(name).is_some() && declared().all(|kept| kept != *name));
+        let Some((left, new)) = left.zip(declared().filter(counts).find(|name| self.volume(name).is_none())) else { return Ok(()) };
+        let (left, new) = (project.short_name(left), project.short_name(new));
+        Err(format!(
+            "it leaves the volume `{left}`, and `{new}` would begin empty; keep the name, or remove the old one in a commit of its own"
+        ))
     }
 
     /// Without the pin, the next commit would undo the rollback.
@@ -149,6 +171,7 @@ impl State {
         let number = self.script_of(project).and_then(|script| script.current()?.number);
         if let Some(record) = self.deploy_mut(project) {
             (record.deployed, record.fallback) = (None, record.building.as_ref().and(number));
+            record.is_by_hand = true;
             if let Some(Pin::Version(_)) = record.pin {
                 record.pin = number.map(Pin::Version);
             }
@@ -168,7 +191,7 @@ impl State {
 
     pub(crate) fn deploy_problems(&self) -> impl Iterator<Item = Problem> {
         self.deploy_records().flat_map(|(source, record)| {
-            let project = || source.project.to_string();
+            let project = || source.project.clone();
             let git = record.git_error.clone().map(|why| Problem::GitFails { project: project(), git: source.git.clone(), why });
             let failed = record.failed.iter();
             failed

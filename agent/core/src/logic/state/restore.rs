@@ -242,7 +242,7 @@ impl State {
         self.services.retain(|name, _| single_of(name).is_none());
         self.services.values_mut().for_each(|service| (service.healthy, service.update_copies) = (false, None));
         // The images of the deployed commits may be lost.
-        self.services.values_mut().flat_map(|service| &mut service.deploy).for_each(|record| record.start_over());
+        self.services.values_mut().flat_map(|service| &mut service.deploy).for_each(|record| record.reconsider());
         // Finished tasks stay, so that jobs do not run again.
         let unfinished: Vec<_> = self.tasks.values().filter(|task| !task.wanted || !task.seen.state.ended()).cloned().collect();
         unfinished.iter().for_each(|task| self.tasks.remove(task.number));

@@ -139,6 +139,9 @@ impl State {
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
         self.check_disks(project, declaration)?;
+        if set.commit.is_some() && set.was_in_force.is_none() {
+            self.check_keeps_volumes(project, declaration)?;
+        }
         // Which paths are volumes is known only when `disco` has named all files, which it has not in its first request for a plan.
         if self.allows(kinds::LOCAL_VOLUMES) && (set.version != 0 || declaration.missing_files().is_empty()) {
             self.check_together(project, declaration)?;

@@ -149,7 +149,7 @@ impl State {
         let old = service.spec();
         if cause == Cause::Secret || (&old.deploy, &old.env, &old.env_secrets) != (&spec.deploy, &spec.env, &spec.env_secrets) {
             service.deploy.take_if(|_| spec.deploy.is_none());
-            service.deploy.iter_mut().for_each(|record| record.start_over());
+            service.deploy.iter_mut().for_each(|record| record.reconsider());
         }
         if cause == Cause::Change {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {

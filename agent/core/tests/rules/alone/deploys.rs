@@ -10,15 +10,13 @@ use disco_model::{
     problem::Problem,
     project::Project,
     query::{Answer, Op, Principal, Query, View},
-    rights::Rights,
     script::Declaration,
     service::ServiceSpec,
     version::Draft,
 };
 
 fn following(branch: &str) -> Declaration {
-    let source =
-        Source { project: blog(), branch: branch.into(), rights: Rights::parse("builds").expect("it exists"), ..Source::default() };
+    let source = Source { project: "blog".into(), branch: branch.into(), allow: "builds".into(), ..Source::default() };
     let spec = ServiceSpec { deploy: Some(source.into()), ..ordinary() };
     Declaration { services: [("deploy-blog".into(), spec)].into(), ..Declaration::default() }
 }
@@ -164,9 +162,19 @@ fn a_rollback_calls_off_the_attempt_and_pins_the_version() {
 }
 
 #[test]
+fn a_version_by_hand_outlasts_other_options() {
+    let world = &mut world();
+    assert_eq!(apply(world, &Principal::Admin, &blog(), &web(ordinary())), "");
+    declare(world, &following("other"));
+    assert_eq!((poll(world, "a"), poll(world, "b")), (None, Some(id("b"))));
+}
+
+#[test]
 fn a_certificate_ends_with_its_task() {
     let world = &mut world();
-    let accepted = |world: &World| world.replica.state().authorities().admins.expect("there is a list").keys;
+    let accepted = |world: &World| {
+        world.replica.state().authorities().admins.expect("there is a list").keys.into_iter().map(|key| key.0).collect::<Vec<_>>()
+    };
     let first = record(world).pass.expect("the task has one");
     assert_eq!(accepted(world), std::slice::from_ref(&first.key));
     assert!(world.secrets.iter().all(|(task, secrets)| secrets.len() == usize::from(*task == first.task)));

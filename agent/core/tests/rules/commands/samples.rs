@@ -219,11 +219,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 18] {
         ReturnTo(1),
         DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::Fault::default()) }),
         DeployWish(deploy::DeployWish::Pin("c".repeat(40))),
-        DeployPass(deploy::Pass {
-            task: TaskNumber(1),
-            key: PublicKey(vec![1; 32]),
-            certificate: disco_model::authority::Certificate(vec![1]),
-        }),
+        DeployPass(deploy::Pass { task: TaskNumber(1), key: vec![1; 32], certificate: vec![1] }),
         LimitedReturn { number: Some(1), rights: Rights::default() },
         Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
     ];
