@@ -9,7 +9,6 @@ use disco_model::{
     builds::{BUILDER, GIVES, PlannedBuilds},
     rights::Permission,
 };
-use disco_script::Build;
 use std::env::{self, consts::ARCH};
 
 pub enum Site<'a> {
@@ -26,7 +25,7 @@ pub async fn choose<'a>(recipe: &Recipe<'_>, planned: Option<&'a PlannedBuilds>)
         "here" => Some(false),
         other => return Err(Failure::error(format!("DISCO_BUILD_ON must be `here` or `cluster`, not `{other}`"))),
     };
-    let nodes = nodes(&recipe.build, planned).map(Site::Nodes);
+    let nodes = nodes(recipe, planned).map(Site::Nodes);
     let nodes = nodes.map_err(|failure| failure.inside(format!("{} on a node", recipe.cannot().what())));
     if on_node == Some(true) {
         return nodes;
@@ -37,6 +36,10 @@ pub async fn choose<'a>(recipe: &Recipe<'_>, planned: Option<&'a PlannedBuilds>)
         Ok(here) if is_native => Ok(here),
         // This machine may have an emulator.
         Ok(here) => Ok(nodes.unwrap_or(here)),
+        // A Docker that is only stopped is no reason to give a node away.
+        Err(here) if Builder::is_installed() && planned.is_none_or(|planned| planned.options.is_none()) => {
+            Err(here.inside(recipe.cannot().what()).hint("start it, or let a node build: DISCO_BUILD_ON=cluster, or `cluster.builds()`"))
+        }
         Err(here) => nodes.map_err(|failure| failure.because(here.in_one_line())),
     }
 }
@@ -46,12 +49,13 @@ pub fn has_usual_builder(planned: &PlannedBuilds) -> bool {
     planned.options.as_ref().is_none_or(|options| options.image == BUILDER)
 }
 
-fn nodes<'a>(build: &Build, planned: Option<&'a PlannedBuilds>) -> Result<&'a PlannedBuilds, Failure> {
+fn nodes<'a>(recipe: &Recipe, planned: Option<&'a PlannedBuilds>) -> Result<&'a PlannedBuilds, Failure> {
     let planned =
         planned.ok_or_else(|| Failure::negative("that needs a finished upgrade").hint("run `disco upgrade`, or install a builder"))?;
     if !planned.may_build {
         return Err(Failure::negative(Permission::Builds.missing(GIVES)).coded(ErrorCode::own("denied")));
     }
+    let build = &recipe.build;
     let begins = |begin: &str| build.contexts.values().chain([&build.context]).any(|place| place.starts_with(begin));
     let only_here = [
         (build.ssh.iter().any(|agent| !agent.contains('=')), "your SSH agent", "name a key, like `default=./key`"),
@@ -63,7 +67,7 @@ fn nodes<'a>(build: &Build, planned: Option<&'a PlannedBuilds>) -> Result<&'a Pl
         return Err(Failure::negative(format!("a node cannot have {what}")).hint(format!("{way}, or build on your machine")));
     }
     if has_usual_builder(planned) {
-        builder_image::archives(planned)?;
+        builder_image::archives(planned, &recipe.architectures)?;
     }
     Ok(planned)
 }

@@ -17,6 +17,8 @@ use std::{
     process::{Command, Stdio},
 };
 
+const PROGRAMS: [&str; 3] = ["docker", "podman", "buildah"];
+
 /// A program that can build an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Builder(&'static str);
@@ -24,13 +26,17 @@ pub struct Builder(&'static str);
 impl Builder {
     pub const BUILDAH: Builder = Builder("buildah");
 
+    pub fn is_installed() -> bool {
+        env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(|folder| PROGRAMS.iter().any(|name| folder.join(name).is_file()))
+    }
+
     /// The first of the builders that works on this machine.
     ///
     /// # Errors
     /// None does.
     pub async fn find() -> Result<Builder, Failure> {
         let mut failure = Failure::negative("none of docker, podman and buildah works on this machine");
-        for program in ["docker", "podman", "buildah"] {
+        for program in PROGRAMS {
             // `docker version` fails without a daemon.
             match smol::unblock(move || Command::new(program).arg("version").stdin(Stdio::null()).output()).await {
                 Ok(output) if output.status.success() => return Ok(Builder(program)),

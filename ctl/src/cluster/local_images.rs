@@ -69,7 +69,7 @@ pub async fn send_changed(
         |planned: &&PlannedBuilds| planned.runs_builder || project.is_first() && planned.options.is_some() && has_usual_builder(planned);
     let mut has_builder = false;
     if let Some(planned) = on_nodes.as_ref().filter(is_declared) {
-        (is_any_new, has_builder) = (builder_image::provide(client, context, out, planned).await?, true);
+        (is_any_new, has_builder) = (builder_image::provide(client, context, out, project, planned).await?, true);
     }
     if plan.local_images.is_empty() {
         return Ok(is_any_new);
@@ -118,7 +118,7 @@ pub async fn send_changed(
                         return Err(Failure::negative("nothing was applied"));
                     }
                     if !std::mem::replace(&mut has_builder, true) && has_usual_builder(planned) {
-                        builder_image::provide(client, context, out, planned).await?;
+                        builder_image::provide(client, context, out, project, planned).await?;
                     }
                     Sent { digest: node_builder::build(client, out, project, &recipe, planned).await?, source: String::new(), fingerprint }
                 }

@@ -8,7 +8,7 @@ use super::{
 use crate::terminal::{
     message::{ErrorCode, Failure},
     out::Out,
-    text::size,
+    text::{plain, size},
 };
 use async_channel::Sender;
 use async_io::Timer;
@@ -59,13 +59,14 @@ pub async fn build(
         digest = loop {
             let (pieces, sent) = async_channel::bounded(AHEAD);
             let replies = client.push_image(&first, sent).await.map_err(|error| error.failure(recipe.cannot().what()))?;
-            let status = match follow(replies, out, recipe, input.clone(), pieces).await? {
+            let mut last_line = None;
+            let status = match follow(replies, out, recipe, input.clone(), pieces, &mut last_line).await? {
                 Ok(digest) => break digest,
                 Err(status) => status,
             };
             let failure = recipe.cannot().because_of(&status);
             if status.code() != Code::Unavailable && !matches!(code_of(&status), "" | "busy") {
-                return Err(failure);
+                return Err(last_line.into_iter().fold(failure, Failure::because));
             }
             let pause = pauses.next().ok_or_else(|| failure.coded(ErrorCode::own("interrupted")))?;
             out.say(format!("the build was interrupted, and begins again: {}", status.message()));
@@ -82,6 +83,7 @@ async fn follow(
     recipe: &Recipe<'_>,
     input: Arc<BuildInput>,
     pieces: Sender<Vec<u8>>,
+    last_line: &mut Option<String>,
 ) -> Result<Result<String, Status>, Failure> {
     let send = async {
         let to = BufWriter::with_capacity(PIECE, Upload { pieces, out, bytes: 0, told: Instant::now() });
@@ -101,7 +103,7 @@ async fn follow(
                     let end = unfinished.iter().rposition(|byte| b"\r\n".contains(byte)).map_or(0, |at| at + 1);
                     let lines: Vec<u8> = unfinished.drain(..if unfinished.len() - end > PIECE { unfinished.len() } else { end }).collect();
                     // A slow reader must not keep the connection from answering pings.
-                    smol::unblock(move || show(out, &lines)).await;
+                    *last_line = smol::unblock(move || show(out, &lines)).await.or(last_line.take());
                 }
                 Ok(Some(Progress::Copied(_))) => {}
                 Ok(Some(Progress::Done(pushed))) => return Ok(Ok(pushed.digest)),
@@ -119,8 +121,12 @@ async fn follow(
     last
 }
 
-fn show(out: Out, log: &[u8]) {
-    String::from_utf8_lossy(log).split(['\r', '\n']).filter(|line| !line.is_empty()).for_each(|line| out.say(line));
+/// Returns the last line.
+fn show(out: Out, log: &[u8]) -> Option<String> {
+    String::from_utf8_lossy(log).split(['\r', '\n']).filter(|line| !line.is_empty()).fold(None, |_, line| {
+        out.say(line);
+        Some(plain(line))
+    })
 }
 
 struct Upload {

@@ -23,6 +23,10 @@ def web(options: str = "", rest: str = "") -> str:
     return f'cluster.service("web", {{ build: {{ on: "cluster", {options} }}, {quick}, {rest} }});'
 
 
+def waits_for(port: int) -> str:
+    return f"{SITE}RUN echo step-$((6*7)); until nc {MACHINE} {port} -e true; do sleep 0.5; done"
+
+
 def inside(s: Ship, script: str) -> str:
     return " ".join(s.disco("exec", "web", "--", "sh", "-c", script).split())
 
@@ -90,6 +94,17 @@ def a_build_gets_its_options_and_leaves_no_secret(s: Ship) -> None:
     same("files of nodes with the secret", run("sh", "-c", search, cwd=s.cluster.home), "")
 
 
+def a_step_runs_again_if_its_mounted_files_change(s: Ship) -> None:
+    mounts = ["--mount=target=/s", "--mount=type=cache,target=/c \\\n --mount=source=v,target=/s/v", "--mount=from=all,target=/s"]
+    stages = "".join(f"FROM {BASE} AS s{n}\nRUN {mount} cp /s/v /o\n" for n, mount in enumerate(mounts))
+    copies = "".join(f"COPY --from=s{n} /o /o{n}\n" for n in range(len(mounts)))
+    s.files({"Dockerfile": f'FROM scratch AS all\nCOPY v /\n{stages}FROM {BASE}\n{copies}CMD ["serve"]'})
+    for value in "12":
+        s.files({"v": value})
+        s.apply(web())
+        same("the copies", inside(s, "cat /o?"), value * len(mounts))
+
+
 def a_compose_file_builds_a_git_address(s: Ship) -> None:
     repo = s.repo()
     repo.push({"web/Dockerfile": SITE, "web/index.html": "from git"})
@@ -116,7 +131,11 @@ def a_deploy_certificate_needs_a_permission_to_build(s: Ship) -> None:
 
 
 def a_missing_builder_image_is_explained(s: Ship) -> None:
-    outcome(lambda: s.disco("image", "rm", "disco-builder"))
+    def is_removed() -> bool:
+        outcome(lambda: s.disco("image", "rm", "disco-builder"))
+        return "disco-builder" not in s.cluster.disco(s.cluster.home, "image", "ls", "--json")
+
+    becomes("the builder image is removed", is_removed)
     s.files({"Dockerfile": SITE})
     says(fails(s, web(), DISCO_BUILDER=str(s.folder)), "lacks the builder image", f"{s.folder}/disco-builder-", "scripts/builder-image")
 
@@ -166,10 +185,11 @@ def a_build_begins_again_when_its_node_dies(s: Ship) -> None:
     if s.cluster.nodes == 1:
         return
     s.stack.callback(s.cluster.mend)
-    s.files({"Dockerfile": f"{SITE}RUN echo step-$((6*7)); sleep 3", "index.html": "one", "cluster.js": s.script(web())})
+    s.files({"Dockerfile": waits_for(7076), "index.html": "one", "cluster.js": s.script(web())})
     process, log = begin(s, "apply", "step-42")
     name = re.findall(r"building on (\S+)", log.read_text())[0]
     s.cluster.kill(next(node for node in s.cluster.node_list() if node["name"] == name))
+    s.stack.enter_context(socket.create_server((MACHINE, 7076)))
     becomes("the apply", lambda: process.poll() == 0 or log.read_text())
     says(log.read_text(), "begins again")
     same("the page", inside(s, "cat /www/index.html"), "one")
@@ -179,8 +199,7 @@ def a_build_begins_again_when_its_node_dies(s: Ship) -> None:
 def a_build_outlasts_an_election(s: Ship) -> None:
     if s.cluster.nodes == 1:
         return
-    step = f"RUN echo step-$((6*7)); until nc {MACHINE} 7077 -e true; do sleep 0.5; done"
-    s.files({"Dockerfile": SITE + step, "cluster.js": s.script(web())})
+    s.files({"Dockerfile": waits_for(7077), "cluster.js": s.script(web())})
     process, log = begin(s, "apply", "step-42")
     first = next(node for node in s.cluster.node_list() if node["leader"])
     pid = int(re.findall(r"pid=(\d+)", run("ss", "-Hltnp", "src", first["address"]))[0])
@@ -203,6 +222,7 @@ TOGETHER = [
     a_compose_file_builds_a_git_address,
 ]
 ALONE = [
+    a_step_runs_again_if_its_mounted_files_change,
     a_missing_builder_image_is_explained,
     a_deploy_certificate_needs_a_permission_to_build,
     a_build_ends_at_its_limits_and_costs_no_request,

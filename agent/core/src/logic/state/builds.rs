@@ -27,12 +27,18 @@ impl State {
     /// `declared` has full names. The caller adds the client's rights.
     pub(crate) fn planned_builds(&self, project: &Project, declared: &Declaration, local_images: &[String]) -> PlannedBuilds {
         let of_nodes = |fits: &dyn Fn(&NodeRecord) -> bool| -> Architectures {
-            self.nodes.values().filter(|node| self.takes_tasks(node) && fits(node)).filter_map(|node| node.architecture.clone()).collect()
+            self.nodes.values().filter(|node| !self.is_leaving(node) && fits(node)).filter_map(|node| node.architecture.clone()).collect()
         };
         let wanted = |name: &String| {
             let full = project.image_name(name);
             let uses = |spec: &&ServiceSpec| spec.container.as_ref().is_some_and(|container| container.image.name == full);
-            (name.clone(), of_nodes(&|node| declared.services.values().filter(uses).any(|spec| has_labels(node, spec))))
+            let of_service = |spec: &ServiceSpec| {
+                // A node that is away holds up a build only if the service has no other node, or its data there.
+                let has_data = |node: &NodeRecord| spec.data().filter_map(|name| self.volume(name)).any(|volume| volume.node == node.id);
+                let ready = of_nodes(&|node| has_labels(node, spec) && (self.takes_tasks(node) || has_data(node)));
+                if ready.is_empty() { of_nodes(&|node| has_labels(node, spec)) } else { ready }
+            };
+            (name.clone(), declared.services.values().filter(uses).flat_map(of_service).collect())
         };
         PlannedBuilds {
             options: if project.is_first() { &declared.builds } else { &self.script.builds }.as_deref().cloned(),
@@ -118,7 +124,7 @@ impl State {
             let labels = options.labels.iter().map(|(key, value)| format!(", the label {key}={value}"));
             let needs: String = labels.chain(options.memory.map(|memory| format!(", {} of memory", size(memory)))).collect();
             let architecture = bounded(&order.architecture, NAME_BYTES_MAX);
-            format!("no ready node has the processor {architecture}{needs}; change cluster.builds(), or `place` of the service")
+            format!("no ready node has the processor {architecture}{needs}; bring one back, or change cluster.builds() or `place` of the service")
         })
     }
 

@@ -40,7 +40,7 @@ impl State {
             return service.runs.as_ref().map_or(0, |runs| runs.going() as u32);
         }
         match (service.spec().replicas, service.replicas_by_hand) {
-            (Replicas::EveryNode, _) => self.nodes.values().filter(|n| self.takes_tasks(n) && self.suits(n, service.spec())).count() as u32,
+            (Replicas::EveryNode, _) => self.nodes.values().filter(|n| self.takes_tasks(n) && has_labels(n, service.spec())).count() as u32,
             (Replicas::Count(_), Some(by_hand)) => by_hand,
             (Replicas::Count(declared), None) => declared,
         }

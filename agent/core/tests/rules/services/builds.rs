@@ -86,6 +86,6 @@ fn tasks_go_to_the_processors_of_their_own_image() {
     let other = push(&mut cluster, "./", 3, &["riscv64"]);
     cluster.run("odd", other);
     assert_eq!([cluster.spread("web"), cluster.spread("agent")], [[0, 0, 2], [0, 0, 1]]);
-    assert_eq!(cluster.unplaced().keys().collect::<Vec<_>>(), ["odd"]);
+    assert_eq!(cluster.unplaced().keys().collect::<Vec<_>>(), ["agent", "odd"]);
     assert!(cluster.unplaced()["odd"][0].contains("its image is for riscv64"));
 }
