@@ -99,7 +99,7 @@ def a_step_runs_again_if_its_mounted_files_change(s: Ship) -> None:
     stages = "".join(f"FROM {BASE} AS s{n}\nRUN {mount} cp /s/v /o\n" for n, mount in enumerate(mounts))
     copies = "".join(f"COPY --from=s{n} /o /o{n}\n" for n in range(len(mounts)))
     s.files({"Dockerfile": f'FROM scratch AS all\nCOPY v /\n{stages}FROM {BASE}\n{copies}CMD ["serve"]'})
-    for value in "12":
+    for value in "1212":
         s.files({"v": value})
         s.apply(web())
         same("the copies", inside(s, "cat /o?"), value * len(mounts))
