@@ -2,7 +2,7 @@
 
 import json
 
-from scene import outcome, same, says
+from scene import becomes, outcome, same, says
 from shipyard import BASE, Ship
 
 
@@ -40,4 +40,19 @@ def a_failed_migration_of_a_compose_file_starts_no_task(s: Ship) -> None:
     says(str(said), "`update.before` failed: `missing` is in none")
 
 
+def a_migration_that_dies_with_its_node_is_reported_and_not_repeated(s: Ship) -> None:
+    def apply(before: str, *flags: str) -> None:
+        s.apply(f'cluster.service("web", {{ command: ["sleep", "1000"], update: {{ before: ["sh", "-c", "{before}"] }} }});', *flags)
+
+    apply("echo begun; exec sleep 1000", "--no-wait")
+    becomes("the migration begins", lambda: "begun" in s.disco("logs", "web~before"))
+    s.cluster.kill(next(node for node in s.cluster.node_list() if node["id"] == s.service("web~before")["tasks"][0]["node"]))
+    s.cluster.mend()
+    becomes("the update", lambda: s.service("web")["roll"], "stopped")
+    says(s.service("web")["roll_problem"], "`update.before` failed")
+    becomes("runs", lambda: s.disco("logs", "web~before").count("begun"), 1)
+    apply("true")
+
+
+SOAK = [a_migration_that_dies_with_its_node_is_reported_and_not_repeated]
 TOGETHER = [a_migration_runs_once_and_a_failed_one_stops_the_update, a_failed_migration_of_a_compose_file_starts_no_task]
