@@ -510,6 +510,9 @@ pub struct ServiceRecord {
     /// The task of the migration that has stopped this update, or the one from which the service went back.
     #[n(15)]
     pub failed_migration: Option<TaskNumber>,
+    /// The fingerprints of the specs that have needed a migration since the last one succeeded.
+    #[n(16)]
+    pub unmigrated: Option<Vec<u64>>,
     /// See `ServiceSpec::deploy`.
     #[n(18)]
     pub deploy: Option<Box<DeployRecord>>,

@@ -27,7 +27,8 @@ def the_guestbook_goes_from_a_push_to_the_new_page(s: Ship) -> None:
     forge, repo = s.cluster.forge, s.repo()
     forge.publish("python:3.13-slim", (TOOLS / "ship/python.tar").read_bytes())
     forge.publish("postgres:17", (TOOLS / "images/postgres.tar").read_bytes())
-    files = {str(file.relative_to(EXAMPLE)): file.read_text() for file in EXAMPLE.rglob("*") if file.is_file()}
+    paths = [*EXAMPLE.iterdir(), *EXAMPLE.glob("migrations/*")]
+    files = {str(file.relative_to(EXAMPLE)): file.read_text() for file in paths if file.is_file()}
     for file, old, new in [
         ("Dockerfile", "FROM ", f"FROM {REGISTRY}/"),
         ("cluster.js", '"postgres:', f'"{REGISTRY}/postgres:'),

@@ -28,7 +28,9 @@ def a_migration_runs_once_and_a_failed_one_stops_the_update(s: Ship) -> None:
     says(str(s.problems()), "exit code 3", "disco logs web~before")
     says(s.disco("logs", "web~before"), "no column 42")
     s.disco("apply", "--rollback", "1", "--yes")
+    says(s.refused("apply", "--rollback", "3", "--yes"), "`update.before` has not succeeded")
     same("the version", s.disco("exec", "web", "--", "get", "localhost"), "one\n")
+    s.disco("apply", "--rollback", "2", "--yes")
     same("migrations", [line.split()[0] for line in runs()], ["one", "two", "three"])
 
 

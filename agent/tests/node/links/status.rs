@@ -72,6 +72,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         update_copies: None,
         migration: None,
         failed_migration: None,
+        unmigrated: None,
         deploy: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();

@@ -20,7 +20,11 @@ pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
     if let Rollout::Stopped(why) = &job.roll {
         return Some(why.clone());
     }
-    let task = input.state.tasks_of(&job.name).next()?;
+    let Some(task) = input.state.tasks_of(&job.name).next() else {
+        // The service and its job would wait for each other.
+        let is_stuck = input.state.fills_first(&job.name, job.spec()) == migrated_by(&job.name);
+        return is_stuck.then(|| "this update moves the container's files into a volume; apply it once without `before`".into());
+    };
     if task.seen.state.ended() || !task.wanted {
         return Some(trouble(task).unwrap_or("it was interrupted").into());
     }
@@ -35,8 +39,9 @@ pub(super) fn end_of(input: &PlanInput, job: &ServiceRecord) -> Option<String> {
 
 /// Whether the job can be removed. It stays until its service has taken note of its end.
 pub(super) fn is_over(input: &PlanInput, job: &ServiceRecord) -> bool {
-    let Some(service) = migrated_by(&job.name).and_then(|name| input.state.services.get(name)) else { return true };
-    service.migration != Some(Migration::Running) && (input.state.tasks_of(&job.name).next().is_none() || end_of(input, job).is_some())
+    let service = migrated_by(&job.name).and_then(|name| input.state.services.get(name));
+    service.and_then(|service| service.migration) != Some(Migration::Running)
+        && (input.state.tasks_of(&job.name).next().is_none() || end_of(input, job).is_some())
 }
 
 /// Why the update of this service must stop.

@@ -2,10 +2,23 @@
 
 use super::{State, apply::Outcome};
 use disco_model::{
+    codec::fingerprint_of,
+    limits::VERSIONS_KEPT,
     migration::{Migration, migrated_by, migration_name},
     service::{Rollout, ServiceRecord, ServiceSpec},
     task::{Exit, TaskSeen, TaskState},
 };
+
+/// Call it before the newest spec of the service is replaced.
+pub(super) fn note_unmigrated(service: &mut ServiceRecord) {
+    if service.migration.is_some() {
+        let spec = fingerprint_of(service.spec());
+        let all = service.unmigrated.get_or_insert_default();
+        all.retain(|known| *known != spec);
+        all.insert(0, spec);
+        all.truncate(VERSIONS_KEPT);
+    }
+}
 
 impl State {
     /// Whether a change to this spec asks for a new migration, unless it is a rollback.
@@ -21,12 +34,19 @@ impl State {
         self.services.get(name)?.migration.filter(|_| spec.before.is_some())
     }
 
-    /// Like `set_spec`, for a rollback.
+    /// Like `set_spec`, for a rollback. It runs no migration, so it stops at a version that still lacks its own.
     pub(super) fn return_to_spec(&mut self, name: String, spec: ServiceSpec) {
         let would_migrate = self.needs_migration(&name, &spec);
         self.set_spec(name.clone(), spec);
-        if would_migrate {
-            self.services.entry(name).and_modify(|service| service.migration = None);
+        let Some(service) = self.services.get_mut(&name).filter(|service| service.migration.is_some()) else { return };
+        let (version, spec) = (service.version, service.spec());
+        let has_run = service.last_completed.and_then(|last| service.specs.get(&last)).is_some_and(|last| last.migrates_like(spec));
+        let is_unmigrated = service.unmigrated.as_ref().is_some_and(|all| all.contains(&fingerprint_of(spec)));
+        if has_run || (would_migrate && !is_unmigrated) {
+            service.migration = None;
+        } else if service.migration == Some(Migration::Due) && service.roll == Rollout::InProgress {
+            let why = "its `update.before` has not succeeded, and a rollback does not run it; `disco history` lists other versions";
+            self.record_rollout(&name, version, Rollout::Stopped(why.into()));
         }
     }
 
@@ -53,8 +73,11 @@ impl State {
     /// Lets the update go on if this report about a wanted task is the good end of its migration.
     pub(super) fn note_migration(&mut self, job: &str, seen: &TaskSeen) {
         let has_succeeded = seen.state == TaskState::Exited && seen.exit == Some(Exit::Code(0));
-        if let Some(service) = migrated_by(job).and_then(|name| self.services.get_mut(name)) {
-            service.migration.take_if(|step| *step == Migration::Running && has_succeeded);
+        if let Some(service) = migrated_by(job).and_then(|name| self.services.get_mut(name))
+            && service.migration == Some(Migration::Running)
+            && has_succeeded
+        {
+            (service.migration, service.unmigrated) = (None, None);
         }
     }
 

@@ -3,7 +3,7 @@
 //! Normally, a new version means that the tasks of older versions are replaced. A change that does not affect a running process (the number
 //! of copies, the restart policy) also creates a version, but the existing tasks move to that version without a restart.
 
-use super::{State, apply::Outcome, events::bounded, projects::no_project};
+use super::{State, apply::Outcome, events::bounded, migrations::note_unmigrated, projects::no_project};
 use crate::logic::kinds;
 use disco_model::{
     change::LinkTarget,
@@ -123,6 +123,7 @@ impl State {
                     update_copies,
                     migration,
                     failed_migration: None,
+                    unmigrated: None,
                     deploy: None,
                 };
                 self.services.insert(name.clone(), record);
@@ -138,6 +139,7 @@ impl State {
         let (remembers_restart, stops_first) = (self.allows(kinds::VERSION_HISTORY), self.allows(kinds::HAND_OVER));
         let migration = self.next_migration(name, &spec);
         let Some(service) = self.services.get_mut(name) else { return 0 };
+        note_unmigrated(service);
         (service.migration, service.failed_migration) = (migration, None);
         // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {

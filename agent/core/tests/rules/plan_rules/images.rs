@@ -56,6 +56,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         update_copies: None,
         migration: None,
         failed_migration: None,
+        unmigrated: None,
         deploy: None,
     };
     play.state.services.insert("web".into(), web);

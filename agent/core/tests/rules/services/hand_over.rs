@@ -208,3 +208,11 @@ fn a_failed_update_after_a_restart_falls_back_one_version() {
     cluster.settle();
     assert_eq!(cluster.tasks("web"), ["1:second"]);
 }
+
+#[test]
+fn an_update_that_fills_a_volume_cannot_migrate_first_and_says_so() {
+    let mut cluster = running(with("a", &[]));
+    cluster.run("web", ServiceSpec { before: Some(vec!["migrate".into()]), ..with_image_volume("a", 1) });
+    assert!(cluster.problems().iter().any(|problem| problem.contains("apply it once without `before`")), "{:?}", cluster.problems());
+    assert_eq!(cluster.newest("web").version, 1);
+}

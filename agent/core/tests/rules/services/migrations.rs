@@ -123,11 +123,14 @@ fn none_begins_while_the_last_may_run_on_a_lost_node() {
 }
 
 #[test]
-fn it_ends_by_hand_and_with_its_service() {
+fn it_ends_by_hand_but_outlives_its_service() {
     let mut cluster = migrating(web("b", 1));
     assert_eq!(after(&mut cluster, Command::ServiceScale { name: JOB.into(), replicas: 0 }), "a");
     assert_problem(&cluster, "stopped by hand");
-    assert_eq!(after(&mut migrating(web("b", 1)), Command::ServiceRemove("web".into())), "");
+    let mut cluster = migrating(web("b", 1));
+    assert_eq!(after(&mut cluster, Command::ServiceRemove("web".into())), "migrate-b");
+    job_ends(&mut cluster, 0);
+    assert_eq!(programs(&cluster), "");
 }
 
 #[test]
