@@ -265,6 +265,11 @@ declare class Cluster {
    */
   volume(name: string, options: { size?: Size; disk?: Size; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /**
+   * In configure() of the first project: how nodes build images. `disco apply` then no longer asks before such a build.
+   * Defaults: half of the node's `memory`, a `deadline` of "30m", and a `cache` of "5GiB" on each node. `image`: a pushed builder image.
+   */
+  builds(options?: { image?: string; place?: { labels?: Record<string, string> }; memory?: Size; deadline?: Duration; cache?: Size }): void;
+  /**
    * In configure(): sets where the copies (backups) of this project's volumes are stored.
    * `to`: "node" (default) for another node, "s3" for a bucket that `disco` makes on AWS and that needs no key, or a bucket of yours.
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
@@ -273,6 +278,34 @@ declare class Cluster {
    * `keep`: copies are kept at least this long, and up to twice as long; default "60d", from "1d" to "366d".
    */
   backups(options: { to?: "node" | "s3" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
+  /**
+   * In configure() of the first project: keeps `project` at the newest commit of a branch (docs/deploy.md). This grants builds: whoever can
+   * push to the branch gets root on the node that builds.
+   */
+  deploy(project: string, from: {
+    /** "https://HOST/PATH", "ssh://git@HOST/PATH" or "git@HOST:PATH" */
+    git: string;
+    /** default: the repository's own */
+    branch?: string;
+    /** has the cluster.js or the Compose file; default "." */
+    folder?: string;
+    /** the Compose file below `folder`, if it has another name or place; a cluster.js is then not read */
+    compose?: string;
+    /** USER:TOKEN, or a private SSH key */
+    login?: Secret;
+    /** for SSH: what `ssh-keyscan HOST` prints */
+    host_key?: string;
+    /** for HTTPS: a private certificate authority, as PEM */
+    ca?: string;
+    /** the time between two polls; default "1m" */
+    every?: Duration;
+    /** a request for /.disco/deploy/PROJECT/SECRET on any public name makes it poll at once */
+    webhook?: Secret;
+    /** variables for Compose files, a missing .env, and "disco/env" */
+    env?: Record<string, string | Secret>;
+    /** further permissions of its deploy certificate */
+    allow?: ("run" | "processes" | "node" | "projects")[];
+  }): void;
   /** Calls `body` for each such event while this node leads. Call on() while cluster.js loads, in init() or in configure(). */
   on(event: EventName, body: (event: ClusterEvent) => unknown | Promise<unknown>): void;
 }
@@ -301,6 +334,7 @@ type EventName =
   | "image.pushed" | "image.removed"
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"
   | "script.reloaded" | "script.failed"
+  | "commit" | "deploy.done" | "deploy.failed" // of cluster.deploy(): `subject` is the project, `text` the id of the commit
   | "ca.introduced" | "ca.certifying" | "ca.showing" | "ca.replaced"
   | "ingress.full" | "ingress.restarted" // a node refuses visitors at a limit, or its process for them has died
   | "certificate.ready" | "certificate.failing" // of a public name; `text` says until when, or what is wrong
@@ -340,7 +374,7 @@ interface ServiceSpec {
   /**
    * Instead of `image`: a folder with a Dockerfile beside cluster.js, like ".". `disco apply` builds the image with Docker, Podman or
    * Buildah on your machine, and sends the image to the cluster if it has changed. `image: "./app.tar"` does the same with an archive of
-   * `docker save`.
+   * `docker save`. If your machine has no builder, or another processor than the nodes, a node builds.
    */
   build?: string | {
     /** a folder (default "."), or a Git address like "https://github.com/me/app.git#main:web"; `build: "…"` is short for this */
@@ -350,10 +384,12 @@ interface ServiceSpec {
     /** instead of `dockerfile`: its text */
     inline?: string;
     target?: string;
-    /** `env` names a variable of the shell in which `disco apply` runs; its value does not reach the cluster */
+    /** `env` names a variable of the shell in which `disco apply` runs; only the builder gets its value */
     args?: Record<string, string | { env: string }>;
     /** for `RUN --mount=type=secret`; `file` is a path from cluster.js */
-    secrets?: Record<string, { env: string } | { file: string }>;
+    secrets?: Record<string, { env: string } | { file: string } | Secret>;
+    /** who builds: your machine, or a node, on which the Dockerfile is then root. A `Secret` reaches only a node */
+    on?: "here" | "cluster";
     /** for `COPY --from=NAME`: folders, or addresses like "docker-image://alpine" */
     contexts?: Record<string, string>;
     /** for `RUN --mount=type=ssh`: "default" is your agent, "NAME=PATH" a key */
@@ -455,8 +491,11 @@ interface ServiceSpec {
    * `certificate`: a secret with your own certificate and its key, as PEM. Without it, the cluster orders a certificate (docs/public.md).
    */
   public?: PublicNames | (RouteOptions & { names?: PublicNames; routes?: (PublicNames | Route)[]; certificate?: Secret });
-  /** Defaults: `order` "start-first", `parallel` 1, `deadline` 5 min. `rollback` is on by default only if `health` declares a check. */
-  update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration };
+  /**
+   * `before` runs once with the new image, before the first task is replaced or started. If it fails, the update stops.
+   * Defaults: `order` "start-first", `parallel` 1, `deadline` 5 min. `rollback` is on by default only if `health` declares a check.
+   */
+  update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: string[] };
 }
 /** The options of a container. They need `image`. */
 interface ServiceSpec {

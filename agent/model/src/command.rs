@@ -7,6 +7,7 @@
 use super::{
     admin::{Issuer, PublicKey},
     authority::{CertificateStatus, Stage},
+    builds::{Architectures, BuildOrder},
     certificate::CertificateChange,
     container::Image,
     digest::Digest,
@@ -329,6 +330,20 @@ pub enum Command {
         digest: Digest,
         #[n(2)]
         bytes: u64,
+        /// The processors that can run it (kind 8). `None`: any, or not known.
+        #[n(3)]
+        architectures: Option<Architectures>,
+    },
+    /// Adds the service of a build (kind 8).
+    #[n(190)]
+    BuildStart(#[n(0)] Box<BuildOrder>),
+    /// Kind 8.
+    #[n(191)]
+    NodeArchitecture {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        architecture: String,
     },
     /// Removes a pushed image by its full name.
     #[n(96)]
@@ -395,6 +410,9 @@ pub enum Command {
         #[n(2)]
         is_last: bool,
     },
+    /// Begins the `update.before` of this service (kind 8).
+    #[n(140)]
+    ServiceMigrate(#[n(0)] String),
     /// Only adds an event (kind 8).
     #[n(136)]
     NodeVisitors {
@@ -460,9 +478,11 @@ impl Command {
             ServiceScale { name, .. } | ServiceRestart(name) | ServiceRollback(name) | ServiceRemove(name) => Topic::Copies(owner(name)),
             ServiceImage { service: name, .. } | ServiceRun(name) => Topic::Copies(owner(name)),
             Scale(_) => Topic::Size,
+            BuildStart(_) => Topic::Cluster,
+            NodeArchitecture { .. } => Topic::Leader,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
-            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } => Topic::Leader,
+            InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
             AdminIssue { .. } | AdminRevoke { .. } | ImageSet { .. } | ImageRemove(_) => Topic::Cluster,
             // Clients cannot request these commands directly. They send another `Op`, from which the leader makes the command.
             TokenCreate { .. } | NodeRemove(_) | NodeDrain { .. } | NodePrefer { .. } | CaIntroduce(_) | KindsAllow(_) => Topic::Leader,
@@ -481,10 +501,11 @@ impl Command {
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
             Configure(change) => change.launch.is_some(),
+            BuildStart(_) | NodeArchitecture { .. } => false,
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
-            NodeDiffered { .. } | NodeVisitors { .. } => false,
+            NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => false,
             Scale(_) | KvDelete(_) | TokenCreate { .. } | TokenRevoke(_) | NodeRemove(_) | InstanceSet { .. } | Destroy => false,
             Join { .. } | NodeUpdate { .. } | NodeState { .. } | MemberAssign(_) | MemberClear(_) | Launch { .. } => false,
             InstanceSeen { .. } | Leading(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | ServiceScale { .. } => false,
@@ -501,6 +522,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
+            BuildStart(_) | NodeArchitecture { .. } | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
             AdminIssue { scope: Some(_), .. } => super::admin::Scope::KIND,
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,
@@ -523,7 +545,7 @@ impl Command {
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,
-            NodeDiffered { .. } | NodeVisitors { .. } => 8,
+            NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => 8,
             NodePrefer { .. } | MinNodes { .. } => 3,
             CaIntroduce(_) | CaAdvance { .. } | NodeCertificateStatus { .. } => 5,
             KindsAllow(_) | StateCheck | ClockSetBack(_) | ClientsForget(_) | InstanceEnd { .. } | AdminRevoke { .. } => 6,

@@ -206,6 +206,7 @@ pub enum Query {
     Secrets(Project),
     /// The stored versions of a project, oldest first.
     History(Project),
+    Deploy(Project),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -296,6 +297,8 @@ pub struct Plan {
     pub local_images: Vec<String>,
     /// See `ScriptReport::builds`.
     pub builds: BTreeMap<String, String>,
+    /// `None`: the upgrade is not finished, so no node builds.
+    pub node_builds: Option<super::builds::PlannedBuilds>,
     /// See `Declaration::missing_files`.
     pub local_files: Vec<WantedFiles>,
     /// The ports that the services of all projects need open after the change.
@@ -382,6 +385,8 @@ pub enum View {
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
     History(Vec<VersionView>),
+    /// `None`: no `cluster.deploy` names the project.
+    Deploy(Option<alloc::boxed::Box<super::deploy::DeployView>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

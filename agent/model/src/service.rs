@@ -3,10 +3,13 @@
 use super::{
     codec,
     container::{ContainerSpec, Content, MountSource},
+    deploy_record::{DeployRecord, Source},
     health::{Check, Health, Milestone},
+    ids::{NodeId, TaskNumber},
     limits::NAME_BYTES_MAX,
     public::Public,
     schedule::{Runs, Schedule},
+    service_options::Migration,
     task_seen::HeldFiles,
     units::{self, option},
     update_copy::{UpdateCopies, UpdateCopy},
@@ -45,7 +48,7 @@ pub fn is_new_name(name: &str) -> bool {
     is_name(name) && !name.starts_with('-')
 }
 
-/// Only the services that `disco run` makes have this character in their names.
+/// Only the services that `disco run` and `update.before` make have this character in their names.
 const SINGLE: char = '~';
 
 /// The name of the service that `disco run` derives from `service`. `index` is the index of the log entry that creates it.
@@ -99,6 +102,9 @@ pub struct ServiceSpec {
     pub grace_ms: u64,
     #[n(14)]
     pub update: Update,
+    /// `update.before`: the command of a migration (`model::migration`).
+    #[n(36)]
+    pub before: Option<Vec<String>>,
     /// The image and the options of a container. `None`: the program is on the node, and `command` names it.
     #[n(15)]
     pub container: Option<Box<ContainerSpec>>,
@@ -142,6 +148,12 @@ pub struct ServiceSpec {
     /// A task is stopped after this long without a connection, and the next one starts it (`model::sleep`).
     #[n(29)]
     pub sleep_ms: Option<u64>,
+    /// The service is a build on this node (`model::builds`). It gets the node's cache, and a low priority. No script can declare this.
+    #[n(31)]
+    pub builds_on: Option<NodeId>,
+    /// Set if `cluster.deploy` has declared the service.
+    #[n(35)]
+    pub deploy: Option<Box<Source>>,
 }
 
 impl Default for ServiceSpec {
@@ -162,6 +174,7 @@ impl Default for ServiceSpec {
             restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
             grace_ms: 1_000,
             update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000 },
+            before: None,
             container: None,
             env_secrets: None,
             health: None,
@@ -170,12 +183,14 @@ impl Default for ServiceSpec {
             external: None,
             command_secrets: None,
             schedule: None,
+            deploy: None,
             public: None,
             reserve: None,
             restart_with: None,
             spread_zones: None,
             networks: None,
             sleep_ms: None,
+            builds_on: None,
         }
     }
 }
@@ -218,7 +233,10 @@ impl ServiceSpec {
     /// Whether the runner of kind 7 would start the task in another way, because it skips the fields that it does not know.
     pub fn needs_newer_runner(&self) -> bool {
         self.networks.is_some()
+            || self.before.is_some()
             || self.sleep_ms.is_some()
+            || self.builds_on.is_some()
+            || self.deploy.is_some()
             || self.ports.iter().any(|port| port.at.is_some())
             || self.container.as_ref().is_some_and(|container| container.needs_newer_runner())
     }
@@ -294,10 +312,12 @@ impl ServiceSpec {
             update,
             health,
             after,
+            before: None,
             schedule,
             public,
             restart_with,
             sleep_ms: None,
+            deploy: None,
             ..self.clone()
         }
     }
@@ -332,6 +352,7 @@ impl ServiceSpec {
             restart,
             grace_ms,
             update,
+            before,
             container,
             env_secrets,
             health,
@@ -344,8 +365,10 @@ impl ServiceSpec {
             reserve,
             restart_with,
             spread_zones,
+            deploy,
             networks,
             sleep_ms,
+            builds_on: _,
         } = self;
         let secret = |name: &String| Content::Secret(name.clone()).to_string();
         let mut command = command.clone();
@@ -372,6 +395,7 @@ impl ServiceSpec {
             option("stop.signal", [signal_name(*stop_signal)]),
             option("stop.timeout", [units::duration(*stop_timeout_ms)]),
             option("update.order", [if update.start_first { "start-first" } else { "stop-first" }.to_owned()]),
+            option("update.before", before.clone().unwrap_or_default()),
             option("update.parallel", [update.parallel.to_string()]),
             option("update.rollback", [update.rollback.to_string()]),
             option("update.deadline", [units::duration(update.deadline_ms)]),
@@ -380,6 +404,7 @@ impl ServiceSpec {
         options.extend(env_secrets.iter().flatten().map(|(key, name)| option(&format!("env.{key}"), [secret(name)])));
         options.extend(links.iter().flatten().map(|(name, service)| option(&format!("links.{name}"), [service.clone()])));
         options.extend(networks.iter().flatten().map(|(network, names)| option(&format!("networks.{network}"), names.clone())));
+        options.extend(deploy.iter().flat_map(|source| source.options()));
         options.extend(public.iter().flat_map(|public| public.options()));
         options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
         options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));
@@ -410,6 +435,7 @@ impl ServiceSpec {
             restart: Restart { policy: RestartPolicy::Always, backoff_ms: 0, max: None },
             grace_ms: 0,
             update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 0 },
+            before: None,
             after: None,
             public: None,
             restart_with: None,
@@ -478,6 +504,18 @@ pub struct ServiceRecord {
     /// See [`ServiceRecord::copies`] (kind 8).
     #[n(13)]
     pub update_copies: Option<Vec<UpdateCopy>>,
+    /// No task of the newest version starts while this is set (kind 8).
+    #[n(14)]
+    pub migration: Option<Migration>,
+    /// The task of the migration that has stopped this update, or the one from which the service went back.
+    #[n(15)]
+    pub failed_migration: Option<TaskNumber>,
+    /// The fingerprints of the specs that have needed a migration since the last one succeeded.
+    #[n(16)]
+    pub unmigrated: Option<Vec<u64>>,
+    /// See `ServiceSpec::deploy`.
+    #[n(18)]
+    pub deploy: Option<Box<DeployRecord>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -16,9 +16,9 @@ use super::{
 };
 use async_channel::{Receiver, Sender};
 use disco_model::{
+    migration::awaits_program,
     runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, TerminalSize},
     secret,
-    service::single_of,
     task::Exit,
 };
 use disco_os::{
@@ -78,7 +78,7 @@ pub(super) struct Beside {
 impl Beside {
     /// Whether this is a task of `disco run`, which exists only to run this program.
     pub(crate) fn is_single(&self) -> bool {
-        single_of(&self.task.order.service).is_some()
+        awaits_program(&self.task.order.service)
     }
 
     /// Replaces the user in this copy of the task's declaration. So the same rules apply as for a user that a service declares.
@@ -164,6 +164,7 @@ pub(super) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, Strin
     let limits = (task.order.spec.memory, task.order.spec.cpus_milli);
     let cgroups = beside.means.cgroups.as_ref();
     let mut group = cgroups.and_then(|cgroups| cgroups.make(&name, limits.0, limits.1).ok()).map(|(path, _)| path);
+    group.iter().filter(|_| task.order.spec.builds_on.is_some()).for_each(|group| cgroup::give_way(group));
     let begun = match task.image {
         None => start_on_node(beside, order, &mut group),
         Some(_) => start_in_container(beside, order, &mut group),

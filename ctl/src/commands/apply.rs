@@ -23,7 +23,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
     modules.warn(session.out);
     let mut planned = plan::ask(&mut session.client, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, session.out, std::mem::take(&mut planned.local_files), &mut modules).await?;
-    if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned).await? || !files.is_empty() {
+    if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned, yes).await? || !files.is_empty() {
         planned = plan::ask(&mut session.client, &project, &modules).await?;
     }
     let changes = std::mem::take(&mut planned.changes);
@@ -72,7 +72,11 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
     session.remember(&status).await;
     progress.line(format!("loaded {}", modules.summary()));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-    let rolled = rollout::until_rolled(&mut session.client, &awaited(&project, &changes, &status), |words| progress.line(words)).await;
+    // Nobody reads the warnings of a commit, or answers its questions. Files that are held back are a problem in the status.
+    let is_commit = std::env::var_os(version::COMMIT_VARIABLE).is_some();
+    let mut names = awaited(&project, &changes, &status);
+    names.extend(unfinished(&project, &status).into_iter().filter(|name| is_commit && !names.contains(name)).collect::<Vec<_>>());
+    let rolled = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await;
     // Repair the provider's resources after the rollout of the services. Do so even if the rollout has failed.
     provider::repair_or_warning(&session.context, session.out);
     // A service may fail just because it lacks its new files.
@@ -80,7 +84,10 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
         Ok(status) => Some(status.clone()),
         Err(_) => session.client.status(false).await.ok(),
     };
-    let held = status.map(|status| held_files::of(&project, &status)).unwrap_or_default();
+    let mut held = status.map(|status| held_files::of(&project, &status)).unwrap_or_default();
+    if is_commit {
+        held.drain(..).for_each(|held| session.out.say(format!("warning: {}", held_files::describe(&held))));
+    }
     if let Some(failure) = rolled.as_ref().err().filter(|_| !held.is_empty()) {
         session.out.say(format!("warning: {}", failure.in_one_line()));
     }
@@ -186,7 +193,8 @@ pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: boo
     let status = rollout::until_loaded(&mut session.client, &project, version).await?;
     progress.line(format!("loaded version {} again", number.map_or(version, u64::from)));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-    let names: Vec<String> = status.services.into_iter().map(|s| s.name).filter(|name| project.owns(name)).collect();
+    let names: Vec<String> =
+        status.services.into_iter().map(|s| s.name).filter(|name| project.owns(name) && single_of(name).is_none()).collect();
     let status = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
     held_files::of(&project, &status).iter().for_each(|held| session.out.say(format!("warning: {}", held_files::describe(held))));
     done(&session, &document, &words)

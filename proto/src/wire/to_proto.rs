@@ -14,6 +14,7 @@ use disco_model::{
     image::ImageView,
     instance::InstanceRecord,
     local_files::WantedFiles,
+    migration::migration_name,
     node::{NodeRecord, NodeState, Role, TaskUsers, UNREACHABLE},
     open_port,
     open_port::OpenPort,
@@ -64,6 +65,7 @@ pub fn read_reply(index: u64, view: View) -> v1::ReadReply {
         View::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
         View::Admins(admins) => Wire::Admins(admins::listing(admins)),
         View::History(versions) => Wire::History(projects::history(versions)),
+        View::Deploy(view) => Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default()),
         View::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
         View::Events(events) => Wire::Events(v1::Events { events: events.into_iter().map(event).collect() }),
         View::Member(view) => Wire::Member(v1::Member {
@@ -126,6 +128,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         wall_ms: report.wall_ms,
         task_users: report.task_users.as_str().into(),
         lacks_memory_controller: report.lacks_memory_controller,
+        architecture: report.architecture.clone(),
         time_zone: report.time_zone.clone(),
         name: report.name.clone(),
         labels: report.labels.clone().into_iter().collect(),
@@ -316,10 +319,18 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
     v1::Service {
         schedule: record.spec().schedule.as_deref().map(Schedule::to_string).unwrap_or_default(),
         next_run_ms: runs.and_then(|runs| runs.next_ms).unwrap_or_default(),
-        public: record.spec().public.iter().flat_map(|public| &public.names).map(PublicName::to_string).collect(),
+        public: record
+            .spec()
+            .public
+            .iter()
+            .flat_map(|public| &public.names)
+            .filter(|name| !name.is_webhook())
+            .map(PublicName::to_string)
+            .collect(),
         runs: runs.map(|runs| runs.newest.iter().map(|run| self::run(&record.name, run)).collect()).unwrap_or_default(),
         held_files: record.held_files.iter().flatten().map(|held| v1::HeldFiles { path: held.path.clone(), files: held.list() }).collect(),
         network,
+        failed_migration: record.failed_migration.map(|task| format!("{}.{}", migration_name(&record.name), task.0)).unwrap_or_default(),
         copy_notes: record.copies().notes(),
         restart_with: record.spec().restart_with.clone().unwrap_or_default(),
         desired,
@@ -377,7 +388,7 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
 
 /// The caller has turned `users` into `changes`.
 pub fn plan_reply(plan: Plan) -> v1::PlanReply {
-    let Plan { changes, users: _, error, warnings, local_images, builds, local_files, open_ports: open, disks, images } = plan;
+    let Plan { changes, users: _, error, warnings, local_images, builds, node_builds, local_files, open_ports: open, disks, images } = plan;
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
     let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
@@ -392,6 +403,7 @@ pub fn plan_reply(plan: Plan) -> v1::PlanReply {
         local_files,
         open_ports,
         disks,
+        node_builds: node_builds.map(|planned| codec::encode(&planned)).unwrap_or_default(),
         builds: builds.into_iter().collect(),
         architecture: std::env::consts::ARCH.into(),
     }
@@ -500,6 +512,7 @@ mod tests {
             preference: None,
             certificate_status: Default::default(),
             label_limits: None,
+            architecture: None,
         };
         assert_eq!(node(record.clone(), None, &[], &[], &BTreeMap::new()).role, "worker");
         assert_eq!(node(record, None, &[MemberId(7)], &[], &BTreeMap::new()).role, "manager");

@@ -32,6 +32,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         preference: None,
         certificate_status: Default::default(),
         label_limits: None,
+        architecture: None,
     };
     let task = |(at, (node, _)): (usize, &(NodeId, String))| {
         let number = TaskNumber(at as u64 + 1);
@@ -69,6 +70,10 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         host: None,
         held_files: None,
         update_copies: None,
+        migration: None,
+        failed_migration: None,
+        unmigrated: None,
+        deploy: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {

@@ -32,6 +32,9 @@ impl State {
         if self.with_settings(&declaration.settings)? != self.settings {
             rights.need(Permission::Cluster, || "init() changes options of the cluster".into())?;
         }
+        if project.is_first() && declaration.builds != self.script.builds {
+            rights.need(Permission::Cluster, || "cluster.builds() changes how nodes build".into())?;
+        }
         // The first project's bucket gets the backup of the whole cluster.
         let [now, new] = [&self.script.backups, &declaration.backups].map(|backups| backups.as_ref().and_then(|all| all.bucket.as_ref()));
         if project.is_first() && new != now {
@@ -75,7 +78,9 @@ impl State {
         let is_new = |new: &&PublicName| !known.is_some_and(|known| public_names(known.spec()).any(|old| old == *new));
         for new in public_names(spec).filter(is_new) {
             let mut others = self.services.values().filter(|other| !project.owns(&other.name));
-            if others.any(|other| public_names(other.spec()).any(|taken| taken.host == new.host)) {
+            if others
+                .any(|other| public_names(other.spec()).any(|taken| taken.host == new.host && !taken.is_webhook() && !new.is_webhook()))
+            {
                 rights.need(Permission::Projects, || format!("service `{short}` is public at {new}, on a host of another project"))?;
             }
         }

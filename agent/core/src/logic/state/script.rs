@@ -27,6 +27,7 @@ impl State {
         let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
         let set = ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
         let secrets = if new_modules { self.secret_changes(project, &set, script.is_return.is_some()) } else { SecretChanges::default() };
+        let is_return = new_modules && script.is_return.is_some();
         let is_admins_return = script.is_return.is_some() && script.return_rights.is_none();
         if !repeated && let Err(why) = self.check_declaration(project, &declaration, &set, &secrets, is_admins_return) {
             return Outcome::refused("invalid", why);
@@ -50,6 +51,7 @@ impl State {
         // New volumes need their options, and some are made right now.
         let sizes = self.volume_sizes();
         self.script_mut(project).into_iter().for_each(|script| script.backups.clone_from(&declaration.backups));
+        self.script_mut(project).into_iter().for_each(|script| script.builds.clone_from(&declaration.builds));
         let merged = if self.allows(kinds::LOCAL_VOLUMES) { self.begin_merges(project, &declaration) } else { Vec::new() };
         self.remove_services(&removed);
         let has_versions = self.allows(kinds::VERSIONS);
@@ -64,7 +66,7 @@ impl State {
                     service.went_back = None;
                 }
             }
-            self.set_spec(name, spec);
+            if is_return { self.return_to_spec(name, spec) } else { self.set_spec(name, spec) }
         }
         self.check_update_copies();
         self.set_stack_secrets(project, secrets);
@@ -124,6 +126,9 @@ impl State {
         if !project.is_first() && declaration.settings != SettingsChange::default() {
             return Err("options of the cluster belong to its first project".into());
         }
+        if !project.is_first() && declaration.builds.is_some() {
+            return Err("cluster.builds() belongs to the cluster's first project".into());
+        }
         self.check_own_bucket(project, declaration)?;
         declaration.backups.iter().try_for_each(|backups| backups.check(self.capacity().volumes))?;
         for (name, spec) in &declaration.services {
@@ -134,6 +139,9 @@ impl State {
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
         self.check_disks(project, declaration)?;
+        if set.commit.is_some() && set.was_in_force.is_none() {
+            self.check_keeps_volumes(project, declaration)?;
+        }
         // Which paths are volumes is known only when `disco` has named all files, which it has not in its first request for a plan.
         if self.allows(kinds::LOCAL_VOLUMES) && (set.version != 0 || declaration.missing_files().is_empty()) {
             self.check_together(project, declaration)?;

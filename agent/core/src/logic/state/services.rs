@@ -3,7 +3,7 @@
 //! Normally, a new version means that the tasks of older versions are replaced. A change that does not affect a running process (the number
 //! of copies, the restart policy) also creates a version, but the existing tasks move to that version without a restart.
 
-use super::{State, apply::Outcome, events::bounded, projects::no_project};
+use super::{State, apply::Outcome, events::bounded, migrations::note_unmigrated, projects::no_project};
 use crate::logic::kinds;
 use disco_model::{
     change::LinkTarget,
@@ -106,6 +106,7 @@ impl State {
                 let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(kinds::VERSION_HISTORY));
                 let version = former.unwrap_or(0) + 1;
                 let update_copies = self.copy_before(&name, &spec);
+                let migration = self.next_migration(&name, &spec);
                 let record = ServiceRecord {
                     name: name.clone(),
                     version,
@@ -120,6 +121,10 @@ impl State {
                     host: None,
                     held_files: None,
                     update_copies,
+                    migration,
+                    failed_migration: None,
+                    unmigrated: None,
+                    deploy: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
@@ -132,7 +137,10 @@ impl State {
     /// without a restart. For any other `cause`, all tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: Cause) -> u64 {
         let (remembers_restart, stops_first) = (self.allows(kinds::VERSION_HISTORY), self.allows(kinds::HAND_OVER));
+        let migration = self.next_migration(name, &spec);
         let Some(service) = self.services.get_mut(name) else { return 0 };
+        note_unmigrated(service);
+        (service.migration, service.failed_migration) = (migration, None);
         // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
             service.last_completed = Some(service.version);
@@ -140,6 +148,11 @@ impl State {
         // A restart of a version that has worked has nothing to do with the copies before it.
         service.update_copies.take_if(|_| cause != Cause::Change && service.roll == Rollout::Done);
         let next = service.version + 1;
+        let old = service.spec();
+        if cause == Cause::Secret || (&old.deploy, &old.env, &old.env_secrets) != (&spec.deploy, &spec.env, &spec.env_secrets) {
+            service.deploy.take_if(|_| spec.deploy.is_none());
+            service.deploy.iter_mut().for_each(|record| record.reconsider());
+        }
         if cause == Cause::Change {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
                 if service.specs.get(&task.version).is_some_and(|runs| task.outlasts(runs, &spec)) {
@@ -218,6 +231,9 @@ impl State {
             let why = format!("service `{name}` runs at most once: only one task may write to its volume {volume}{way}");
             return Outcome::refused("invalid", why);
         }
+        if replicas > 1 && service.spec().deploy.is_some() {
+            return Outcome::refused("invalid", format!("service `{name}` deploys a project: 0 pauses it, and 1 lets it run again"));
+        }
         if replicas > 1 && service.spec().schedule.is_some() {
             return Outcome::refused("invalid", format!("service `{name}` has a schedule: 0 pauses it, and 1 lets it run again"));
         }
@@ -265,12 +281,13 @@ impl State {
         } else {
             None
         };
+        let failed_migration = service.failed_migration;
         let version = self.add_version(name, spec, Cause::Change);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
         let text = self.reworded(format!("version {version}: rolled back to version {target}{because}"), before);
         if let Some(service) = self.services.get_mut(name) {
-            service.went_back = why;
+            (service.went_back, service.migration, service.failed_migration) = (why, None, failed_migration);
             service.update_copies.iter_mut().flatten().for_each(|copy| copy.step = UpdateCopyStep::Over);
         }
         self.event("service.updated", name, &text);
@@ -347,7 +364,10 @@ impl State {
                     let text = self.reworded(format!("the update to version {version} is complete"), format!("version {version} runs"));
                     self.event("service.updated", name, &text)
                 }
-                Rollout::Stopped(why) => self.event("service.degraded", name, &format!("the update to version {version} stopped: {why}")),
+                Rollout::Stopped(why) => {
+                    self.give_up_migration(name);
+                    self.event("service.degraded", name, &format!("the update to version {version} stopped: {why}"))
+                }
                 Rollout::InProgress => {}
             }
             self.drop_unused_specs(name);
@@ -423,6 +443,9 @@ impl State {
         }
         if spec.links.as_ref().is_some_and(|links| links.len() > links_max) {
             return Err(format!("service `{name}`: at most {links_max} links"));
+        }
+        if spec.deploy.is_some() && !project.is_first() {
+            return Err("cluster.deploy() belongs in the cluster's first project".into());
         }
         spec.check_sleep().map_err(|why| format!("service `{name}`: {why}"))?;
         spec.check_network(name).map_err(|why| format!("service `{name}`: {why}"))?;

@@ -8,10 +8,12 @@ use disco_model::{
     admin::{Issuer, PublicKey, Scope},
     authority::{CertificateStatus, Stage},
     backup::{Backup, Backups, Bucket},
+    builds::{BuildOptions, BuildOrder},
     certificate::{CertificateAuthority, CertificateChange},
     change::LinkTarget,
     command::{Command, Joiner, ProjectChange, Proposal},
     copies::{CopyFacts, CopyRecord, MoveStep},
+    deploy,
     digest::Digest,
     disk::DiskChange,
     dns::DnsProvider,
@@ -103,11 +105,14 @@ samples! {
     DnsName: [Command::DnsName { name: "example.org".into(), is_set: true }],
     Certificate: [Command::Certificate(CertificateChange::Forget("example.org".into()))],
     Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
-    ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20 }],
+    ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
+    NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
+    BuildStart: [Command::BuildStart(BuildOrder { project: Default::default(), architecture: "x86_64".into(), secrets: Vec::new(), options: Some(build_options()) }.into())],
     ImageRemove: [Command::ImageRemove("app:latest".into())],
     ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],
     ServiceDue: [Command::ServiceDue { service: "web".into(), due_ms: Some(1_000), next_ms: 2_000, node: Some(NodeId(2)) }],
     NodeDescribe: [Command::NodeDescribe { node: NodeId(2), name: "n2".into(), labels: texts("zone") }],
+    ServiceMigrate: [Command::ServiceMigrate("web".into())],
     NodeVisitors: [Command::NodeVisitors { node: NodeId(1), trouble: VisitorTrouble::Limit(VisitorLimit::Share("web".into())) }],
     NodeDiffered: [Command::NodeDiffered { node: NodeId(1), had_writes: true }],
     Noticed: [Command::Noticed(texts("node n2 lost"))],
@@ -182,7 +187,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 15] {
+fn project_changes() -> [(&'static str, ProjectChange); 18] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -190,6 +195,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 15] {
         keys: texts("colour"),
         settings: SettingsChange::default(),
         backups: None,
+        builds: None,
     };
     let changes = [
         KvSet { key: "colour".into(), value: vec![1, 2] },
@@ -208,8 +214,12 @@ fn project_changes() -> [(&'static str, ProjectChange); 15] {
             secrets: Some([("blog-KEY".into(), StackSecret { stack: "blog".into(), value: vec![1, 2].into() })].into()),
             images: Some([("nginx".into(), disco_model::digest::Digest::new([1; 32]))].into()),
             rights: Some(Default::default()),
+            commit: Some("c".repeat(40)),
         })),
         ReturnTo(1),
+        DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::Fault::default()) }),
+        DeployWish(deploy::DeployWish::Pin("c".repeat(40))),
+        DeployPass(deploy::Pass { task: TaskNumber(1), key: vec![1; 32], certificate: vec![1] }),
         LimitedReturn { number: Some(1), rights: Rights::default() },
         Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
     ];
@@ -228,6 +238,9 @@ fn project_changes() -> [(&'static str, ProjectChange); 15] {
             SecretRemove(_) => "ProjectChange::SecretRemove",
             Links { .. } => "ProjectChange::Links",
             Apply(_) => "ProjectChange::Apply",
+            DeployReport(_) => "ProjectChange::DeployReport",
+            DeployWish(_) => "ProjectChange::DeployWish",
+            DeployPass(_) => "ProjectChange::DeployPass",
             ReturnTo(_) => "ProjectChange::ReturnTo",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",
         };
@@ -379,7 +392,8 @@ fn service_set(spec: ServiceSpec) -> Command {
 }
 
 fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
-    let declaration = Declaration { services: BTreeMap::from([("web".into(), spec)]), keys: texts("colour"), settings, backups: None };
+    let declaration =
+        Declaration { services: BTreeMap::from([("web".into(), spec)]), keys: texts("colour"), settings, backups: None, builds: None };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
 
@@ -401,9 +415,14 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         sizes,
         disks,
     }));
+    let builds = (spec.kind() == 8).then(|| build_options().into());
     let services = BTreeMap::from([("web".into(), spec)]);
-    let declaration = Declaration { services, keys: texts("colour"), settings, backups };
+    let declaration = Declaration { services, keys: texts("colour"), settings, backups, builds };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
+}
+
+fn build_options() -> BuildOptions {
+    BuildOptions { image: "app:latest".into(), memory: Some(1 << 20), ..BuildOptions::default() }
 }
 
 fn task_seen(state: TaskState, exit: Exit, fetched: Option<u8>) -> Command {

@@ -66,10 +66,13 @@ pub fn full_spec() -> ServiceSpec {
         container: Some(container.into()),
         schedule: Some(schedule),
         reserve,
+        before: Some(vec!["migrate".into()]),
         restart_with: Some(vec!["db".into()]),
         spread_zones: Some(true),
+        deploy: Some(Box::default()),
         public: Some(routed().into()),
         sleep_ms: Some(900_000),
+        builds_on: Some(disco_model::ids::NodeId(1)),
         networks: Some([("back".into(), vec!["web".into()])].into()),
         ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: Some("127.0.0.1".into()) }],
         ..spec_of_kind_7()
@@ -104,10 +107,13 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         command_secrets: Some(BTreeMap::from([(0, "db".into())])),
         schedule: Some(Box::new(schedule())),
         public: Some(Box::new(public())),
+        before: None,
         reserve: None,
         restart_with: None,
+        deploy: None,
         spread_zones: None,
         sleep_ms: None,
+        builds_on: None,
     }
 }
 

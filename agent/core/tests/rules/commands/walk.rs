@@ -218,6 +218,7 @@ impl Walker {
             Command::InstanceEnd { operation, .. } => *operation = self.operation(),
             Command::Launch { ordinal, .. } => *ordinal = self.state.next_ordinal + u32::from(one_in(10)),
             Command::NodeDescribe { node, name, .. } => (*node, *name) = (self.node(), format!("n{}", number % 4)),
+            Command::NodeArchitecture { node, .. } => *node = self.node(),
             Command::NodeUpdate { node, cpus, .. } => (*node, *cpus) = (self.node(), number as u32 % 8),
             Command::NodeRemove(node) if !one_in(4) => *node = NodeId(99),
             Command::NodeRemove(node) | Command::MemberAssign(node) | Command::MemberClear(node) | Command::Leading(node) => {
@@ -253,6 +254,7 @@ impl Walker {
                 let changed = self.state.services.values().filter(|s| s.rollback_target().is_some()).map(|s| s.name.clone()).collect();
                 *name = self.pick(changed, "none".into());
             }
+            Command::ServiceMigrate(name) => *name = self.service(),
             Command::ServiceRemove(name) if !one_in(5) => *name = "none".into(),
             Command::ServiceRestart(name) | Command::ServiceRemove(name) | Command::ServiceRun(name) => *name = self.service(),
             Command::TaskPlace { service, version, node } => {
@@ -351,6 +353,7 @@ impl Walker {
                     ProjectChange::KvDelete(key) => *key = format!("k{}", number % 20),
                     ProjectChange::ModulesPut(files) => files.values_mut().for_each(|text| *text = format!("// {}", number % 7)),
                     ProjectChange::Declare { version, .. } => *version = script.map_or(0, |script| script.version),
+                    ProjectChange::Apply(version) if !one_in(5) => version.commit = None,
                     ProjectChange::Remove if !one_in(5) => *change = ProjectChange::ModulesRollback,
                     _ => {}
                 }

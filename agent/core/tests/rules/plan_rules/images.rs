@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 const MINUTE: u64 = 60_000;
 
 fn push(play: &mut Play, pushed_ms: u64) {
-    let image = PushedImage { digest: Digest::new([1; 32]), bytes: 1, pushed_ms };
+    let image = PushedImage { digest: Digest::new([1; 32]), bytes: 1, pushed_ms, architectures: None };
     play.state.images = Some(BTreeMap::from([("app:latest".into(), image)]));
 }
 
@@ -54,6 +54,10 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         host: None,
         held_files: None,
         update_copies: None,
+        migration: None,
+        failed_migration: None,
+        unmigrated: None,
+        deploy: None,
     };
     play.state.services.insert("web".into(), web);
     assert!(!removes_after(&mut play, 1), "the leader's observation is old, but the state shows that a service needs the image");

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod after;
+mod builds;
 mod cluster;
 mod copies;
 mod disks;
@@ -14,6 +15,7 @@ mod history_property;
 mod images;
 mod links;
 mod losses;
+mod migrations;
 mod moves;
 mod network;
 mod order;
