@@ -42,6 +42,15 @@ def a_failed_migration_of_a_compose_file_starts_no_task(s: Ship) -> None:
     says(str(said), "`update.before` failed: `missing` is in none")
 
 
+def a_failed_migration_names_the_folder_that_got_its_files(s: Ship) -> None:
+    def apply(before: str) -> str:
+        s.files({"site/page": before})
+        return s.apply(f'cluster.service("web", {{ image: "{BASE}", volumes: ["./site:/site"], update: {{ before: ["{before}"] }} }});')
+
+    apply("true")
+    says(str(outcome(lambda: apply("false"))), "the old tasks may now see the new files in ./site")
+
+
 def a_migration_that_dies_with_its_node_is_reported_and_not_repeated(s: Ship) -> None:
     def apply(before: str, *flags: str) -> None:
         s.apply(f'cluster.service("web", {{ command: ["sleep", "1000"], update: {{ before: ["sh", "-c", "{before}"] }} }});', *flags)
@@ -57,4 +66,8 @@ def a_migration_that_dies_with_its_node_is_reported_and_not_repeated(s: Ship) ->
 
 
 SOAK = [a_migration_that_dies_with_its_node_is_reported_and_not_repeated]
-TOGETHER = [a_migration_runs_once_and_a_failed_one_stops_the_update, a_failed_migration_of_a_compose_file_starts_no_task]
+TOGETHER = [
+    a_migration_runs_once_and_a_failed_one_stops_the_update,
+    a_failed_migration_of_a_compose_file_starts_no_task,
+    a_failed_migration_names_the_folder_that_got_its_files,
+]
