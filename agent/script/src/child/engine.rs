@@ -127,7 +127,8 @@ impl Engine {
         }
         let says = if exported.is_empty() { "exports no `project`".to_owned() } else { format!("exports the project `{exported}`") };
         let to = if home.project.is_empty() { "the cluster's first project".to_owned() } else { format!("project `{}`", home.project) };
-        Err(Trouble::new(format!("cluster.js {says}, but it was applied to {to}")))
+        let way = if exported.is_empty() { format!("; add `export const project = \"{}\";`", home.project) } else { String::new() };
+        Err(Trouble::new(format!("cluster.js {says}, but it was applied to {to}{way}")))
     }
 
     /// Names of the exported functions of the loaded module, and of its other exports.
