@@ -167,6 +167,10 @@ impl Recipe<'_> {
         let mut command = self.command(builder, architecture, &note)?;
         command.stdin(Stdio::piped()).stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
         let inline = self.build.inline.clone().unwrap_or_default();
+        let dockerfile = self.dockerfile().and_then(|path| fs::read(path).ok()).unwrap_or_default();
+        if misleads_buildah(&inline) || misleads_buildah(&String::from_utf8_lossy(&dockerfile)) {
+            command.env("BUILDAH_LAYERS", "false");
+        }
         let build = move || {
             let mut child = command.spawn()?;
             // A builder that does not read this has failed, and says why.
@@ -275,6 +279,12 @@ impl Recipe<'_> {
     }
 }
 
+/// The cache of Buildah and Podman overlooks changed files behind a `RUN --mount` that does not name its type, or that mounts a stage.
+fn misleads_buildah(dockerfile: &str) -> bool {
+    let mut mounts = dockerfile.split_whitespace().filter_map(|word| word.strip_prefix("--mount="));
+    mounts.any(|mount| !mount.contains("type=") || mount.contains("from="))
+}
+
 /// Whether a variable of this name would change what the builder itself does. Such an argument has to stand in the command line.
 fn steers_builders(name: &str) -> bool {
     const NAMES: [&str; 8] =
@@ -337,6 +347,15 @@ mod tests {
         with_recipe(&json!({ "args": { "LD_PRELOAD": private } }), true, |recipe| {
             assert!(recipe.command(Builder("docker"), "", Path::new("id")).unwrap().get_envs().all(|(name, _)| name != "LD_PRELOAD"));
         });
+    }
+
+    #[test]
+    fn buildah_keeps_its_cache_only_for_mounts_that_it_watches() {
+        for (mount, misleads) in
+            [("target=/s", true), ("type=bind,from=a,dst=/s", true), ("type=bind,dst=/s", false), ("dst=/s,type=cache", false)]
+        {
+            assert_eq!(misleads_buildah(&format!("FROM a\nRUN --mount={mount} make")), misleads, "{mount}");
+        }
     }
 
     #[test]
