@@ -301,8 +301,12 @@ impl Ground {
     pub fn assert_clean(&self) {
         self.assert_ended();
         let mut rig = self.connect();
-        for number in self.recorded().iter().map(TaskFile::number) {
+        let numbers: Vec<_> = self.recorded().iter().map(TaskFile::number).collect();
+        // All calls go first, because a runner without running tasks ends after ten seconds.
+        for &number in &numbers {
             rig.call(TaskCall::Forget { number }, None);
+        }
+        for number in numbers {
             until("the files of a task to be deleted", BOUND, || (!self.tasks().join(number.0.to_string()).exists()).then_some(()));
         }
     }
