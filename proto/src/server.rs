@@ -184,8 +184,8 @@ where
     }
 
     fn admit_unix(&self, socket: Async<UnixStream>) {
-        let uid = match rustix::net::sockopt::socket_peercred(socket.get_ref()) {
-            Ok(peer) => peer.uid.as_raw(),
+        let uid = match disco_os::syscall::peer_uid(socket.get_ref()) {
+            Ok(uid) => uid,
             Err(error) => return log::debug!("control.sock: cannot identify the caller: {error}"),
         };
         let Some(place) = self.admission.accept(None, Party::Caller(uid.into())) else { return };

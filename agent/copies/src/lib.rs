@@ -16,7 +16,6 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod age;
 mod check;
 mod chunks;
 mod copy;

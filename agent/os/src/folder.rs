@@ -1,5 +1,6 @@
 //! Deletes folders that hold the files of containers.
 
+#[cfg(target_os = "linux")]
 use crate::user_namespace;
 use std::{
     fs::{self, Permissions},
@@ -15,7 +16,10 @@ use std::{
 pub fn delete(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            open_up(path).and_then(|()| fs::remove_dir_all(path)).or_else(|_| user_namespace::delete(path))
+            let deleted = open_up(path).and_then(|()| fs::remove_dir_all(path));
+            #[cfg(target_os = "linux")]
+            let deleted = deleted.or_else(|_| user_namespace::delete(path));
+            deleted
         }
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         deleted => deleted,

@@ -1,9 +1,10 @@
 //! What all processes of a node need from Linux: system calls, files, processes, and the messages between processes.
 //!
-//! This is the only crate with `unsafe` code, and all of that is in `syscall`.
+//! This is the only crate with `unsafe` code, and all of that is in `syscall`. The parts that `disco` uses also build for macOS.
 
 #![warn(unreachable_pub)]
 
+#[cfg(target_os = "linux")]
 pub mod descriptor;
 pub mod digest;
 pub mod folder;
@@ -11,15 +12,20 @@ pub mod frame;
 pub mod helpers;
 pub mod lock_file;
 pub mod machine;
+#[cfg(target_os = "linux")]
 mod mappings;
 pub mod plain_file;
+#[cfg(target_os = "linux")]
 pub mod port_holder;
 pub mod probe;
 pub mod process;
+#[cfg(target_os = "linux")]
 pub mod resident;
 pub mod room;
 pub mod socket_path;
 pub mod syscall;
+#[cfg(target_os = "linux")]
 pub mod user;
+#[cfg(target_os = "linux")]
 pub mod user_namespace;
 pub mod wall_clock;

@@ -6,9 +6,9 @@ use std::{fs, thread};
 /// The length of one tick in proc_stat(5), in microseconds.
 const TICK_US: u64 = 10_000;
 
-/// The machine's host name (proc(5), `/proc/sys/kernel/hostname`).
+/// The machine's host name.
 pub fn name() -> String {
-    let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let name: String = name.trim().chars().filter(char::is_ascii_graphic).take(NAME_BYTES_MAX).collect();
     if name.is_empty() { "node".into() } else { name }
 }
@@ -30,7 +30,7 @@ pub fn memory_available() -> u64 {
 
 /// The kernel's release, like `6.1.0-18-arm64`.
 pub fn kernel() -> String {
-    fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default().trim().to_owned()
+    rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
 /// The controllers of control groups, like `cpu io memory`. `None`: the machine does not use cgroup v2, or not only.

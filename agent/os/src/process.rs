@@ -4,6 +4,7 @@
 //! the boot id is never reused.
 
 use super::syscall::{self, ProcessHandle, SIGKILL, SIGTERM};
+use rustix::process::Pid;
 use std::{
     fmt,
     fs::{self, File},
@@ -124,8 +125,7 @@ impl ProcessRecord {
 /// # Errors
 /// /proc cannot be listed.
 pub fn all() -> io::Result<impl Iterator<Item = (u32, u64)>> {
-    let pids = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    Ok(pids.filter_map(|pid| Some((pid, syscall::process_started(pid)?))))
+    Ok(syscall::process_ids()?.filter_map(|pid| Some((pid, syscall::process_started(pid)?))))
 }
 
 /// Replaces this process with another program (execve(2)). The kernel ends the program after `within_s` seconds, unless the program calls
@@ -146,8 +146,7 @@ pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
 /// # Errors
 /// /proc cannot be listed.
 pub fn children() -> io::Result<Vec<u32>> {
-    let pids = fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    Ok(pids.filter(|pid| parent_of(*pid) == Some(std::process::id())).collect())
+    Ok(syscall::process_ids()?.filter(|pid| parent_of(*pid) == Some(std::process::id())).collect())
 }
 
 /// The parent of a process; `None` if there is no such process.
@@ -162,6 +161,9 @@ pub fn group_of(pid: u32) -> Option<u32> {
 
 /// The session of a process; `None` if there is no such process.
 pub fn session_of(pid: u32) -> Option<u32> {
+    if cfg!(target_os = "macos") {
+        return Some(rustix::process::getsid(Some(Pid::from_raw(pid.cast_signed())?)).ok()?.as_raw_pid().cast_unsigned());
+    }
     stat_field(pid, 3)
 }
 

@@ -12,6 +12,7 @@
 #![warn(unreachable_pub)]
 
 mod access;
+pub mod age;
 mod ca;
 mod check;
 mod compat;

@@ -5,7 +5,6 @@ use crate::{
     folder::tar::{END, Header, Kind, padding},
     terminal::{message::Failure, out::Out, text::plain},
 };
-use disco_copies::age::Key;
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{
     backup::Bucket,
@@ -14,6 +13,7 @@ use disco_model::{
     secret::SecretValue,
     stored_images::{FOLDER, PIECE_BYTES, list_name, pieces},
 };
+use disco_pki::age::Key;
 use sigv4_ec2::{Credentials, S3};
 use std::{
     io::{self, ErrorKind, Write},

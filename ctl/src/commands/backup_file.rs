@@ -13,10 +13,10 @@ use crate::{
         text::{counted, plain, size},
     },
 };
-use disco_copies::age::{self, Key};
 use disco_core::logic::state::ClusterBackup;
 use disco_model::{limits::BACKUP_BYTES_MAX, project::Project, secret::BACKUP_KEY};
 use disco_os::syscall::{Resource, set_soft_limit};
+use disco_pki::age::{self, Key};
 use proto::v1::{self, project_write::Change};
 use std::{
     io::{ErrorKind, IsTerminal as _, stdin},

@@ -137,7 +137,8 @@ impl Diagnosis {
     }
 
     fn text(&self, secrets: &[String], paint: Paint) -> String {
-        let mut text = format!("disco {VERSION} on Linux {}\n", machine::kernel());
+        let system = if cfg!(target_os = "macos") { "Darwin" } else { "Linux" };
+        let mut text = format!("disco {VERSION} on {system} {}\n", machine::kernel());
         for (name, value) in [("provider", &self.provider), ("account", &self.account), ("region", &self.region)] {
             text.extend(value.iter().map(|value| format!("{name} {}\n", plain(value))));
         }

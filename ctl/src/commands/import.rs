@@ -98,7 +98,9 @@ impl Packer {
             return Err(format!("{} is not a folder on this machine", folder.display()));
         }
         let mut tar = Command::new("tar");
-        tar.args(["--create", "--file=-", "--numeric-owner", "--xattrs", "--xattrs-include=*", "--directory"]).arg(folder).arg(".");
+        // The attributes of a Mac's files mean nothing to Linux, and its tar would add a `._` file for each.
+        let attributes = if cfg!(target_os = "macos") { ["--no-xattrs", "--no-mac-metadata"] } else { ["--xattrs", "--xattrs-include=*"] };
+        tar.args(["--create", "--file=-", "--numeric-owner"]).args(attributes).arg("--directory").arg(folder).arg(".");
         Packer::start(tar, None)
     }
 

@@ -136,6 +136,10 @@ impl Context {
     /// # Errors
     /// There is no such file.
     pub fn discod(&self) -> Result<PathBuf, Failure> {
+        if cfg!(target_os = "macos") {
+            let hint = "use Linux machines: run `disco init --provider hosts` (or aws, or hetzner) in a new folder";
+            return Err(Failure::negative("the provider `local` needs Linux: no node runs on macOS").hint(hint));
+        }
         let beside = std::env::current_exe().ok().and_then(|p| Some(p.parent()?.join("discod")));
         let Some(path) = self.discod.clone().or(beside) else {
             return Err(Failure::error("cannot find the folder of the disco program").hint("name the daemon with --discod PATH"));

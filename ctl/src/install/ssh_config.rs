@@ -6,7 +6,6 @@
 use super::target::{Keys, Target};
 use super::trust::Trust;
 use crate::terminal::message::Failure;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -68,7 +67,7 @@ impl HostConfig {
 /// Returns the arguments that make `ssh` read only the configuration in $HOME. They are needed if $HOME differs from the home folder in
 /// /etc/passwd, because `ssh` uses /etc/passwd, while other programs use $HOME.
 fn own_files() -> Vec<String> {
-    let uid = std::fs::metadata("/proc/self").map(|own| own.uid().to_string()).unwrap_or_default();
+    let uid = disco_os::syscall::effective_uid().to_string();
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let is_own = |line: &&str| line.split(':').nth(2) == Some(uid.as_str());
     let listed = users.lines().find(is_own).and_then(|line| line.split(':').nth(5)).map(PathBuf::from);

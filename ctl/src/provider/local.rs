@@ -19,7 +19,7 @@ use disco_model::{
     ids::ClusterId,
     instance::{InstanceSeen, InstanceState},
 };
-use disco_os::{room, syscall, user_namespace};
+use disco_os::room;
 use disco_provider::{FirstLaunch, LocalProvider, Provider, ProviderError};
 use proto::{
     Spawner,
@@ -59,10 +59,8 @@ impl Site for Local {
         let disk_free = room::size(&context.folder).ok().map(|(_, free)| free);
         let mut found = Facts { disk_free, ..Facts::of_this_machine() }.findings(THIS_MACHINE);
         found.extend(context.discod().err().map(|failure| Finding::stop("program", failure)));
-        // Both reasons name the command that helps.
-        let why = user_namespace::forbidden().or_else(|| user_namespace::Ids::find().err().map(String::from));
-        let why = why.filter(|_| syscall::effective_uid() != 0);
-        found.extend(why.map(|why| Finding::warning("needs_root", Failure::negative("you cannot run containers here").hint(why))));
+        #[cfg(target_os = "linux")]
+        found.extend(needs_root());
         found
     }
 
@@ -90,6 +88,15 @@ impl Site for Local {
     async fn destroy(&self, project: &mut Project) -> Result<Vec<String>, Failure> {
         destroy(project).await.map(|()| Vec::new())
     }
+}
+
+#[cfg(target_os = "linux")]
+fn needs_root() -> Option<Finding> {
+    use disco_os::{syscall, user_namespace};
+    // Both reasons name the command that helps.
+    let why = user_namespace::forbidden().or_else(|| user_namespace::Ids::find().err().map(String::from));
+    let why = why.filter(|_| syscall::effective_uid() != 0)?;
+    Some(Finding::warning("needs_root", Failure::negative("you cannot run containers here").hint(why)))
 }
 
 fn nothing_to_do(project: &Project, verb: &str, why: &str) -> Result<(), Failure> {

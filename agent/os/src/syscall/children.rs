@@ -1,6 +1,6 @@
 //! Sets up a child of `std::process::Command` between fork and exec.
 
-use super::{check, fork_exec::reset_signals, memory::set_huge_pages};
+use super::{check, reset_inherited};
 use std::{
     io,
     os::{
@@ -37,9 +37,7 @@ pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
         if let Some(fd) = &setup.descriptor_3 {
             duplicate_to_3(fd.as_raw_fd())?;
         }
-        set_huge_pages(true);
-        // The daemon blocks the signals that it reads through signalfd, and the child would otherwise inherit this signal mask.
-        reset_signals();
+        reset_inherited();
         Ok(())
     };
     // SAFETY: the hook only makes system calls on memory prepared before the fork: no allocation, no lock.
@@ -72,20 +70,4 @@ pub fn take_descriptor(number: RawFd) -> Option<OwnedFd> {
     check(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) }).ok()?;
     // SAFETY: the descriptor is open (just checked), and was passed to this process, so we own it.
     Some(unsafe { OwnedFd::from_raw_fd(number) })
-}
-
-/// Switches from root to the user and group with this id, and drops all supplementary groups. Call it before the first thread starts: it
-/// changes only this thread.
-///
-/// # Errors
-/// This process is not root, or the id is not mapped in the current user namespace (`InvalidInput`).
-pub fn become_user(number: u32) -> io::Result<()> {
-    // SAFETY: the calls change only user and group ids. The list of groups has length 0, so the kernel does not read the null pointer.
-    unsafe {
-        check(libc::syscall(libc::SYS_setgroups, 0, std::ptr::null::<libc::gid_t>()) as i32)?;
-        check(libc::syscall(libc::SYS_setgid, number) as i32)?;
-        // This must be last: afterwards the process may no longer change its groups.
-        check(libc::syscall(libc::SYS_setuid, number) as i32)?;
-    }
-    Ok(())
 }

@@ -17,7 +17,7 @@ mod run;
 mod trouble;
 
 use std::{
-    fs, io,
+    io,
     os::unix::net::UnixStream,
     panic, process,
     rc::Rc,
@@ -124,9 +124,7 @@ impl Executor {
         let line = Line::new(socket);
         let bridge = Rc::new(Bridge::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal, confined));
         let engine = Engine::new(Rc::clone(&bridge), modules).map_err(|e| io::Error::other(e.to_string()))?;
-        // Limit the address space to its current size plus `memory_bytes`. Set only the soft limit, so that the script's `run()` can lift
-        // the limit for the programs that it starts.
-        syscall::set_soft_limit(Resource::As, Some(address_space()?.saturating_add(memory_bytes)))?;
+        syscall::limit_growth(memory_bytes)?;
         // Unmap the code pages, because much of the code that created the engine will not run again.
         let _ = syscall::release_code_pages();
         // Lower the priority only now: on a busy machine, starting at low priority could exceed the host's timeout. Ignore a failure, as
@@ -291,11 +289,4 @@ fn rest() {
     // Ignore a failure: then the process only uses more memory.
     let _ = syscall::release_stack();
     let _ = syscall::release_code_pages();
-}
-
-/// The size of the address space in use, in bytes (proc_pid_status(5)).
-fn address_space() -> io::Result<u64> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let size = status.lines().find_map(|line| line.strip_prefix("VmSize:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    size.map(|kb| kb.saturating_mul(1024)).ok_or_else(|| io::Error::other("cannot find the memory size in /proc/self/status"))
 }

@@ -30,7 +30,7 @@ use disco_os::{
 };
 
 /// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX PIPE_BUF).
-const PIPE_BUF: usize = 4096;
+const PIPE_BUF: usize = if cfg!(target_os = "macos") { 512 } else { 4096 };
 /// How long to keep reading output after a program has ended. After that, only a process that has left the program's group can still have
 /// the output open.
 const LAST_OUTPUT: Duration = Duration::from_millis(100);

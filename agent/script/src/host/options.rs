@@ -51,7 +51,7 @@ impl ScriptOptions {
 
     /// This process's own binary, even after an upgrade has replaced the file.
     pub(crate) fn this_binary() -> PathBuf {
-        PathBuf::from("/proc/self/exe")
+        disco_os::syscall::this_program()
     }
 }
 

@@ -3,7 +3,6 @@
 
 use super::{Api, programs, tasks::logs::Replies};
 use crate::drivers::copies::bucket::BucketFiles;
-use disco_copies::age;
 use disco_model::{
     backup::{FILE, PlainBackup},
     copies::BucketAccess,
@@ -13,6 +12,7 @@ use disco_model::{
     secret::{BACKUP_KEY, SecretValue},
 };
 use disco_os::helpers;
+use disco_pki::age;
 use futures_lite::stream;
 use proto::{
     v1,

@@ -4,7 +4,6 @@
 
 use super::{Images, blobs::Store, manifest::Blob};
 use crate::drivers::copies::bucket::BucketFiles;
-use disco_copies::age::Key;
 use disco_model::{
     backup::PlainBackup,
     codec,
@@ -13,6 +12,7 @@ use disco_model::{
     stored_images::{FOLDER, list_name, pieces, sweep},
 };
 use disco_os::{helpers, plain_file};
+use disco_pki::age::Key;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,

@@ -35,6 +35,11 @@ pub fn open(url: &str) -> io::Result<Option<Redirect>> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
     let redirect = Redirect(path);
     writeln!(file, "<!doctype html><meta http-equiv=\"refresh\" content=\"0; url={url}\"><a href=\"{url}\">Disco</a>")?;
-    Command::new("xdg-open").arg(&redirect.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    Command::new(if cfg!(target_os = "macos") { "open" } else { "xdg-open" })
+        .arg(&redirect.0)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
     Ok(Some(redirect))
 }

@@ -5,7 +5,7 @@
 //! which a node does not have. So the user's machine creates the header once, and nodes reuse the header for many files. This is safe,
 //! because the key of each file's content is derived from the file key and a new random nonce.
 
-use crate::seal::random;
+use crate::random_bytes;
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD as BASE64};
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey},
@@ -45,9 +45,7 @@ pub struct Key {
 impl Key {
     /// Creates a key for this passphrase. `work` is scrypt's work factor (see [`WORK`]), from 1 to 20.
     pub fn new(passphrase: &[u8], work: u8) -> Key {
-        let (mut file_key, mut salt) = ([0; 16], [0; 16]);
-        random(&mut file_key);
-        random(&mut salt);
+        let (file_key, salt) = (random_bytes::<16>(), random_bytes::<16>());
         let wrapped = encrypt(&wrapping_key(passphrase, &salt, work), [0; 12], &file_key);
         let signed = format!("{FIRST_LINE}-> scrypt {} {work}\n{}\n---", BASE64.encode(salt), BASE64.encode(wrapped));
         let mac = hmac::sign(&header_key(&file_key), signed.as_bytes());
@@ -79,8 +77,7 @@ impl Key {
 
     /// Encrypts `content` and returns the whole file, including the header.
     pub fn seal(&self, content: &[u8]) -> Vec<u8> {
-        let mut nonce = [0; 16];
-        random(&mut nonce);
+        let nonce = random_bytes::<16>();
         let (key, count) = (self.content_key(&nonce), content.len().div_ceil(CHUNK_BYTES).max(1));
         let mut file = Vec::with_capacity(self.header.len() + nonce.len() + content.len() + count * TAG_BYTES);
         file.extend(self.header.iter().chain(&nonce));
