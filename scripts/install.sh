@@ -29,7 +29,9 @@ platform() {
     case $(uname -s)-$(uname -m) in
         Linux-x86_64 | Linux-amd64) echo linux-x86_64 ;;
         Linux-aarch64 | Linux-arm64) echo linux-aarch64 ;;
-        *) fail "there are no programs for $(uname -s) on $(uname -m), only for Linux on x86_64 and aarch64" "run this on a Linux machine, or in a virtual machine" ;;
+        Darwin-x86_64) echo macos-x86_64 ;;
+        Darwin-arm64) echo macos-aarch64 ;;
+        *) fail "there are no programs for $(uname -s) on $(uname -m), only for Linux and macOS on x86_64 and aarch64" "run this on a Linux machine, or in a virtual machine" ;;
     esac
 }
 
@@ -78,6 +80,8 @@ main() {
     platform=$(platform)
     need tar
     need gzip
+    # Older releases of macOS have only `shasum`.
+    if ! command -v sha256sum >/dev/null && command -v shasum >/dev/null; then sha256sum() { shasum -a 256; }; fi
     need sha256sum
 
     # The new programs are prepared inside the target folder, because only a rename within one file system is atomic.
@@ -115,22 +119,29 @@ main() {
     done
 
     name=${archive%.tar.gz}
-    tar -xzf "$new/$archive" -C "$new" "$name/disco" "$name/discod" || fail "cannot unpack $archive in $to" "make room there, or choose another folder with --to"
-    chmod 755 "$new/$name/disco" "$new/$name/discod"
-    { version=$("$new/$name/disco" --version) && "$new/$name/discod" --version >/dev/null; } \
+    tar -xzf "$new/$archive" -C "$new" --no-same-owner || fail "cannot unpack $archive in $to" "make room there, or choose another folder with --to"
+    set -- "$new/$name"/discod* "$new/$name/disco"
+    chmod 755 "$@"
+    { version=$("$new/$name/disco" --version) && { [ "${platform%-*}" = macos ] || "$new/$name/discod" --version >/dev/null; }; } \
         || fail "the new programs do not run in $to" "if that file system is mounted with \`noexec\`, choose another folder with --to"
     # Flush the new files first, because otherwise the rename could reach the disk before their contents. If `sync` does not accept file
     # names, flush everything.
-    sync "$new/$name/disco" "$new/$name/discod" 2>/dev/null || sync
-    mv -f "$new/$name/discod" "$new/$name/disco" "$to/" || fail "cannot replace the programs in $to" "run this again as their owner"
+    sync "$@" 2>/dev/null || sync
+    for other in "$to"/discod-*; do
+        [ ! -e "$other" ] || [ -e "$new/$name/${other##*/}" ] \
+            || echo "hint: $other is not updated, but \`disco\` installs it on nodes of that architecture: replace or remove it"
+    done
+    mv -f "$@" "$to/" || fail "cannot replace the programs in $to" "run this again as their owner"
     for file in $builders; do
         [ ! -e "$new/$file" ] || { chmod 644 "$new/$file" && mv -f "$new/$file" "$to/"; }
     done
+    # `man` looks beside each folder `bin` in PATH.
+    [ "${to##*/}" != bin ] || for page in "$new/$name"/man/*; do
+        pages=${to%/*}/share/man/man${page##*.}
+        [ ! -e "$page" ] || { mkdir -p "$pages" && cp "$page" "$pages/"; } 2>/dev/null || echo "hint: cannot put the man page into $pages"
+    done
     echo "installed in $to: $version"
 
-    for other in "$to"/discod-*; do
-        [ ! -e "$other" ] || echo "hint: $other was not updated, but \`disco\` installs it on nodes of that architecture: replace it, too"
-    done
     found=$(command -v disco || true)
     case $found in
         "$to/disco") ;;

@@ -16,6 +16,12 @@ die() { say "error: $*"; exit 2; }
 # too, and those cannot be linked statically.
 host() { rustc -vV | sed -n 's/^host: //p'; }
 
+# target_of NAME: the target triple of a release, for a name like aarch64 or macos-aarch64.
+target_of() { case $1 in macos-*) echo "${1#macos-}-apple-darwin" ;; *) echo "$1-unknown-linux-musl" ;; esac; }
+
+# platform_of ARCH: its name in Debian and in images.
+platform_of() { if [ "$1" = x86_64 ]; then echo amd64; else echo arm64; fi; }
+
 # `set -e` does not work in a function that is called in a condition. Some functions below are called that way, so their steps
 # have `|| return`.
 
@@ -148,11 +154,11 @@ name_commit() {
     export DISCO_COMMIT=$commit
 }
 
-# Builds target/bin/{disco,discod}: one static file each.
-build_release() { release_of -p agent -p ctl && link_release disco discod; }
+# Builds target/bin/{disco,discod}: the programs of a release for this machine.
+build_release() { scripts/static "$(uname -m)" && link_release "static/$(uname -m)" disco discod; }
 # Builds target/bin/memprof in release mode, so that the measuring program does not slow the measurement down. memprof is built separately,
 # because in a combined build cargo would compile the crates of `disco` and `discod` with the features that memprof needs.
-build_memprof() { release_of -p memprof && link_release memprof; }
+build_memprof() { release_of -p memprof && link_release "$(host)/release" memprof; }
 release_of() { static_build release "$@"; }
 # static_build PROFILE ARGUMENT ...
 static_build() {
@@ -162,10 +168,12 @@ static_build() {
     RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static -C relocation-model=static -C force-unwind-tables=no" \
         cargo build --profile "$1" --locked --target "$(host)" "${@:2}" --bins
 }
+# link_release FOLDER PROGRAM...: FOLDER is relative to target/.
 link_release() {
+    local programs=("${@:2}")
     mkdir -p target/bin
     # These are links and not copies, so that they always point to the newest build.
-    ln -sf "${@/#/../$(host)/release/}" target/bin/
+    ln -sf "${programs[@]/#/../$1/}" target/bin/
 }
 
 # Links the programs for the examples into target/up: those in DISCO_BIN, or else a static build that takes little time. target/bin has only
@@ -249,6 +257,18 @@ tasks_at() {
 
 # pack_folder FOLDER NAME...: prints a tar archive that is the same for the same files.
 pack_folder() { tar -c -C "$1" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 "${@:2}"; }
+
+# conda_tool PROGRAM: puts this program from conda-forge into PATH. Without micromamba it says so and fails, and in CI it ends the script.
+conda_tool() {
+    PATH=$PATH:$tools/$1/bin
+    ! command -v "$1" >/dev/null || return 0
+    if ! command -v micromamba >/dev/null; then
+        [ -z "${CI-}" ] || die "there is no $1, and no micromamba to install it"
+        say "NOT TESTED: there is no $1, and no micromamba to install it"
+        return 1
+    fi
+    micromamba create -q -y -p "$tools/$1" -c conda-forge "$1" >&2 || die "cannot install $1"
+}
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi; }
 

@@ -26,15 +26,22 @@ static RELEASE: LazyLock<PathBuf> = LazyLock::new(|| make_release(&std::thread::
 
 /// Makes a release for this machine's architecture in a folder with this name.
 fn make_release(name: &str) -> PathBuf {
+    make_release_for(name, &[ARCH])
+}
+
+fn make_release_for(name: &str, platforms: &[&str]) -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let (programs, dist) = (folder.join("programs"), folder.join("dist"));
     let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(programs.join(ARCH)).unwrap();
-    for program in ["disco", "discod"] {
-        write_program(&programs.join(ARCH).join(program), &format!("[ -z \"${{BROKEN-}}\" ] && echo \"{program} new\""));
+    for platform in platforms {
+        let folder = programs.join(platform);
+        fs::create_dir_all(&folder).unwrap();
+        for program in ["disco", "discod"] {
+            write_program(&folder.join(program), &format!("[ -z \"${{BROKEN-}}\" ] && echo \"{program} new\" # {platform}"));
+        }
+        fs::write(folder.join(format!("disco-builder-{platform}.tar")), "an image").unwrap();
     }
-    fs::write(programs.join(ARCH).join(format!("disco-builder-{ARCH}.tar")), "an image").unwrap();
-    let made = Command::new(format!("{SCRIPTS}/release")).arg(ARCH).env("DISCO_PROGRAMS", programs).env("DISCO_DIST", &dist).output();
+    let made = Command::new(format!("{SCRIPTS}/release")).args(platforms).env("DISCO_PROGRAMS", programs).env("DISCO_DIST", &dist).output();
     let made = made.unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     dist
@@ -254,4 +261,26 @@ fn an_interrupted_download_leaves_the_old_programs_and_no_other_file() {
 fn two_releases_of_one_commit_are_the_same_bytes() {
     let sums = |dist: &Path| fs::read_to_string(dist.join("SHA256SUMS")).unwrap();
     assert_eq!(sums(&RELEASE), sums(&make_release("again")));
+}
+
+#[test]
+fn each_system_gets_its_disco_and_a_discod_for_both_architectures() {
+    let dist = make_release_for("all-systems", &["x86_64", "aarch64", "macos-aarch64"]);
+    for (system, processor, expected) in [
+        ("Linux", "x86_64", [("disco", "x86_64"), ("discod", "x86_64"), ("discod-aarch64", "aarch64")]),
+        ("Linux", "aarch64", [("disco", "aarch64"), ("discod", "aarch64"), ("discod-x86_64", "x86_64")]),
+        ("Darwin", "arm64", [("disco", "macos-aarch64"), ("discod-aarch64", "aarch64"), ("discod-x86_64", "x86_64")]),
+    ] {
+        let home = tempfile::tempdir().unwrap();
+        let home = home.path();
+        write_program(&home.join("uname"), &format!("[ $1 = -s ] && echo {system} || echo {processor}"));
+        let path = format!("{}:{}", home.display(), std::env::var("PATH").unwrap());
+        let said = Command::new("sh").arg(dist.join("install.sh")).arg("--to").arg(home.join("bin")).env("PATH", path).output().unwrap();
+        assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
+        for (program, platform) in expected {
+            let text = fs::read_to_string(home.join("bin").join(program)).unwrap();
+            assert!(text.ends_with(&format!("# {platform}\n")), "{program} on {system} {processor}: {text}");
+        }
+        assert!(home.join("share/man/man1/disco.1").exists());
+    }
 }
