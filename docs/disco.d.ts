@@ -163,6 +163,8 @@ declare class Cluster {
      */
     max_nodes?: number;
     max_launches_per_hour?: number; // default 10; restarts of existing instances do not count
+    /** launch machines while tasks find no room, and end those that were needless for `down_after` (default "10m"); null: off (load.md) */
+    nodes?: { min: number; max: number; down_after?: Duration } | null;
     /** how long a node must be lost before its instance is replaced (default "2m"; null: never) */
     replace_after?: Duration | null;
     /**
@@ -220,6 +222,8 @@ declare class Cluster {
   nodes(): Promise<Node[]>;
   /** the services of this project */
   services(): Promise<ServiceStatus[]>;
+  /** what the nodes, and this project's tasks, use during the next second; not in configure() */
+  usage(): Promise<NodeUsage[]>;
   leader(): Promise<Node | null>;
   /** a key of this project in the replicated key-value store */
   key(name: string): Key;
@@ -416,8 +420,8 @@ interface ServiceSpec {
    * to root and have the mode "444". `adapt`: if the container's user could not read the file, that user becomes its owner.
    */
   files?: Record<string, string | Secret | { content: string | Secret; uid?: number; gid?: number; mode?: string; adapt?: boolean }>;
-  /** default 1 */
-  replicas?: number | "every-node";
+  /** default 1. A range follows the load of a task: `cpu` in percent, or `requests` a second (load.md) */
+  replicas?: number | "every-node" | { min?: number; max: number; cpu?: number; requests?: number; down_after?: Duration };
   /**
    * With `image`, `port` is the port inside the container; otherwise it is only a label.
    * The node chooses a free port for each label, and passes it to the task in DISCO_PORT_<port> (the first one also
@@ -570,7 +574,17 @@ interface ServiceSpec {
  * scale(), restart(), rollback() and remove() work only after configure(). The effect of scale() lasts until the next `disco apply`. For a
  * service with a schedule, restart() begins a run now, and scale(0) pauses it.
  */
-interface Service { readonly name: string; toString(): string; scale(replicas: number): Promise<void>; restart(): Promise<void>; rollback(): Promise<void>; remove(): Promise<void>; status(): Promise<ServiceStatus> }
+interface Service { readonly name: string; toString(): string; scale(replicas: number): Promise<void>; restart(): Promise<void>; rollback(): Promise<void>; remove(): Promise<void>; status(): Promise<ServiceStatus>; logs(options?: LogsOptions): Promise<LogLine[]> }
+/** `tail`: how many of the newest lines (default 100, at most 1000). `since`: only lines younger than this. */
+interface LogsOptions { tail?: number; since?: Duration }
+/** `task` is null if the line says that a node did not answer. */
+interface LogLine { at_ms: number; task: string | null; node: string; text: string }
+/** `disco top --json` prints the same objects. 100 percent are one processor; sizes are in bytes. */
+interface NodeUsage {
+  id: string; name: string; answered: boolean; cpu_percent: number | null; cpus: number; memory: number; memory_used: number; disk: number; disk_free: number;
+  tasks: { id: string; cpu_percent: number | null; memory: number }[];
+  requests: { service: string; per_second: number | null; errors_percent: number | null }[];
+}
 /**
  * `disco service ls --json` prints the same objects. `healthy`: number of tasks that are running, asleep or have ended as intended, except on lost
  * nodes.

@@ -413,6 +413,9 @@ pub enum Command {
     /// Begins the `update.before` of this service (kind 8).
     #[n(140)]
     ServiceMigrate(#[n(0)] String),
+    /// Tasks or nodes follow the load (kind 8).
+    #[n(230)]
+    Load(#[n(0)] super::load::LoadChange),
     /// Only adds an event (kind 8).
     #[n(136)]
     NodeVisitors {
@@ -479,7 +482,7 @@ impl Command {
             ServiceImage { service: name, .. } | ServiceRun(name) => Topic::Copies(owner(name)),
             Scale(_) => Topic::Size,
             BuildStart(_) => Topic::Cluster,
-            NodeArchitecture { .. } => Topic::Leader,
+            NodeArchitecture { .. } | Load(_) => Topic::Leader,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
             InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
@@ -501,7 +504,7 @@ impl Command {
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
             Configure(change) => change.launch.is_some(),
-            BuildStart(_) | NodeArchitecture { .. } => false,
+            BuildStart(_) | NodeArchitecture { .. } | Load(_) => false,
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
@@ -545,7 +548,7 @@ impl Command {
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,
-            NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => 8,
+            NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) | Load(_) => 8,
             NodePrefer { .. } | MinNodes { .. } => 3,
             CaIntroduce(_) | CaAdvance { .. } | NodeCertificateStatus { .. } => 5,
             KindsAllow(_) | StateCheck | ClockSetBack(_) | ClientsForget(_) | InstanceEnd { .. } | AdminRevoke { .. } => 6,

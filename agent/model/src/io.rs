@@ -16,6 +16,7 @@ use super::{
     ingress::{IngressTable, VisitorTrouble},
     instance::{Attached, InstanceSeen},
     link::LinkTable,
+    load::Counters,
     network::NetworkLimit,
     notice::Notice,
     project::Project,
@@ -25,7 +26,7 @@ use super::{
     sleep::{Demand, Supply},
     task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
-use alloc::{boxed::Box, string::String, sync::Arc, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, sync::Arc, vec::Vec};
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
@@ -158,6 +159,11 @@ pub enum Input {
         node: NodeId,
         address: String,
         obstacle: Option<Obstacle>,
+    },
+    /// Answer to `Effect::Measure`, without the nodes that have not answered.
+    Measured {
+        id: u64,
+        nodes: BTreeMap<NodeId, Counters>,
     },
     /// Answer to a provider effect.
     Provided {
@@ -307,6 +313,11 @@ pub enum Effect {
     Test {
         node: NodeId,
         address: String,
+    },
+    /// Ask the nodes at these addresses for their counters; answered by `Measured`.
+    Measure {
+        id: u64,
+        nodes: Vec<(NodeId, String)>,
     },
     /// Ask a lost node to send its reports to the address `to`. There is no answer.
     Invite {

@@ -39,6 +39,8 @@ coded! {
         VolumeMerged = "volume_merged" { volume: String, into: String, below: String },
         VolumeResized = "volume_resized" { volume: String, from: Option<u64>, to: Option<u64>, restarts: bool },
         DiskDeclared = "disk_declared" { volume: String, gib: u32 },
+        /// What `nodes.max` machines cost, if the folder knows it.
+        HighestPrice = "highest_price" { nodes: u32, price: Option<String> },
         PortOpened = "port_opened" { port: u16, udp: bool },
         PortClosed = "port_closed" { port: u16, udp: bool },
         /// The largest disk that the nodes' role at AWS may create; 0: none.
@@ -61,7 +63,7 @@ impl PlannedChange {
             BucketAdded { .. } => '+',
             SecretsChanged { changed, removed, .. } if changed.is_empty() && removed.is_empty() => '+',
             SecretsChanged { added, changed, .. } if added.is_empty() && changed.is_empty() => '-',
-            UserChanges { .. } | Drift { .. } | ShellRead { .. } | FileRead { .. } => '!',
+            UserChanges { .. } | Drift { .. } | ShellRead { .. } | FileRead { .. } | HighestPrice { .. } => '!',
             _ => '~',
         }
     }
@@ -78,6 +80,7 @@ impl PlannedChange {
             }
             SecretsChanged { stack, .. } => format!("secrets of {stack}"),
             ShellRead { .. } => "from the shell".into(),
+            HighestPrice { .. } => "highest price".into(),
             FileRead { .. } => "from outside of the folder".into(),
             FilesHeld { path, .. } => format!("files {path}"),
             SourceChanged { image } => format!("image {image}"),
@@ -129,6 +132,9 @@ impl PlannedChange {
                 lists.map(|(words, names)| format!("{words} {}", names.join(", "))).collect::<Vec<_>>().join("; ")
             }
             ShellRead { variables } => variables.join(", "),
+            HighestPrice { nodes, price } => {
+                format!("{nodes} machines, {}", price.as_deref().unwrap_or("at a price unknown to this folder"))
+            }
             FilesHeld { files, .. } => format!("held back, because they would replace {files}"),
             SourceChanged { .. } => "its source has changed".into(),
             KeyChanged { from, to, .. } => format!("{from} -> {to}"),

@@ -46,6 +46,9 @@ coded! {
         InstancesFail = "instances_fail" { instances: Vec<String>, why: String },
         MachinesKeepData = "machines_keep_data" { wanted: u32, reasons: Vec<String> },
         MachinesKeepZones = "machines_keep_zones" { wanted: u32 },
+        NodesAtMax = "nodes_at_max" { service: String, max: u32 },
+        ReplicasAtMax = "replicas_at_max" { service: String, max: u32 },
+        LoadUnknown = "load_unknown" { service: String, node: String },
         LaunchHeldBack = "launch_held_back" { missing: usize, wanted: u32, why: String },
         LaunchRefused = "launch_refused" { missing: usize, wanted: u32, why: String },
         PublicAddressFails = "public_address_fails" { why: String },
@@ -145,6 +148,9 @@ impl Problem {
             TooFewNodes { .. } => "min_nodes".into(),
             InstancesFail { why, .. } => format!("instances: {why}"),
             MachinesKeepData { .. } | MachinesKeepZones { .. } | LaunchHeldBack { .. } | LaunchRefused { .. } => "machines".into(),
+            NodesAtMax { .. } => "nodes at max".into(),
+            ReplicasAtMax { service, .. } => format!("service {service} at max"),
+            LoadUnknown { service, .. } => format!("service {service} load"),
             PublicAddressFails { .. } => "public address".into(),
             CaRotating { .. } => "ca".into(),
             UpdateStopped { service, .. } => format!("service {service} update"),
@@ -310,6 +316,9 @@ impl fmt::Display for Problem {
             MachinesKeepData { wanted, reasons } => {
                 write!(f, "{} machines stay, although {wanted} are wanted: {}; {GIVE_UP}", reasons.len(), reasons.join("; "))
             }
+            NodesAtMax { service, max } => write!(f, "tasks of {service} need a further machine, but `nodes.max` is {max}"),
+            ReplicasAtMax { service, max } => write!(f, "the load of service {service} needs more tasks, but `replicas.max` is {max}"),
+            LoadUnknown { service, node } => write!(f, "service {service} cannot follow its load: node {node} does not report it"),
             MachinesKeepZones { wanted } => write!(
                 f,
                 "more than {wanted} machines stay, because each zone with a disk needs one; `disco volume restore NAME --to NODE` makes \

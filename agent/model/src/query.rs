@@ -303,6 +303,8 @@ pub struct Plan {
     pub local_files: Vec<WantedFiles>,
     /// The ports that the services of all projects need open after the change.
     pub open_ports: BTreeSet<OpenPort>,
+    /// `nodes.max` after the change.
+    pub nodes_max: Option<u32>,
     pub disks: WantedDisks,
     /// The images for `Draft::images`. `None`: the upgrade is not finished, so the cluster takes no `Op::Apply`.
     pub images: Option<BTreeMap<String, Digest>>,
@@ -403,6 +405,7 @@ pub struct StatusView {
     pub cluster_name: String,
     pub leader: Option<NodeId>,
     pub desired_nodes: u32,
+    pub node_range: Option<super::load::NodeRange>,
     pub managers: u32,
     pub nodes: Vec<NodeRecord>,
     pub instances: Vec<InstanceRecord>,

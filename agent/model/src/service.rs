@@ -212,7 +212,10 @@ impl ServiceSpec {
         if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
             return 8;
         }
-        if self.spread_zones.is_some() || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8) {
+        if matches!(self.replicas, Replicas::Range(_))
+            || self.spread_zones.is_some()
+            || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8)
+        {
             return 8;
         }
         if self.needs_newer_runner() || self.public.as_ref().is_some_and(|public| public.routes.is_some()) {
@@ -290,7 +293,7 @@ impl ServiceSpec {
     pub fn for_single_task(&self) -> ServiceSpec {
         // This count is not the number of tasks: `replicas_by_hand` sets that number to one. Replace `EveryNode` with two and not with one,
         // because with a count of one, `data` would bind the service to the node whose folders it writes to.
-        let replicas = if self.replicas == Replicas::EveryNode { Replicas::Count(2) } else { self.replicas };
+        let replicas = if matches!(self.replicas, Replicas::Count(_)) { self.replicas } else { Replicas::Count(2) };
         let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
         // Remove the fixed ports, because the service's regular tasks already use them.
         let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, ..port.clone() }).collect();
@@ -475,6 +478,9 @@ pub struct ServiceRecord {
     /// until the declaration in cluster.js changes.
     #[n(3)]
     pub replicas_by_hand: Option<u32>,
+    /// The number within `Replicas::Range` that the load has led to (kind 8). It outlasts leaders and versions.
+    #[n(22)]
+    pub replicas_for_load: Option<u32>,
     #[n(4)]
     pub roll: Rollout,
     // Do not use 5: it belonged to a field that was removed.

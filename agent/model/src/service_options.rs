@@ -1,5 +1,6 @@
 //! The options of a service that have types of their own: copies, ports, restarts, updates and reservations.
 
+use super::load::ReplicaRange;
 use alloc::string::String;
 use core::{fmt, net::IpAddr};
 use minicbor::{Decode, Encode};
@@ -10,6 +11,20 @@ pub enum Replicas {
     Count(#[n(0)] u32),
     #[n(1)]
     EveryNode,
+    /// Kind 8.
+    #[n(230)]
+    Range(#[n(0)] ReplicaRange),
+}
+
+impl Replicas {
+    /// `None`: it depends on the number of nodes.
+    pub fn most(self) -> Option<u32> {
+        match self {
+            Replicas::Count(count) => Some(count),
+            Replicas::Range(range) => Some(range.max),
+            Replicas::EveryNode => None,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

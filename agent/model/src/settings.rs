@@ -1,7 +1,13 @@
 //! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a field that was introduced with command
 //! kind N.
 
-use super::{address_range::AddressRange, certificate::CertificateAuthority, dns::DnsProvider, network::Address};
+use super::{
+    address_range::AddressRange,
+    certificate::CertificateAuthority,
+    dns::DnsProvider,
+    load::{NodeRange, NodeRangeChange},
+    network::Address,
+};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
@@ -15,6 +21,9 @@ pub struct Settings {
     /// Maximum number of instances. This caps the cost.
     #[n(2)]
     pub max_nodes: u32,
+    /// The number of nodes follows the load (kind 8).
+    #[n(14)]
+    pub nodes: Option<NodeRange>,
     #[n(3)]
     pub max_launches_per_hour: u32,
     /// A lost node's instance is replaced after this long; `None`: never.
@@ -46,6 +55,7 @@ impl Default for Settings {
             managers: 3,
             min_nodes: 1,
             max_nodes: 16,
+            nodes: None,
             max_launches_per_hour: 10,
             replace_after_ms: Some(120_000),
             below_min: BelowMin::Keep,
@@ -89,6 +99,8 @@ pub struct SettingsChange {
     pub min_nodes: Option<u32>,
     #[n(2)]
     pub max_nodes: Option<u32>,
+    #[n(15)]
+    pub nodes: Option<NodeRangeChange>,
     #[n(3)]
     pub max_launches_per_hour: Option<u32>,
     #[n(4)]
@@ -124,6 +136,7 @@ impl SettingsChange {
     pub fn kind(&self) -> u32 {
         match self {
             SettingsChange { dns: Some(DnsProvider::Provider), .. }
+            | SettingsChange { nodes: Some(_), .. }
             | SettingsChange { network_range: Some(_), .. }
             | SettingsChange { trusted_proxies: Some(_), .. } => 8,
             SettingsChange { notify: Some(_), .. } | SettingsChange { certificates: Some(_), .. } | SettingsChange { dns: Some(_), .. } => {

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::drivers::{
     acme,
-    api::{Api, activity::Work, backup, copies, volumes},
+    api::{Api, activity::Work, backup, copies, tasks::load, volumes},
     dns,
     inbox::{Inbox, ReplicaHandle},
     notify,
@@ -124,6 +124,7 @@ impl Pump {
             Effect::RemoveMember { node, address, member } => self.peers.remove_member(node, &address, member),
             Effect::Invite { node, address, to } => self.peers.invite(node, &address, to),
             Effect::Test { node, address } => self.peers.test(node, address),
+            Effect::Measure { id, nodes } => load::measure(&self.api, id, nodes),
             Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
             Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
             Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),

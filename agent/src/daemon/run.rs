@@ -351,6 +351,7 @@ fn begin(
     );
 
     let setting = script::NodeFacts {
+        api: api.clone(),
         node: identity.node,
         cluster: identity.cluster_name.clone(),
         commands_max: config.external_commands_max as usize,

@@ -386,7 +386,9 @@ impl Progress {
 
     fn is_settled(&self, service: &v1::Service) -> bool {
         // The tasks of a scheduled service start and end at their own times, so do not wait for them.
-        let runs = self.new == service.desired && self.old == 0 && self.ending == 0;
+        // The load may ask for more tasks than have room.
+        let least = service.replica_range.filter(|_| !service.scaled_by_hand).map_or(service.desired, |range| range.min);
+        let runs = (least..=service.desired).contains(&self.new) && self.old == 0 && self.ending == 0;
         service.roll == "done" && (runs || !service.schedule.is_empty())
     }
 

@@ -35,6 +35,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
     let drift = provider::drift_or_warning(&session.context, session.out);
     drift.iter().for_each(|line| session.out.say(format!("drift: {line}")));
     plan::say_reads(session.out, &modules);
+    provider::say_highest_price(&session.context, session.out, &planned);
     // An earlier release does not compare secrets.
     let has_unseen_secrets = !planned.knows_versions && !modules.secrets.is_empty();
     if has_unseen_secrets {
@@ -150,6 +151,7 @@ pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: boo
         number => number,
     };
     plan::warn(session.out, &reply);
+    provider::say_highest_price(&session.context, session.out, &reply);
     let role = provider::disk_change_or_warning(&session.context, session.out, reply.disks.filter(|_| reply.error.is_empty()));
     if reply.error.is_empty() {
         reply.changes.extend(role.clone());

@@ -5,6 +5,7 @@ use crate::{
     args::{Global, table::InstanceCommand},
     folder::context::Context,
     provider::machines_of,
+    render::volumes::copies_on,
     render::{json, status as screen},
     terminal::{
         message::{Exit, Failure},
@@ -69,7 +70,12 @@ fn from_provider(context: &Context, out: Out, failure: Failure) -> Result<Vec<v1
 }
 
 async fn set(mut session: ClusterSession, id: String, desired: InstanceDesired, yes: bool) -> Result<Exit, Failure> {
-    let question = format!("Terminate instance {} and delete its data?", plain(&id));
+    let mut question = format!("Terminate instance {} and delete its data?", plain(&id));
+    if desired == InstanceDesired::Terminated {
+        let status = session.client.status(false).await.map_err(|e| e.failure(format!("cannot terminate instance `{id}`")))?;
+        let nodes = status.nodes.iter().filter(|node| node.instance.as_ref() == Some(&id));
+        question.extend(nodes.flat_map(|node| copies_on(&status, &node.id)).map(|copies| format!(" This deletes {copies}.")));
+    }
     if desired == InstanceDesired::Terminated && !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was terminated"));
     }

@@ -77,7 +77,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Destroy { yes } => destroy::run(&global, out, spawner, yes).await,
         Command::Status { watch, stale } => status::run(session()?, spawner, watch, stale).await,
         Command::Doctor => doctor::run(&global, out, spawner).await,
-        Command::Scale(nodes) => scale::run(&global, out, spawner, nodes).await,
+        Command::Scale { nodes, yes } => scale::run(&global, out, spawner, nodes, yes).await,
         Command::Node(command) => node::run(session()?, command).await,
         // Exit code 2 of `disco plan` means "there are changes", so its errors exit with 1.
         Command::Plan => plan::before_or_after(&global, out, spawner).await.map_err(Failure::into_no),

@@ -41,6 +41,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let sources = local_images::changed(&mut session.client, &session.context, session.out, &project, &modules, &reply).await;
     reply.changes.extend(sources.map_err(Failure::into_no)?);
     warn(session.out, &reply);
+    let price = provider::say_highest_price(&session.context, session.out, &reply);
     let v1::PlanReply { changes: all, open_ports, disks, .. } = reply;
     let (later, mut changes): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| change.sign == LATER);
     changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));
@@ -48,7 +49,9 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let drift = provider::drift_or_warning(&session.context, session.out);
     if session.out.json {
         let drift = drift.iter().map(|line| json::drift(line));
-        session.out.document(&changes.iter().chain(&later).chain(&reads(&modules)).map(json::planned).chain(drift).collect())?;
+        session
+            .out
+            .document(&changes.iter().chain(&later).chain(&price).chain(&reads(&modules)).map(json::planned).chain(drift).collect())?;
     } else {
         session.out.data(difference::lines(&changes, session.out.paint))?;
         say_reads(session.out, &modules);

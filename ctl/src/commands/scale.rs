@@ -4,7 +4,7 @@ use super::session::{ClusterSession, at};
 use crate::args::Global;
 use crate::cluster::ready::{set, until_ready};
 use crate::folder::context::Context;
-use crate::project::Project;
+use crate::project::{Project, shrinking, steps::BRIEFLY};
 use crate::provider::site_of;
 use crate::render::volumes::copies_on;
 use crate::terminal::message::{Exit, Failure};
@@ -14,20 +14,24 @@ use proto::Spawner;
 use proto::v1;
 
 /// With the `hosts` provider, `disco` itself installs the nodes. With other providers the leader launches machines.
-pub async fn run(global: &Global, out: Out, spawner: &Spawner, nodes: u32) -> Result<Exit, Failure> {
+pub async fn run(global: &Global, out: Out, spawner: &Spawner, nodes: u32, yes: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let cluster = if context.socket.is_some() { None } else { context.cluster()? };
     if cluster.map(|cluster| site_of(&cluster.provider)).transpose()?.is_some_and(|site| site.scales_from_here()) {
         let mut project = Project::open(context, out, spawner, site_of)?;
+        if let Some(status) = project.status(BRIEFLY).await? {
+            shrinking::confirm(out, yes, &status, &project.kind()?.endangered(&project.context, &status, nodes)?).await?;
+        }
         let reply = project.kind()?.scale(&mut project, None, nodes).await?;
         return at(out, &reply).map(|()| Exit::Done);
     }
-    ask(ClusterSession::open(global, out, spawner)?, nodes).await
+    ask(ClusterSession::open(global, out, spawner)?, nodes, yes).await
 }
 
-async fn ask(mut session: ClusterSession, nodes: u32) -> Result<Exit, Failure> {
+async fn ask(mut session: ClusterSession, nodes: u32, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot scale to {nodes}");
     let before = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    shrinking::confirm(session.out, yes, &before, &shrinking::endangered(&before, nodes)).await?;
     let reply = set(&mut session.client, nodes).await.map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);
     let reached = until_ready(&mut session.client, nodes, |words| progress.line(words)).await;

@@ -3,18 +3,14 @@
 use super::session::ClusterSession;
 use crate::cluster::client::{Client, mismatched};
 use crate::cluster::watcher::Watcher;
-use crate::render::{
-    json,
-    public::Public,
-    status as screen,
-    traffic::{Counts, Traffic},
-};
+use crate::render::{json, public::Public, status as screen};
 use crate::terminal::live::frame;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::{Out, now_ms};
 use crate::terminal::text::Paint;
 use proto::Spawner;
 use proto::v1::{self, read_reply, read_request};
+use proto::wire::traffic::{Counts, Traffic};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;

@@ -1,45 +1,17 @@
 //! `disco top`: how much memory and processor time nodes and tasks use, and how many requests public services get.
 
 use super::session::ClusterSession;
-use crate::render::traffic::{Counts, Traffic};
 use crate::terminal::live::{Expendable::First, frame};
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::table::Table;
 use crate::terminal::text::{Paint, size};
 use proto::v1;
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use proto::wire::usage::{Times, to_json};
 use std::io::IsTerminal as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time between two measurements.
 const EVERY: Duration = Duration::from_secs(2);
-
-/// The values of the usage counters at one point in time.
-pub(super) struct Times {
-    at: Instant,
-    /// Processor time in microseconds, keyed by node id or task name.
-    busy_us: BTreeMap<String, u64>,
-    requests: Counts,
-}
-
-impl Times {
-    pub(super) fn of(reply: &v1::UsageReply) -> Times {
-        // Leave out nodes that do not answer now. Otherwise their counters would be stored as 0, and once such a node answered again, its
-        // total processor time would be attributed to a single interval.
-        let nodes = reply.nodes.iter().filter(|node| node.answered).map(|node| (node.node.clone(), node.busy_us));
-        let tasks = reply.nodes.iter().flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
-        Times { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }
-    }
-
-    /// How much of one processor the node or task has used since `before`, in percent. `None`: one of the two measurements lacks that node
-    /// or task.
-    pub(super) fn percent(&self, before: &Times, name: &str) -> Option<u64> {
-        let used = self.busy_us.get(name)?.saturating_sub(*before.busy_us.get(name)?);
-        let passed = self.at.duration_since(before.at).as_micros().max(1);
-        Some((u128::from(used) * 100 / passed) as u64)
-    }
-}
 
 /// On a terminal, the command measures until the user interrupts it. Otherwise it measures once.
 pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
@@ -63,25 +35,6 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         }
         before = now;
     }
-}
-
-pub(super) fn to_json(reply: &v1::UsageReply, now: &Times, before: &Times) -> Value {
-    let tasks = |node: &v1::NodeUsage| {
-        let one = |task: &v1::TaskUsage| json!({ "id": task.task, "cpu_percent": now.percent(before, &task.task), "memory": task.memory });
-        node.tasks.iter().map(one).collect::<Vec<_>>()
-    };
-    let requests = |node: &v1::NodeUsage| {
-        let one = |(service, traffic): (String, Traffic)| json!({ "service": service, "per_second": traffic.per_second(), "errors_percent": traffic.errors_percent() });
-        now.requests.since(&before.requests, Some(&node.node)).into_iter().map(one).collect::<Vec<_>>()
-    };
-    let node = |node: &v1::NodeUsage| {
-        json!({
-            "id": node.node, "name": node.name, "answered": node.answered, "cpu_percent": now.percent(before, &node.node), "cpus": node.cpus,
-            "memory": node.memory, "memory_used": node.memory_used, "disk": node.disk, "disk_free": node.disk_free, "tasks": tasks(node),
-            "requests": requests(node),
-        })
-    };
-    reply.nodes.iter().map(node).collect()
 }
 
 /// The tables of nodes, of tasks, and of public services.
@@ -136,7 +89,8 @@ mod tests {
         };
         let before = Times::of(&reply(&[("web.1", 0), ("db.2", 1_000_000)]));
         let second = reply(&[("web.1", 100_000), ("db.2", 2_500_000), ("new.3", 7)]);
-        let now = Times { at: before.at + Duration::from_secs(1), ..Times::of(&second) };
+        let mut now = Times::of(&second);
+        now.at = before.at + Duration::from_secs(1);
         let text = screen(&second, &now, &before, Paint::off()).concat();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[1], "n1    0%               200%  1GiB    4GiB");

@@ -76,6 +76,9 @@ async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_firs
     modules.check_protections(folder.out, |name| status.services.iter().any(|service| service.name == project.full_name(name)))?;
     let planned = send_local(folder, project, &mut modules).await?;
     planned.warnings.iter().for_each(|warning| folder.progress.line(format!("warning: {}", plain(warning))));
+    if let Some(highest) = super::price::highest(folder.kind(), &folder.context, &planned) {
+        folder.progress.line(super::price::line(&highest));
+    }
     if let Some(wanted) = wanted_disks(&planned) {
         // The leader names the size of the disks, and a bootstrap shows no plan. So the nodes' role changes only for the cluster's first
         // modules: until then, the leader has run only the scripts of this folder.

@@ -10,7 +10,9 @@ pub mod intent;
 pub mod load;
 pub mod options;
 pub mod ports;
+pub mod price;
 pub mod restore;
+pub mod shrinking;
 pub mod steps;
 pub mod take_over;
 
@@ -121,6 +123,11 @@ pub trait Site: Sync {
         false
     }
 
+    /// The nodes whose copies of volumes `scale` may delete.
+    fn endangered<'a>(&self, _context: &Context, status: &'a v1::Status, nodes: u32) -> Result<Vec<&'a v1::Node>, Failure> {
+        Ok(shrinking::endangered(status, nodes))
+    }
+
     /// `options`: the cluster's settings from client.js; `None` leaves them unchanged.
     async fn scale(&self, project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure>;
 
@@ -203,6 +210,11 @@ pub trait Site: Sync {
     /// cost nothing.
     fn bill(&self, _wish: &Value, _nodes: u32) -> Option<String> {
         None
+    }
+
+    /// What this many machines of the existing cluster cost, in a few words; `None` if that is not known.
+    fn price(&self, _context: &Context, _nodes: u32) -> Option<String> {
+        Some("at no cost".into())
     }
 
     /// Checks all that can be checked before the first bootstrap, on this machine and in the provider's account. Changes nothing.

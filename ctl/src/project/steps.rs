@@ -2,25 +2,34 @@
 
 use crate::cluster::client::TimeLimits;
 use crate::cluster::ready;
-use crate::project::Project;
 use crate::project::options::Options;
+use crate::project::{Project, shrinking};
 use crate::terminal::message::Failure;
 use proto::v1::{self, write_request};
 use std::time::Duration;
 
 /// The step's name in the journal.
 const SCALE: &str = "scale";
+/// For a look at a cluster that may be down.
+pub const BRIEFLY: TimeLimits = TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_millis(500) };
 
 /// `cluster.healthy()`: whether a leader answers and all desired nodes are ready.
 pub async fn healthy(project: &mut Project) -> Result<bool, Failure> {
-    let time_limits = TimeLimits { answered: Duration::from_secs(3), unreached: Duration::from_millis(500) };
-    let Some(status) = project.status(time_limits).await? else { return Ok(false) };
+    let Some(status) = project.status(BRIEFLY).await? else { return Ok(false) };
     Ok(ready::is_whole(&status))
 }
 
 /// `cluster.scale(nodes)`: sends the settings and the wanted number of nodes to the cluster, and waits until that many nodes are ready.
-pub async fn scale(project: &mut Project, options: &Options, nodes: u32) -> Result<(), Failure> {
+pub async fn scale(project: &mut Project, options: &Options, mut nodes: u32, yes: bool) -> Result<(), Failure> {
     project.send_backup(nodes).await?;
+    if let Some(status) = project.status(BRIEFLY).await? {
+        // A repeated bootstrap must not take away the machines that the load needs.
+        if let Some(range) = status.node_range {
+            nodes = nodes.max(status.desired_nodes).max(range.min).min(range.max);
+            project.progress.line(format!("cluster.js asks for {} to {} nodes, so the cluster keeps {nodes}", range.min, range.max));
+        }
+        shrinking::confirm(project.out, yes, &status, &project.kind()?.endangered(&project.context, &status, nodes)?).await?;
+    }
     // The name of this step does not contain the number of nodes. If it did, an interrupted step "scale to 3" would stay unfinished in the
     // journal, even after a later step "scale to 2" had succeeded.
     project.begin(SCALE)?;

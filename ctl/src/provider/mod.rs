@@ -10,7 +10,7 @@ mod script;
 
 use crate::{
     folder::context::{ClusterFile, Context},
-    project::{Site, bucket, disks, ports},
+    project::{Site, bucket, disks, ports, price},
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::ids::ClusterId;
@@ -82,6 +82,11 @@ pub fn disk_change_or_warning(context: &Context, out: Out, wanted: Option<v1::Wa
 /// Lets the nodes create and move the wanted disks, and no larger ones. Prints the change.
 pub fn permit_disks(context: &Context, out: Out, wanted: v1::WantedDisks) {
     disks::permit(of_folder(context), context, wanted, |line| out.say(line));
+}
+
+/// Prints and returns the highest price, if the planned cluster follows the load.
+pub fn say_highest_price(context: &Context, out: Out, plan: &v1::PlanReply) -> Option<v1::PlannedChange> {
+    price::highest(of_folder(context), context, plan).inspect(|highest| out.say(price::line(highest)))
 }
 
 /// Makes the bucket that these lines of a plan add, if any.

@@ -9,7 +9,6 @@ pub mod projects;
 pub mod public;
 pub mod services;
 pub mod status;
-pub mod traffic;
 pub mod volumes;
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Shows the addresses of the public services, for `disco status`.
 
-use super::traffic::Traffic;
 use crate::terminal::table::Table;
 use crate::terminal::text::{Paint, plain};
 use proto::v1;
+use proto::wire::traffic::Traffic;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

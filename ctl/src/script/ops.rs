@@ -64,7 +64,7 @@ impl Ops {
             }
             "cluster.scale" => {
                 let nodes = args["nodes"].as_u64().and_then(|n| u32::try_from(n).ok()).unwrap_or(0);
-                steps::scale(&mut project, &options, nodes).await.map(|()| Value::Null)
+                steps::scale(&mut project, &options, nodes, self.yes).await.map(|()| Value::Null)
             }
             "cluster.destroy" => steps::destroy(&mut project).await.map(|_| Value::Null),
             "cluster.nodes" => Ok(json::nodes(&status(&mut project).await?).into()),
@@ -72,6 +72,10 @@ impl Ops {
             "cluster.services" => {
                 let own = modules::project(&project.context)?;
                 Ok(json::services_of(&status(&mut project).await?, &own).into())
+            }
+            "cluster.usage" => {
+                let (own, client) = (modules::project(&project.context)?, project.cluster_client()?);
+                proto::wire::usage::of_project(&own, async || client.usage().await).await.map_err(|e| e.failure("cannot measure the usage"))
             }
             "key.get" | "key.set" | "key.delete" => key(&mut project, op, args).await,
             other => Err(Failure::error(format!("`{other}` does not work in client.js"))),

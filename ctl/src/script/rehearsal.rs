@@ -60,7 +60,7 @@ impl HostOps for Stand {
                 asked.nodes = args["nodes"].as_u64().and_then(|n| u32::try_from(n).ok()).unwrap_or(0);
                 Value::Null
             }
-            "cluster.nodes" | "cluster.services" => json!([]),
+            "cluster.nodes" | "cluster.services" | "cluster.usage" => json!([]),
             _ => Value::Null,
         };
         Box::pin(std::future::ready(Ok(answer)))
@@ -83,6 +83,15 @@ async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
         Options::read(&value).ok_or_else(|| Failure::negative("cannot plan").because("init() of client.js returned no cluster"))?;
     host.call("bootstrap", vec![Arg::Handle], stand).await.map_err(failed)?;
     Ok(options)
+}
+
+/// `nodes.max` of cluster.js. Its faults are reported when the cluster loads it.
+async fn nodes_max(context: &Context) -> Option<u32> {
+    let files = crate::folder::modules::Modules::collect(context).ok()?.texts;
+    let stand = Stand { asked: RefCell::default(), out: None };
+    let mut host = ScriptHost::start(ScriptOptions { rehearsal: true, ..ScriptOptions::new(Modules::Memory(files)) }).await.ok()?;
+    host.load("cluster.js", &stand).await.ok()?;
+    host.call("init", Vec::new(), &stand).await.ok()?["nodes"]["max"].as_u64()?.try_into().ok()
 }
 
 /// The options and the steps of client.js, for `Site::examine`. `out` gets what the script prints.
@@ -110,6 +119,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
     for finding in &found.findings {
         out.say(format!("warning: {}{}", if finding.stops { "`disco bootstrap` would stop: " } else { "" }, finding.line()));
     }
+    let most = proto::with_timeout(SILENT_MAX, nodes_max(context)).await.flatten();
     if out.json {
         let findings = found.findings.iter().map(|finding| {
             let (message, hint) = (finding.failure.in_one_line(), finding.failure.remedy());
@@ -119,15 +129,23 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
         if found.region.is_some() || found.bill.is_some() || !found.findings.is_empty() {
             (plan["account"], plan["region"], plan["findings"]) = (json!(found.account), json!(found.region), findings.collect());
         }
+        most.into_iter().for_each(|most| plan["nodes_max"] = most.into());
         return out.document(&plan).map(|()| Exit::Changes);
     }
     out.say(format!("there is no cluster yet; `disco bootstrap` would create `{}`:", plain(&options.name)));
     if let Some(region) = &found.region {
         out.data(format!("  in account {}, region {}\n", found.account.as_deref().unwrap_or("(unknown)"), plain(region)))?;
     }
-    match found.bill.or_else(|| site.bill(&asked.wish, asked.nodes)) {
-        Some(bill) => out.data(bill)?,
-        None => out.data(format!("+ {} nodes on the {} provider, at no cost\n", asked.nodes, options.provider))?,
+    let bill = |named: Option<String>, nodes| {
+        named
+            .or_else(|| site.bill(&asked.wish, nodes))
+            .unwrap_or_else(|| format!("+ {nodes} nodes on the {} provider, at no cost\n", options.provider))
+    };
+    out.data(bill(found.bill.clone(), asked.nodes))?;
+    if let Some(nodes) = most {
+        let named =
+            if found.bill.is_some() { site.examine(context, &options, &Intent { nodes, ..asked.clone() }).await.bill } else { None };
+        out.data(format!("highest price, at `nodes.max`:\n{}", bill(named, nodes)))?;
     }
     Ok(Exit::Changes)
 }

@@ -255,6 +255,7 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         managers: change.managers,
         min_nodes: change.min_nodes,
         max_nodes: change.max_nodes,
+        nodes: None,
         max_launches_per_hour: change.max_launches_per_hour,
         replace_after_ms: change.replace_after_ms,
         below_min,

@@ -12,3 +12,5 @@ pub mod projects;
 pub mod refusal;
 pub mod to_proto;
 pub mod tokens;
+pub mod traffic;
+pub mod usage;

@@ -169,6 +169,7 @@ pub fn status(view: StatusView) -> v1::Status {
         cluster_id: view.cluster.to_string(),
         leader: leader.map(|node| node.to_string()),
         desired_nodes: view.desired_nodes,
+        node_range: view.node_range.map(|range| v1::Bounds { min: range.min, max: range.max }),
         managers: view.managers,
         nodes: view.nodes.into_iter().map(shown).collect(),
         instances: view.instances.into_iter().map(instance).collect(),
@@ -344,6 +345,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         roll_problem,
         unplaced,
         scaled_by_hand: record.replicas_by_hand.is_some() && single_of(&record.name).is_none(),
+        replica_range: record.spec().replica_range().map(|range| v1::Bounds { min: range.min, max: range.max }),
         command: record.spec().command.clone(),
         image: image.map(Image::to_string).unwrap_or_default(),
         image_name: image.map(|image| image.name.clone()).unwrap_or_default(),
@@ -388,12 +390,26 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
 
 /// The caller has turned `users` into `changes`.
 pub fn plan_reply(plan: Plan) -> v1::PlanReply {
-    let Plan { changes, users: _, error, warnings, local_images, builds, node_builds, local_files, open_ports: open, disks, images } = plan;
+    let Plan {
+        changes,
+        users: _,
+        error,
+        warnings,
+        local_images,
+        builds,
+        node_builds,
+        local_files,
+        open_ports: open,
+        disks,
+        images,
+        nodes_max,
+    } = plan;
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
     let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
     v1::PlanReply {
         knows_compose: true,
+        nodes_max,
         knows_versions: images.is_some(),
         images: images.into_iter().flatten().map(|(name, digest)| (name, digest.to_string())).collect(),
         warnings,

@@ -67,6 +67,7 @@ impl World {
         match effect {
             Effect::Provide { .. }
             | Effect::Certify { .. }
+            | Effect::Measure { .. }
             | Effect::Notify { .. }
             | Effect::Script { .. }
             | Effect::Task(_)
@@ -156,6 +157,7 @@ impl World {
             Effect::Keyring(keyring) => self.hold_keyring(host, keyring),
             Effect::Assignment(orders) => self.assigned(host, orders),
             Effect::Certify { id, call } => self.certify(host, life, id, call),
+            Effect::Measure { id, nodes } => self.measure(host, life, id, nodes),
             Effect::SetDns { .. } => panic!("no simulated cluster sets DNS records"),
             // The simulated nodes have no files, and no visitors.
             Effect::Images(_) | Effect::Ingress(_) => {}

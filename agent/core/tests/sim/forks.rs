@@ -181,11 +181,11 @@ fn try_write(world: &mut World, command: Command) -> bool {
     matches!(world.ask(None, Request::Write { id, op: Op::Command(command) }, 300), Some(Answer::Written { .. }))
 }
 
-fn write(world: &mut World, command: Command) {
+pub fn write(world: &mut World, command: Command) {
     until(world, "the cluster accepts no write", |world| try_write(world, command.clone()));
 }
 
-fn until(world: &mut World, otherwise: &str, is_done: impl Fn(&mut World) -> bool) {
+pub fn until(world: &mut World, otherwise: &str, is_done: impl Fn(&mut World) -> bool) {
     let end = world.now + WITHIN_MS;
     while !is_done(world) {
         assert!(world.now < end, "violation: {otherwise}");

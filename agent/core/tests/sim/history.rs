@@ -41,6 +41,9 @@ pub fn play_in(world: &mut World) {
     if world.options.forks {
         return forks::play_in(world);
     }
+    if world.options.load {
+        return crate::load::play_in(world);
+    }
     world.begin_workload();
     world.begin_faults();
     let safety = world.options.safety_ms;

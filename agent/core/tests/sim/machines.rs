@@ -160,6 +160,11 @@ fn judge(before: &Before, after: &State, entry: &Entry, cloud: &Cloud, exact: bo
         Command::NodeRemove(_) if entry.asked => {}
         Command::InstanceSet { id, .. } if entry.asked => panic!("violation: {id} is being terminated, but no user asked for it"),
         Command::InstanceSet { .. } | Command::InstanceEnd { .. } => may_end(before, after, entry, exact),
+        Command::Load(_) => {
+            let is_ending = |node: NodeId| after.instance_of(node).is_some_and(|machine| ends.contains(&machine.operation));
+            let cut_off = after.tasks.values().find(|task| is_ending(task.node) && !task.seen.state.ended());
+            assert!(cut_off.is_none(), "violation: a needless machine ends under {cut_off:?}");
+        }
         other => panic!("violation: this command ends a machine: {other:?}"),
     }
     match &entry.command {

@@ -35,6 +35,7 @@ mod history;
 mod leases;
 mod linear;
 mod links;
+mod load;
 mod logs;
 mod loss;
 mod machines;

@@ -173,6 +173,8 @@ mutants! {
     LogsNotCompared "logs-not-compared" |o| { group(o); calm(o); (o.ending_is_old, o.safety_ms) = (true, 4_000) },
     // Raft messages say nothing about the sender's state.
     StatesNotCompared "states-not-compared" |o| *o = Options { forks: true, duplicate: o.duplicate, ..Options::calm() },
+    // A node that does not report its load counts as a node without visitors.
+    SilentNodeIsIdle "silent-node-is-idle" |o| *o = Options { load: true, duplicate: o.duplicate, ..Options::calm() },
     // All processes of a node report the same process id (`boot`), so two running copies of the node cannot be distinguished.
     OneProcessNumber "one-process-number" |o| { group(o); calm(o); o.ending_is_doubled = true },
     // After it starts, a member votes without first contacting the other managers.

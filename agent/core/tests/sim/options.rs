@@ -108,6 +108,8 @@ pub struct Options {
     pub ending_is_doubled: bool,
     /// Whether the history consists of managers whose states differ (`forks.rs`).
     pub forks: bool,
+    /// Whether the history consists of tasks and nodes that follow the load (`load.rs`).
+    pub load: bool,
     /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
@@ -273,6 +275,7 @@ impl Options {
             ending_is_old: false,
             ending_is_doubled: false,
             forks: false,
+            load: false,
             members_return: false,
             old_disk_every_ms: 0,
             double_every_ms: 0,

@@ -28,6 +28,7 @@ pub const PLAYS: &[(&str, &str)] = &[
     ("promotion_and_demotion_are_swaps", include_str!("../raft_scripts/promotion_and_demotion_are_swaps.txt")),
     ("five_die_one_after_the_other", include_str!("../raft_scripts/five_die_one_after_the_other.txt")),
     ("one_seven_one", include_str!("../raft_scripts/one_seven_one.txt")),
+    ("tasks_and_nodes_follow_the_load", include_str!("../raft_scripts/tasks_and_nodes_follow_the_load.txt")),
     ("a_voter_that_is_behind_votes_for_a_new_one", include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt")),
     ("a_removed_node_stays_out", include_str!("../raft_scripts/a_removed_node_stays_out.txt")),
     ("a_forked_log_is_set_aside", include_str!("../raft_scripts/a_forked_log_is_set_aside.txt")),
@@ -149,6 +150,10 @@ impl Stage {
             ["keep", "machines"] => self.write(Op::Command(forks::keep_machines())),
             [fault @ ("fork" | "damage"), words @ ..] => {
                 forks::perform(&mut self.world, fault, words);
+                Ok(())
+            }
+            ["visitors"] => {
+                crate::load::play_in(&mut self.world);
                 Ok(())
             }
             ["heal"] => {

@@ -145,6 +145,7 @@ fn desired(state: &State, service: &ServiceRecord) -> usize {
     match (service.spec().replicas, service.replicas_by_hand) {
         (Replicas::EveryNode, _) => state.nodes.values().filter(|n| takes(n, service.spec())).count(),
         (Replicas::Count(declared), by_hand) => by_hand.unwrap_or(declared) as usize,
+        (Replicas::Range(range), by_hand) => by_hand.or(service.replicas_for_load).unwrap_or(range.min) as usize,
     }
 }
 

@@ -425,11 +425,21 @@
   // ---- cluster
 
   const events = native.events.split(" ");
-  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage", "network_range", "trusted_proxies"];
+  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage", "network_range", "trusted_proxies"];
   const named = (object) => Object.defineProperty(object, "toString", { value: () => object.name ?? object.id, configurable: true });
   let optionsOf;
   /** The functions of the option `dns`. */
   let dnsFunctions = {};
+
+  function node_range(given, provider) {
+    const o = known("`nodes`", given, ["min", "max", "down_after"]);
+    if (provider instanceof HostsProvider) throw new TypeError("`nodes` needs a provider that launches machines; with listed hosts, use `disco scale`");
+    const min = integer("`nodes.min`", o.min, 1, native.nodes_max);
+    const range = { min, max: integer("`nodes.max`", o.max, min, native.nodes_max), down_after: duration("`nodes.down_after`", o.down_after ?? "10m") };
+    if (range.down_after < 1000) throw new RangeError('`nodes.down_after` must be at least "1s"');
+    if (native.mode() === "client") console.warn("`nodes` takes effect only where cluster.js has it");
+    return range;
+  }
 
   function clusterOptions(given) {
     const o = known("`new Cluster`", given, clusterFields);
@@ -464,6 +474,7 @@
     if (has("min_nodes")) options.min_nodes = integer("`min_nodes`", o.min_nodes, 1, native.nodes_max);
     if (has("below_min")) options.below_min = oneOf("`below_min`", o.below_min, ["stop", "pause", "keep"]);
     if (has("max_nodes")) options.max_nodes = integer("`max_nodes`", o.max_nodes, 1, native.nodes_max);
+    if (has("nodes")) options.nodes = o.nodes === null ? null : node_range(o.nodes, o.provider);
     if (has("max_launches_per_hour")) options.max_launches_per_hour = integer("`max_launches_per_hour`", o.max_launches_per_hour, 0, 1000);
     if (has("replace_after")) options.replace_after = o.replace_after === null ? null : duration("`replace_after`", o.replace_after);
     if (has("certificates")) {
@@ -574,6 +585,9 @@
     services() {
       return this.#host("cluster.services");
     }
+    usage() {
+      return this.#host("cluster.usage");
+    }
     async leader() {
       const leader = await this.#host("cluster.leader");
       return leader === null ? null : named(leader);
@@ -673,6 +687,13 @@
     }
     remove() {
       return this.#change("remove");
+    }
+    async logs(options = {}) {
+      const o = known("logs()", options, ["tail", "since"]);
+      const args = { ...this.#args, tail: integer("`tail`", o.tail ?? 100, 1, 1000) };
+      if (o.since !== undefined) args.since = duration("`since`", o.since);
+      await this.#set;
+      return host("service.logs", args);
     }
     async status() {
       await this.#set;

@@ -9,6 +9,7 @@ use disco_model::{
     certificate::CertificateAuthority,
     dns::DnsProvider,
     limits::REGISTRATIONS_MAX,
+    load::{NodeRange, NodeRangeChange},
     network::Address,
     script::{Declaration, Registration, RegistrationKind},
     settings::{BelowMin, SettingsChange, TrustedProxies},
@@ -81,6 +82,11 @@ fn registration(value: &Value) -> Option<Option<RegistrationKind>> {
     })
 }
 
+fn node_range(value: &Value) -> Option<NodeRange> {
+    let number = |field: &str| u32::try_from(value[field].as_u64()?).ok();
+    Some(NodeRange { min: number("min")?, max: number("max")?, down_after_ms: value["down_after"].as_u64()? })
+}
+
 fn certificates(value: &Value) -> Option<CertificateAuthority> {
     Some(CertificateAuthority::new(value["url"].as_str()?, value["root"].as_str().map(str::to_owned)))
 }
@@ -93,6 +99,7 @@ fn settings(options: &Value) -> Result<SettingsChange, String> {
         managers: number("managers"),
         min_nodes: number("min_nodes"),
         max_nodes: number("max_nodes"),
+        nodes: options.get("nodes").map(|range| NodeRangeChange(node_range(range))),
         max_launches_per_hour: number("max_launches_per_hour"),
         // Null means never.
         replace_after_ms: options.get("replace_after").map(|ms| ms.as_u64().unwrap_or(0)),

@@ -122,6 +122,7 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
     container::read(name, fields, &mut spec)?;
     spec.sleep_ms = fields.read("sleep", fields::duration)?;
     spec.check_sleep()?;
+    spec.check_replica_range()?;
     if spec.container.as_ref().is_some_and(|container| container.is_of_compose()) {
         // To Compose, a limit is only a ceiling, and an update never runs two copies of a single program.
         spec.reserve.get_or_insert_default();

@@ -11,6 +11,7 @@
 
 mod images;
 mod ops;
+mod watching;
 
 use crate::drivers::{images::Images, inbox::ReplicaHandle};
 use async_channel::{Receiver, Sender};
@@ -100,6 +101,7 @@ fn is_confined(call: &ScriptCall) -> bool {
 /// The facts about this node and its cluster that scripts need.
 #[derive(Clone)]
 pub(super) struct NodeFacts {
+    pub api: Arc<crate::drivers::api::Api>,
     pub node: NodeId,
     /// Name of the cluster.
     pub cluster: String,

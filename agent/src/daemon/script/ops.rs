@@ -4,11 +4,11 @@
 use super::{
     NodeFacts,
     images::{self, Registries},
-    is_confined, is_plan,
+    is_confined, is_plan, watching,
 };
 use crate::{
     daemon::telemetry,
-    drivers::{images::Images, inbox::ReplicaHandle},
+    drivers::{api::Api, images::Images, inbox::ReplicaHandle},
 };
 use disco_model::{
     command::{Command, ProjectChange},
@@ -39,6 +39,7 @@ const BUSY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Carries out the functions that the script calls during one run.
 pub(super) struct ScriptFunctions {
+    api: Arc<Api>,
     replica: ReplicaHandle,
     node: NodeId,
     term: u64,
@@ -70,6 +71,7 @@ impl ScriptFunctions {
         ScriptFunctions {
             replica,
             node: node_facts.node,
+            api: node_facts.api.clone(),
             term: call.term,
             project: call.project.clone(),
             has_provider: node_facts.has_provider,
@@ -110,6 +112,11 @@ impl ScriptFunctions {
             "cluster.nodes" => Ok(json::nodes(&to_proto::status(self.status().await?)).into()),
             "cluster.leader" => Ok(json::leader(&to_proto::status(self.status().await?))),
             "cluster.services" => self.services().await.map(Value::from),
+            "cluster.usage" | "service.logs" if self.in_configure => {
+                Err(format!("{function}() does not work in configure(), which must declare the same each time: call it in every()"))
+            }
+            "cluster.usage" => watching::usage(&self.api, &self.project).await,
+            "service.logs" => watching::logs(&self.api, self.principal(), &self.project, args).await,
             "service.status" => {
                 let (services, name) = (self.services().await?, text_argument("name"));
                 services.into_iter().find(|service| service["name"] == name).ok_or_else(|| format!("there is no service `{name}`"))
@@ -215,10 +222,13 @@ impl ScriptFunctions {
         }
     }
 
+    fn principal(&self) -> Principal {
+        Principal::Script { term: self.term, project: self.project.clone() }
+    }
+
     async fn ask(&self, request: Request) -> Answer {
-        let principal = Principal::Script { term: self.term, project: self.project.clone() };
         for _ in 0..BUSY_TRIES_MAX {
-            match self.replica.ask(principal.clone(), request.clone()).await {
+            match self.replica.ask(self.principal(), request.clone()).await {
                 Answer::Busy => async_io::Timer::after(BUSY_PAUSE).await,
                 answer => return answer,
             };

@@ -16,7 +16,7 @@ mod programs;
 mod push;
 mod services;
 mod settle;
-mod tasks;
+pub(crate) mod tasks;
 mod throttle;
 pub mod volumes;
 mod watch;

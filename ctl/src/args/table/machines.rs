@@ -124,13 +124,13 @@ pub const SPECS: &[Spec] = &[
     Spec {
         words: &["scale"],
         operands: &[needs("N")],
-        flags: &[],
+        flags: &[YES],
         summary: "set how many nodes the cluster keeps",
         about: "Waits until this number of nodes is ready. The cluster terminates surplus machines, except nodes that a person started.",
         parse: |w| {
             let text = w.required(0);
             match text.parse::<u32>() {
-                Ok(n) if (1..=limits::NODES_MAX as u32).contains(&n) => Ok(Command::Scale(n)),
+                Ok(n) if (1..=limits::NODES_MAX as u32).contains(&n) => Ok(Command::Scale { nodes: n, yes: w.switch("yes") }),
                 _ => Err(Failure::error(format!("`{text}` is not a number of nodes"))
                     .hint(format!("give a whole number from 1 to {}", limits::NODES_MAX))),
             }
@@ -440,7 +440,7 @@ mod tests {
     #[test]
     fn each_line_means_its_command() {
         each_line_means([
-            ("scale 3", Command::Scale(3)),
+            ("scale 3", Command::Scale { nodes: 3, yes: false }),
             ("node ls", Command::Node(NodeCommand::Ls { stale: false })),
             ("node inspect n1", Command::Node(NodeCommand::Inspect { node: "n1".into(), stale: false })),
             ("node rm n1", Command::Node(NodeCommand::Rm { node: "n1".into(), yes: false })),

@@ -59,7 +59,10 @@ pub enum Command {
         watch: bool,
         stale: bool,
     },
-    Scale(u32),
+    Scale {
+        nodes: u32,
+        yes: bool,
+    },
     Node(NodeCommand),
     Instance(InstanceCommand),
     Token(TokenCommand),

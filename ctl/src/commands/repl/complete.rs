@@ -4,8 +4,8 @@ use disco_model::project::Project;
 use proto::v1;
 
 /// The members of `cluster` that are available on the leader, which evaluates the expressions (see `disco.d.ts`).
-const CLUSTER: [&str; 7] = ["key(", "leader()", "name", "nodes()", "scale(", "service(", "services()"];
-const SERVICE: [&str; 5] = ["remove()", "restart()", "rollback()", "scale(", "status()"];
+const CLUSTER: [&str; 8] = ["key(", "leader()", "name", "nodes()", "scale(", "service(", "services()", "usage()"];
+const SERVICE: [&str; 6] = ["logs(", "remove()", "restart()", "rollback()", "scale(", "status()"];
 const KEY: [&str; 3] = ["delete()", "get()", "set("];
 const GLOBALS: [&str; 10] = ["Array", "ENV", "JSON", "Math", "Object", "await", "cluster", "delay(", "fetch(", "run("];
 

@@ -7,7 +7,7 @@
 mod browser;
 mod history;
 
-use super::{link, session::ClusterSession, top};
+use super::{link, session::ClusterSession};
 use crate::cluster::client::{Client, random};
 use crate::folder::context::Context;
 use crate::render::json;
@@ -19,7 +19,7 @@ use history::History;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Bytes, Frame};
 use hyper::http::{HeaderValue, StatusCode, header};
-use proto::{Spawner, v1};
+use proto::{Spawner, v1, wire::usage};
 use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -76,7 +76,7 @@ struct Cluster {
     status: v1::Status,
     usage: v1::UsageReply,
     /// The processor times of the previous measurement and of the current measurement (`usage`).
-    times: Option<(top::Times, top::Times)>,
+    times: Option<(usage::Times, usage::Times)>,
     history: History,
     /// The error, if the last request to the cluster failed.
     error: Option<String>,
@@ -84,17 +84,17 @@ struct Cluster {
 
 impl Cluster {
     fn learn(&mut self, status: v1::Status, usage: v1::UsageReply, now_ms: u64) {
-        let now = top::Times::of(&usage);
+        let now = usage::Times::of(&usage);
         let before = self.times.take().map(|(_, last)| last);
         // A node's processor use is the difference between two measurements, so the first measurement yields no value.
         self.history.add(now_ms, &usage, |node| now.percent(before.as_ref()?, node));
-        let before = before.unwrap_or_else(|| top::Times::of(&usage));
+        let before = before.unwrap_or_else(|| usage::Times::of(&usage));
         (self.status, self.usage, self.times, self.error) = (status, usage, Some((before, now)), None);
     }
 
     /// `since_ms`: the time of the newest chart point that the page already has.
     fn to_json(&self, since_ms: u64) -> Value {
-        let usage = self.times.as_ref().map(|(before, now)| top::to_json(&self.usage, now, before));
+        let usage = self.times.as_ref().map(|(before, now)| usage::to_json(&self.usage, now, before));
         let links = self.usage.nodes.iter().flat_map(|node| node.links.iter().map(move |one| link::to_json(node, one)));
         json!({
             "now_ms": now_ms(), "error": self.error, "status": json::status(&self.status), "usage": usage,

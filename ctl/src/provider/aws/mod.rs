@@ -239,6 +239,11 @@ impl Site for Aws {
         Ok(Some(provider(project)?.client().clone()))
     }
 
+    fn price(&self, context: &Context, nodes: u32) -> Option<String> {
+        let parameters = Notes::read(context).ok()?.parameters;
+        prices::sum(parameters.get(parameter::INSTANCE_TYPE)?, parameters.get(parameter::DISK)?.parse().ok()?, nodes)
+    }
+
     fn bill(&self, args: &Value, nodes: u32) -> Option<String> {
         Some(prices::bill(&wish(args), nodes))
     }

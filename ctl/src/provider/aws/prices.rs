@@ -45,6 +45,14 @@ fn address() -> f64 {
     ADDRESS_AN_HOUR * HOURS_A_MONTH
 }
 
+/// The sum of [`bill`]; `None` for a type that is not in the table.
+pub fn sum(kind: &str, gib: u32, nodes: u32) -> Option<String> {
+    Some(format!(
+        "about ${:.2} a month ({kind}, on demand; prices of {AS_OF})",
+        (machine(kind)? + disk(gib) + address()) * f64::from(nodes)
+    ))
+}
+
 /// One line for each item, and the sum, in US dollars a month.
 pub fn bill(wish: &MachineChoice, nodes: u32) -> String {
     let kind = wish.instance_type.as_deref().unwrap_or(INSTANCE_TYPE);
@@ -72,6 +80,7 @@ mod tests {
         let text = bill(&MachineChoice::default(), 3);
         assert!(text.contains("+ 3 x t4g.micro, on demand: $18.40 a month"), "{text}");
         assert!(text.contains("= about $31.27 a month\n"), "{text}");
+        assert!(sum(INSTANCE_TYPE, DISK_GIB, 3).is_some_and(|sum| sum.starts_with("about $31.27 a month")));
         let unknown = MachineChoice { instance_type: Some("u7i.12tb".into()), ..MachineChoice::default() };
         let text = bill(&unknown, 1);
         assert!(text.contains("price unknown") && text.contains("= more than $"), "{text}");

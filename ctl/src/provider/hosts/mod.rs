@@ -77,6 +77,13 @@ impl Site for Hosts {
         examine::all(context, spawner, options, intent).await
     }
 
+    fn endangered<'a>(&self, context: &Context, status: &'a v1::Status, nodes: u32) -> Result<Vec<&'a v1::Node>, Failure> {
+        let known = Inventory::read(context)?;
+        let unlisted = known.hosts.iter().filter(|entry| !entry.listed && entry.touched).cloned();
+        let surplus: Vec<_> = known.listed().into_iter().skip(nodes as usize).chain(unlisted).collect();
+        Ok(status.nodes.iter().filter(|node| surplus.iter().any(|entry| super::ownership::is_at(entry, node))).collect())
+    }
+
     fn scales_from_here(&self) -> bool {
         true
     }

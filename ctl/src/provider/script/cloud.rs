@@ -41,6 +41,8 @@ pub struct Notes {
     pub key: Option<(PathBuf, String)>,
     /// The user to log in as on the first machine.
     pub user: String,
+    /// What a machine cost a month when the cluster was made, and the currency.
+    pub price: Option<(f64, String)>,
     /// The parameters of all launches; empty until `set_up` has ended.
     pub parameters: BTreeMap<String, String>,
     /// The private and the public host key in the first machine's user data; `None` once that key has been replaced.

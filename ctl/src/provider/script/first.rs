@@ -79,6 +79,7 @@ fn launch(project: &mut Project, cloud: &Cloud, mut notes: Notes, wish: &Value) 
 fn set_up(project: &Project, cloud: &Cloud, notes: &Notes, wish: &Value) -> Result<Notes, Failure> {
     let (_, public_key) = notes.key.as_ref().ok_or_else(no_key)?;
     let offer = Offer::ask(cloud, wish)?;
+    let price = offer.price();
     offer.check_program(&project.context)?;
     offer.warnings.iter().for_each(|warning| project.progress.line(format!("warning: {}", plain(warning))));
     let callers = cloud.callers(notes)?;
@@ -90,6 +91,7 @@ fn set_up(project: &Project, cloud: &Cloud, notes: &Notes, wish: &Value) -> Resu
     }
     let notes = Notes::change(&project.context, |notes| {
         notes.parameters.insert(SETTINGS.into(), settings);
+        notes.price = price;
         (notes.user, notes.callers) = (offer.user.unwrap_or_else(|| "root".into()), callers);
         if notes.pinned.is_empty() {
             let HostKey { private, public } = HostKey::new();

@@ -242,6 +242,11 @@ impl Site for Script {
         Examination { findings, bill: Some(bill), ..Examination::default() }
     }
 
+    fn price(&self, context: &Context, nodes: u32) -> Option<String> {
+        let (monthly, currency) = Notes::read(context).ok()?.price?;
+        Some(format!("about {:.2} {currency} a month (prices of the first bootstrap)", monthly * f64::from(nodes)))
+    }
+
     fn billed(&self, project: &mut Project) -> Vec<String> {
         let notes = Notes::read(&project.context).unwrap_or_default();
         // Nothing is bought before `set_up` has ended.

@@ -54,6 +54,11 @@ impl Offer {
         })
     }
 
+    /// What one machine costs a month, and the currency.
+    pub fn price(&self) -> Option<(f64, String)> {
+        (!self.prices.is_empty()).then(|| (self.prices.iter().map(|price| price.monthly).sum(), plain(&self.currency)))
+    }
+
     /// One line for each item, and the sum.
     pub fn bill(&self, nodes: u32) -> String {
         if self.prices.is_empty() {

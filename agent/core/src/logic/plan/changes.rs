@@ -195,6 +195,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         managers,
         min_nodes,
         max_nodes,
+        nodes,
         max_launches_per_hour,
         replace_after_ms,
         below_min,
@@ -214,6 +215,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         ("min_nodes", min_nodes.to_string()),
         ("below_min", below_min.into()),
         ("max_nodes", max_nodes.to_string()),
+        ("nodes", nodes.map_or("fixed".into(), |range| range.to_string())),
         ("max_launches_per_hour", max_launches_per_hour.to_string()),
         ("replace_after", replace_after_ms.map_or("never".into(), duration)),
         ("notify", notify.as_deref().map_or("nobody".into(), notice::shown)),
@@ -258,7 +260,8 @@ fn compare(old: &[(String, Vec<String>)], new: &[(String, Vec<String>)], found: 
 fn replicas(declared: Replicas, by_hand: Option<u32>) -> String {
     match (declared, by_hand) {
         (Replicas::EveryNode, _) => "every-node".into(),
-        (Replicas::Count(_), Some(count)) => format!("{count} (by hand)"),
+        (Replicas::Range(range), None) => range.to_string(),
+        (_, Some(count)) => format!("{count} (by hand)"),
         (Replicas::Count(count), None) => count.to_string(),
     }
 }

@@ -1,6 +1,6 @@
 //! Decides how many machines exist: launches missing machines, replaces lost ones, and ends surplus ones.
 //!
-//! The plan ends a machine for only two reasons. The first is that a user or a script asked for fewer nodes than there are machines. The
+//! This file ends a machine for only two reasons. The first is that a user or a script asked for fewer nodes than there are machines. The
 //! second is that the machine's node has been lost for longer than `replace_after`, or has not joined within that time. A node that a user
 //! started by hand counts as one of the wanted nodes, so fewer machines are launched. But such a node never causes an existing machine to
 //! be ended. Machines become surplus only when the wanted number of nodes is lowered.
@@ -72,16 +72,21 @@ fn missing(input: &PlanInput) -> usize {
     let desired = input.state.desired_nodes as usize;
     let machines = input.state.machines().count();
     let others = || input.state.nodes.values().filter(|node| counts_as_wanted(input, node));
-    let nodes = desired.saturating_sub(machines + others().count());
+    let nodes = desired.saturating_sub(present(input));
     let able = machines + others().filter(|node| node.admitted == Role::Manager).count();
     let managers = (input.state.settings.managers as usize).min(desired).saturating_sub(able);
     // A node that was started by hand takes no disks, so it cannot replace the last machine in a disk's zone.
     nodes.max(managers).max(disks::zones_without_machine(input.state).min(desired.saturating_sub(machines)))
 }
 
+/// How many of the wanted nodes exist or are being launched.
+pub(super) fn present(input: &PlanInput) -> usize {
+    input.state.machines().count() + input.state.nodes.values().filter(|node| counts_as_wanted(input, node)).count()
+}
+
 /// Whether a node that a user started by hand counts as one of the wanted nodes. It counts from the moment it first becomes ready until it
 /// has been lost for a long time.
-fn counts_as_wanted(input: &PlanInput, node: &NodeRecord) -> bool {
+pub(super) fn counts_as_wanted(input: &PlanInput, node: &NodeRecord) -> bool {
     let by_hand = input.state.instance_of(node.id).is_none() && !node.leaving;
     let is_there = match node.state {
         NodeState::Ready | NodeState::Draining => true,

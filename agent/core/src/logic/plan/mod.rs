@@ -15,6 +15,7 @@ mod disk_calls;
 mod disks;
 mod dns;
 mod dns_records;
+mod gauges;
 mod images;
 mod instances;
 mod joiners;
@@ -27,16 +28,20 @@ mod members;
 mod migrations;
 mod minimum;
 mod moves;
+mod node_range;
 mod observed;
 mod pace;
+mod peak;
 pub mod placement;
 mod reach;
 mod reached;
+mod replica_range;
 mod schedules;
 pub mod score;
 mod service_problems;
 mod services;
 mod single;
+mod spare;
 mod standbys;
 mod standing;
 mod tries;
@@ -114,6 +119,8 @@ pub enum Decision {
 pub enum Call {
     Launch(OperationId),
     Describe,
+    /// Asks the nodes at these addresses for their counters.
+    Measure(Vec<(NodeId, String)>),
     Start {
         operation: OperationId,
         id: String,
@@ -182,6 +189,7 @@ impl Call {
         match self {
             Call::Launch(operation) => CallKey::Launch(*operation),
             Call::Describe => CallKey::Describe,
+            Call::Measure(_) => CallKey::Measure,
             Call::Start { operation, .. } => CallKey::Start(*operation),
             Call::Stop { operation, .. } => CallKey::Stop(*operation),
             Call::EndTwin { operation, .. } => CallKey::EndTwin(*operation),
@@ -218,7 +226,24 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
             machines::decide(input, &mut decisions);
         }
     }
-    services::decide(input, &mut decisions);
+    let unplaced = services::decide(input, &mut decisions);
+    replica_range::decide(input, &mut decisions);
+    // These decisions change the room on the nodes, so the next plan judges it.
+    let takes_room = |decision: &Decision| {
+        matches!(
+            decision,
+            Decision::Propose(
+                Command::TaskPlace { .. }
+                    | Command::ServiceDue { .. }
+                    | Command::Load(_)
+                    | Command::Launch { .. }
+                    | Command::InstanceEnd { .. }
+            )
+        )
+    };
+    if !has_news && !decisions.iter().any(takes_room) {
+        node_range::decide(input, &unplaced, &mut decisions);
+    }
     disks::decide(input, &mut decisions);
     images::decide(input, &mut decisions);
     volumes::decide(input, &mut decisions);
@@ -253,6 +278,8 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         problems.push(Problem::CaRotating { stage: rotation.stage.as_str().into(), waits_for: input.state.ca_waits_for() });
     }
     service_problems::problems(input, unplaced, &mut problems);
+    replica_range::problems(input, &mut problems);
+    problems.extend(node_range::problem(input, unplaced));
     disks::problems(input, &mut problems);
     uncopied::problems(input, &mut problems);
     certificates::problems(input, &mut problems);
@@ -267,6 +294,11 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         problems.extend(machines::problem(input));
     }
     problems
+}
+
+/// What the status says about tasks and nodes that follow the load.
+pub(crate) fn load_notes(input: &PlanInput) -> Vec<String> {
+    replica_range::notes(input).chain(node_range::note(input)).collect()
 }
 
 impl PlanInput<'_> {

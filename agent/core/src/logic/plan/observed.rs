@@ -38,6 +38,7 @@ const STEP_DOWN_FOR_MS: u64 = 10_000;
 pub enum CallKey {
     Launch(OperationId),
     Describe,
+    Measure,
     Start(OperationId),
     Stop(OperationId),
     Terminate(OperationId),
@@ -148,6 +149,8 @@ pub struct Observed {
     /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
     unaccounted: Vec<OperationId>,
     pub launches: Launches,
+    pub gauges: super::gauges::Gauges,
+    pub(super) machines_needed: super::spare::MachinesNeeded,
     refusals: Refusals,
     claims: BTreeMap<NodeId, Claim>,
     round_trips: BTreeMap<NodeId, u32>,
@@ -431,13 +434,15 @@ impl Observed {
         self.unreachable.retain(|node| state.nodes.contains_key(node));
         self.reach.watch(state);
         self.launches.watch(state);
+        self.gauges.watch(state);
+        self.machines_needed.watch(state, now);
         let has_seat = |member: &MemberId| state.node_of_member(*member).is_some();
         self.added_members.retain(has_seat);
         self.removed_members.retain(has_seat);
         let strays = &self.strays;
         self.tries.retain(|key, tries| match key {
             _ if tries.not_before > now => true,
-            CallKey::Describe | CallKey::Attach | CallKey::Certificate | CallKey::Dns | CallKey::Disks => true,
+            CallKey::Describe | CallKey::Measure | CallKey::Attach | CallKey::Certificate | CallKey::Dns | CallKey::Disks => true,
             CallKey::EndTwin(operation) => state.instances.contains_key(operation),
             CallKey::Disk(number, turn) => state.disk(*number).is_some_and(|disk| disk.turn == *turn),
             CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),

@@ -144,6 +144,11 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
+    /// Places no more tasks on this node.
+    pub(super) fn close(&mut self, node: NodeId) {
+        self.slots.remove(&node);
+    }
+
     /// The capacity that will be free once all stopping tasks have ended.
     pub(crate) fn after_ends(&self) -> FreeCapacity<'a> {
         let mut room = self.clone();

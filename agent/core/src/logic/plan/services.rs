@@ -38,8 +38,8 @@ const ENDING: &str = "the task that it replaces has not ended yet";
 /// Why copies are missing, by service.
 pub type Unplaced = BTreeMap<String, Vec<String>>;
 
-pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    plan_services(input, decisions);
+pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
+    plan_services(input, decisions)
 }
 
 /// Why copies are missing now. This runs the whole plan for services, which is expensive.
@@ -95,7 +95,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
             (Some(why), _) => look.unplaced.push(why),
             // The update waits, and there is no older version that could run meanwhile.
             (None, _) if input.state.is_held_back(service) && look.target == service.version => {}
-            (None, Replicas::Count(_)) => look.plan_count(&mut room),
+            (None, Replicas::Count(_) | Replicas::Range(_)) => look.plan_count(&mut room),
             (None, Replicas::EveryNode) => look.plan_every_node(&mut room),
         }
         look.check_rollout();
@@ -437,7 +437,11 @@ impl<'a> ServicePlan<'a> {
     /// Decides whether the roll-out of the newest version has succeeded or failed.
     fn check_rollout(&mut self) {
         let service = self.service;
-        let all_up = self.leaves.is_empty() && self.stays.len() == self.desired && self.stays.iter().all(|t| t.is_up());
+        // The load may ask for more tasks than have room. That is no fault of the new version.
+        let is_full =
+            !self.unplaced.is_empty() && self.commands.is_empty() && self.input.state.tasks_of(&service.name).all(|task| task.wanted);
+        let least = service.spec().replica_range().filter(|_| is_full).map_or(self.desired, |range| self.desired.min(range.min as usize));
+        let all_up = self.leaves.is_empty() && (least..=self.desired).contains(&self.stays.len()) && self.stays.iter().all(|t| t.is_up());
         let done = all_up && service.migration.is_none() && self.stays.iter().all(|t| t.version == service.version);
         match &service.roll {
             Rollout::Done => {}

@@ -28,6 +28,7 @@ use disco_model::{
     ids::{MemberId, NodeId},
     instance::{InstanceDesired, InstanceState},
     io::{Effect, Level, Provided, ProviderCall},
+    load::Counters,
     network::NetworkLimit,
     node::{NodeRecord, NodeState, TaskUsers},
     runner::OldProcess,
@@ -385,6 +386,10 @@ impl Replica {
                 leading.observed.begin(call.key(), self.now.mono);
                 return self.outbox.push(Effect::RemoveMember { node: *node, address, member: *member });
             }
+            Call::Measure(nodes) => {
+                let id = leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::Measure { id: leading.call_id(id), nodes: nodes.clone() });
+            }
             Call::Test { node } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
@@ -426,6 +431,14 @@ impl Replica {
         match (key, outcome) {
             (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ Provided::Disk(_)) => self.handle_disk_answer(key, outcome),
             (key, outcome) => leading.record_provided((key, began), outcome, &known, now, &mut self.outbox),
+        }
+    }
+
+    pub(super) fn handle_measured(&mut self, id: u64, nodes: BTreeMap<NodeId, Counters>) {
+        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
+        if leading.observed.end(id & 0xffff_ffff).is_some() {
+            leading.observed.gauges.measured(&self.state, nodes, self.now.mono);
+            leading.plan_soon = true;
         }
     }
 

@@ -277,6 +277,7 @@ impl Replica {
                     leading.uploads.handle_uploaded(id, outcome, &self.state, self.now.mono, &mut self.outbox);
                 }
             }
+            Input::Measured { id, nodes } => self.handle_measured(id, nodes),
             Input::Provided { id, outcome } => self.handle_provided(id, outcome),
             Input::Certified { id, name, outcome } => self.handle_certified(id, &name, outcome),
             Input::DnsSet { id, name, addresses, outcome } => self.handle_dns_set(id, &name, addresses, outcome),

@@ -60,6 +60,7 @@ impl Replica {
         }
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
+        status.notes.extend(self.with_plan_input(plan::load_notes).unwrap_or_default());
         status.notes.extend(self.leading.as_ref().and_then(|leading| leading.old_data.note(&self.state, &self.seat, self.now.mono)));
         status.notes.extend(self.state_notes());
         status.notes.extend(stranded_notes(&self.state, &self.config));
@@ -108,6 +109,7 @@ impl Replica {
             cluster_name: self.state.name.clone(),
             leader: self.leader_address().map(|(id, _)| id),
             desired_nodes: self.state.desired_nodes,
+            node_range: self.state.settings.nodes,
             managers: self.state.settings.managers,
             nodes: self.state.nodes.values().cloned().collect(),
             instances: self.state.instances.values().cloned().collect(),

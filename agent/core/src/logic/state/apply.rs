@@ -115,6 +115,7 @@ impl State {
         let first = &Project::FIRST;
         match command {
             Command::Scale(nodes) => self.scale(nodes),
+            Command::Load(change) => self.follow_load(change),
             Command::Configure(change) => self.configure(&change),
             Command::KvSet { key, value } => self.kv_set(first, index, key, value),
             Command::KvDelete(key) => self.kv_delete(first, &key),
@@ -215,6 +216,10 @@ impl State {
         if nodes > self.settings.max_nodes {
             return Outcome::because(Reason::AboveMaxNodes { nodes, max: self.settings.max_nodes });
         }
+        if let Some(range) = self.settings.nodes.filter(|range| !(range.min..=range.max).contains(&nodes)) {
+            let why = format!("the cluster follows the load with {} to {} nodes; change `nodes` in cluster.js", range.min, range.max);
+            return Outcome::refused("invalid", why);
+        }
         let keeping: Vec<String> = self.machines_with_data().collect();
         if nodes < self.desired_nodes && keeping.len() > nodes as usize {
             let why = "machines have volumes, and end only after `disco volume rm` has given up their data";
@@ -265,6 +270,8 @@ impl State {
             }
             new.min_nodes = min;
         }
+        new.nodes = change.nodes.map_or(new.nodes, |change| change.0);
+        super::load::check_node_range(&new)?;
         new.max_launches_per_hour = change.max_launches_per_hour.unwrap_or(new.max_launches_per_hour);
         new.below_min = change.below_min.unwrap_or(new.below_min);
         if let Some(ms) = change.replace_after_ms {
@@ -375,11 +382,13 @@ impl State {
         Outcome::Done
     }
 
-    fn node_drain(&mut self, id: NodeId, drain: bool) -> Outcome {
+    pub(super) fn node_drain(&mut self, id: NodeId, drain: bool) -> Outcome {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Outcome::refused("not_found", format!("no node {id}"));
         };
         node.drained = drain;
+        // From now on, the drain is the caller's.
+        self.retiring.take_if(|retiring| *retiring == id);
         match (node.state, drain) {
             (NodeState::Ready, true) => {
                 let stays = if self.volumes_on(id).next().is_some() { "; those with volumes stay" } else { "" };

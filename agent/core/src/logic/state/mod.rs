@@ -33,6 +33,7 @@ mod join;
 mod kv;
 mod lineage;
 mod links;
+mod load;
 mod local_volumes;
 mod losses;
 mod members;
@@ -134,6 +135,9 @@ pub struct State {
     /// How many nodes the cluster should have.
     #[n(5)]
     pub desired_nodes: u32,
+    /// The needless node that the cluster itself drains, to end its machine (kind 8).
+    #[n(74)]
+    pub retiring: Option<NodeId>,
     #[n(6)]
     pub nodes: BTreeMap<NodeId, NodeRecord>,
     /// Removed nodes, newest last. The cluster never admits them again.

@@ -8,7 +8,7 @@ use disco_model::{
     limits::{EVENT_TEXT_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, KV_BYTES_MAX, SCRIPT_ERROR_BYTES_MAX, VALUE_BYTES_MAX},
     project::Project,
     script::{Declaration, ModuleSet},
-    service::{Replicas, ServiceSpec, single_of},
+    service::{ServiceSpec, single_of},
     settings::SettingsChange,
 };
 use std::collections::BTreeMap;
@@ -168,7 +168,7 @@ impl State {
     /// Refuses more copies than the cluster can have tasks. A copy on every node is not counted: nodes come and go.
     fn check_copies(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name)).map(|service| service.spec());
-        let count = |spec: &ServiceSpec| if let Replicas::Count(copies) = spec.replicas { copies as usize } else { 0 };
+        let count = |spec: &ServiceSpec| spec.replicas.most().unwrap_or(0) as usize;
         let (copies, max) = (declaration.services.values().chain(others).map(count).sum::<usize>(), self.capacity().tasks);
         if copies > max && self.allows(kinds::CAPACITY) {
             return Err(format!("the cluster would have {copies} tasks, the most is {max}; lower `replicas`, or start a second cluster"));

@@ -41,7 +41,8 @@ impl State {
         }
         match (service.spec().replicas, service.replicas_by_hand) {
             (Replicas::EveryNode, _) => self.nodes.values().filter(|n| self.takes_tasks(n) && has_labels(n, service.spec())).count() as u32,
-            (Replicas::Count(_), Some(by_hand)) => by_hand,
+            (_, Some(by_hand)) => by_hand,
+            (Replicas::Range(range), None) => service.replicas_for_load.unwrap_or(range.min).clamp(range.min, range.max),
             (Replicas::Count(declared), None) => declared,
         }
     }
@@ -112,6 +113,7 @@ impl State {
                     version,
                     specs: BTreeMap::from([(version, spec)]),
                     replicas_by_hand: None,
+                    replicas_for_load: None,
                     roll: Rollout::InProgress,
                     last_completed: None,
                     healthy: false,
@@ -138,7 +140,9 @@ impl State {
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: Cause) -> u64 {
         let (remembers_restart, stops_first) = (self.allows(kinds::VERSION_HISTORY), self.allows(kinds::HAND_OVER));
         let migration = self.next_migration(name, &spec);
+        let count = spec.replica_range().zip(self.services.get(name)).map(|(range, old)| self.desired(old).clamp(range.min, range.max));
         let Some(service) = self.services.get_mut(name) else { return 0 };
+        service.replicas_for_load = count;
         note_unmigrated(service);
         (service.migration, service.failed_migration) = (migration, None);
         // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
@@ -211,13 +215,14 @@ impl State {
             return Outcome::because(Reason::TooManyTasks { tasks: replicas, max: tasks_max });
         }
         let Some(service) = self.services.get(name) else { return no_service(name) };
-        let Replicas::Count(declared) = service.spec().replicas else {
+        let declared = service.spec().replicas;
+        if declared == Replicas::EveryNode {
             let why = self.reworded(
                 format!("service `{name}` runs on every node, so it cannot be scaled; set `replicas` in cluster.js to a number first"),
                 format!("service `{name}` runs on every node; it has no number of copies"),
             );
             return Outcome::refused("invalid", why);
-        };
+        }
         if service.spec().external.is_some() {
             return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no copies"));
         }
@@ -237,9 +242,10 @@ impl State {
         if replicas > 1 && service.spec().schedule.is_some() {
             return Outcome::refused("invalid", format!("service `{name}` has a schedule: 0 pauses it, and 1 lets it run again"));
         }
+        let before = if let Replicas::Count(count) = declared { service.replicas_by_hand.unwrap_or(count) } else { self.desired(service) };
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
-        let before = service.replicas_by_hand.unwrap_or(declared);
-        service.replicas_by_hand = (replicas != declared).then_some(replicas);
+        service.replicas_by_hand = (Replicas::Count(replicas) != declared).then_some(replicas);
+        service.replicas_for_load = service.spec().replica_range().map(|range| replicas.clamp(range.min, range.max));
         if before != replicas {
             self.event("service.updated", name, &format!("scaled from {before} to {replicas}"));
         }
@@ -435,7 +441,7 @@ impl State {
         if lacks_program || spec.command.len() > COMMAND_ARGUMENTS_MAX {
             return Err(format!("service `{name}`: `command` has 1 to {COMMAND_ARGUMENTS_MAX} parts, the first is the program"));
         }
-        if matches!(spec.replicas, Replicas::Count(count) if count as usize > tasks_max) {
+        if spec.replicas.most().is_some_and(|count| count as usize > tasks_max) {
             return Err(format!("service `{name}`: `replicas` is at most {tasks_max}"));
         }
         if spec.labels.len() > LABELS_MAX {
@@ -448,6 +454,7 @@ impl State {
             return Err("cluster.deploy() belongs in the cluster's first project".into());
         }
         spec.check_sleep().map_err(|why| format!("service `{name}`: {why}"))?;
+        spec.check_replica_range().map_err(|why| format!("service `{name}`: {why}"))?;
         spec.check_network(name).map_err(|why| format!("service `{name}`: {why}"))?;
         for volume in spec.container.iter().flat_map(|container| container.volumes()) {
             if !project.owns(volume) || !service::is_name(&project.short_name(volume)) {

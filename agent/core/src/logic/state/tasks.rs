@@ -18,7 +18,7 @@ impl State {
             let spec = self.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
             // The spec of a removed service no longer exists. Its tasks only have to stop, and the node has stored how to stop them.
             let wanted = task.wanted && spec.is_some();
-            let (service, spec) = (task.service.clone(), spec.cloned().unwrap_or_default());
+            let (service, spec) = (task.service.clone(), spec.cloned().unwrap_or_default().without_range());
             let (user, volumes, link_ports) = (self.user_of(&service), self.volume_numbers(&spec), self.link_ports(&spec));
             let (number, version, hold, drains) = (task.number, task.version, self.hold(), self.drains(task));
             let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();

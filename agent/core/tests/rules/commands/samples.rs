@@ -21,6 +21,7 @@ use disco_model::{
     ids::{ClusterId, NodeId, OperationId, RequestId},
     ingress::{VisitorLimit, VisitorTrouble},
     instance::{EndReason, InstanceDesired, InstanceState},
+    load::{LoadChange, NodeRange, NodeRangeChange, ReplicaRange},
     node::{NodeState, Role},
     project::Project,
     rights::Rights,
@@ -56,6 +57,7 @@ fn distinct(mut samples: Vec<Command>) -> Vec<Command> {
 
 samples! {
     Scale: [Command::Scale(3)],
+    Load: [Command::Load(LoadChange::Retire(NodeId(1)))],
     Configure: [Command::Configure(settings(None)), Command::Configure(settings(Some(texts("type")))), Command::Configure(notifying()),
         Command::Configure(with_range())],
     KvSet: [Command::KvSet { key: "colour".into(), value: vec![1, 2] }],
@@ -152,7 +154,8 @@ pub fn values() -> Vec<(&'static str, Command)> {
     let dns = |value| Command::Configure(SettingsChange { dns: Some(value), ..SettingsChange::default() });
     all.extend(values!(DnsProvider: People, Route53, Script, Provider).map(|(name, value)| (name, dns(value))));
     all.extend(values!(BelowMin: Stop, Pause, Keep).map(|(name, value)| (name, below(value))));
-    let replicas = values!(Replicas: Count(2), EveryNode);
+    let range = ReplicaRange { min: 1, max: 4, cpu_percent: Some(70), requests: Some(100), down_after_ms: 300_000 };
+    let replicas = values!(Replicas: Count(2), EveryNode, Range(range));
     all.extend(replicas.map(|(name, value)| (name, service_set(spec(value, RestartPolicy::Always)))));
     let policies = values!(RestartPolicy: Always, OnFailure, Never);
     all.extend(policies.map(|(name, value)| (name, service_set(spec(Replicas::Count(2), value)))));
@@ -318,6 +321,7 @@ fn settings(launch: Option<BTreeMap<String, String>>) -> SettingsChange {
         managers: Some(3),
         min_nodes: Some(2),
         max_nodes: Some(20),
+        nodes: None,
         max_launches_per_hour: Some(40),
         replace_after_ms: Some(60_000),
         below_min: Some(BelowMin::Pause),
@@ -341,7 +345,8 @@ fn notifying() -> SettingsChange {
 
 fn with_range() -> SettingsChange {
     let trusted_proxies = Some(disco_model::settings::TrustedProxies(Some(super::specs::ranges())));
-    SettingsChange { trusted_proxies, network_range: Some(disco_model::network::Address(0x0a58_0000)), ..notifying() }
+    let nodes = Some(NodeRangeChange(Some(NodeRange { min: 2, max: 5, down_after_ms: 600_000 })));
+    SettingsChange { nodes, trusted_proxies, network_range: Some(disco_model::network::Address(0x0a58_0000)), ..notifying() }
 }
 
 fn token(role: Role) -> Command {

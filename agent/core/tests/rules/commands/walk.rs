@@ -255,6 +255,7 @@ impl Walker {
                 *name = self.pick(changed, "none".into());
             }
             Command::ServiceMigrate(name) => *name = self.service(),
+            Command::Load(disco_model::load::LoadChange::Retire(node)) => *node = self.node(),
             Command::ServiceRemove(name) if !one_in(5) => *name = "none".into(),
             Command::ServiceRestart(name) | Command::ServiceRemove(name) | Command::ServiceRun(name) => *name = self.service(),
             Command::TaskPlace { service, version, node } => {

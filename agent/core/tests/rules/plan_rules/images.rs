@@ -45,6 +45,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         version: 2,
         specs,
         replicas_by_hand: None,
+        replicas_for_load: None,
         roll,
         last_completed: Some(1),
         healthy: true,

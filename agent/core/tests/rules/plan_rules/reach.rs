@@ -88,6 +88,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         version: 1,
         specs: [(1, spec)].into(),
         replicas_by_hand: None,
+        replicas_for_load: None,
         roll: Rollout::Done,
         last_completed: None,
         healthy: false,

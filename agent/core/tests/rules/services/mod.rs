@@ -14,6 +14,7 @@ mod history;
 mod history_property;
 mod images;
 mod links;
+mod load;
 mod losses;
 mod migrations;
 mod moves;

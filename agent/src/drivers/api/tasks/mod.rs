@@ -1,7 +1,8 @@
 //! Requests about running tasks: logs, `disco exec`, `disco forward` and resource usage.
 
 pub(super) mod exec;
-pub(super) mod logs;
+pub(crate) mod load;
+pub(crate) mod logs;
 mod requests;
 pub(super) mod tunnel;
-pub(super) mod usage;
+pub(crate) mod usage;

@@ -2,6 +2,7 @@
 //! lets one service connect to another).
 
 use crate::drivers::api::Api;
+use disco_model::ids::NodeId;
 use disco_model::ingress::{VisitorLimit, VisitorLoad};
 use disco_model::runner::TaskUsage;
 use disco_net::{ingress, links::LinkFacts};
@@ -26,12 +27,7 @@ pub(crate) async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status>
         .map(|node| {
             let api = api.clone();
             api.clone().peers.spawner().0.spawn(async move {
-                let usage = async { if node.id == api.node { here(&api).await } else { api.peers.usage(node.id, &node.address).await } };
-                let timeout = async {
-                    async_io::Timer::after(NODE_MAX).await;
-                    Err(refuse("unavailable", "the node does not answer"))
-                };
-                let usage = usage.or(timeout).await.unwrap_or_default();
+                let usage = of_node(&api, node.id, &node.address).await.unwrap_or_default();
                 v1::NodeUsage { node: node.id.to_string(), name: node.name, ..usage }
             })
         })
@@ -41,6 +37,15 @@ pub(crate) async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status>
         nodes.push(node.await);
     }
     Ok(v1::UsageReply { nodes })
+}
+
+pub(super) async fn of_node(api: &Api, node: NodeId, address: &str) -> Result<v1::NodeUsage, Status> {
+    let usage = async { if node == api.node { here(api).await } else { api.peers.usage(node, address).await } };
+    let timeout = async {
+        async_io::Timer::after(NODE_MAX).await;
+        Err(refuse("unavailable", "the node does not answer"))
+    };
+    usage.or(timeout).await
 }
 
 /// # Errors

@@ -181,6 +181,7 @@ impl Replica {
             builds: report.builds,
             local_files,
             open_ports: open_ports(others.chain(declared.services.values())),
+            nodes_max: declared.settings.nodes.map_or(state.settings.nodes, |change| change.0).map(|range| range.max),
             disks: WantedDisks { largest_gib, grows: largest_gib > before },
             images: state.allows(kinds::VERSIONS).then(|| declared.images().map(|(name, digest)| (name.clone(), digest)).collect()),
         }

@@ -1,7 +1,7 @@
 //! How many requests the public services get, and how many of them fail. Each node reports running totals, so the traffic is the difference
 //! between two reports.
 
-use proto::v1;
+use crate::v1;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -1,0 +1,20 @@
+//! The highest need of the recent past. Tasks and machines are given up only above it, which is what prevents flapping.
+
+use std::collections::BTreeMap;
+
+/// When each number was last needed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Peak(BTreeMap<u32, u64>);
+
+impl Peak {
+    /// Records a need, and forgets those that are older than `window_ms`.
+    pub(super) fn record(&mut self, need: u32, now: u64, window_ms: u64) {
+        self.0.retain(|earlier, at| *earlier > need && now < at.saturating_add(window_ms));
+        self.0.insert(need, now);
+    }
+
+    /// Without a record, everything counts as needed.
+    pub(super) fn highest(&self) -> u32 {
+        self.0.last_key_value().map_or(u32::MAX, |(need, _)| *need)
+    }
+}

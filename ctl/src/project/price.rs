@@ -1,0 +1,17 @@
+//! What a cluster costs when `nodes: { min, max }` has reached `max`.
+
+use crate::{folder::context::Context, project::Site, terminal::message::Failure};
+use disco_model::planned::PlannedChange;
+use proto::{v1, wire::to_proto::planned};
+
+/// `None`: the planned cluster does not follow the load.
+pub fn highest(site: Result<&dyn Site, Failure>, context: &Context, plan: &v1::PlanReply) -> Option<v1::PlannedChange> {
+    let nodes = plan.nodes_max?;
+    let is_own = matches!(context.own_cluster(), Ok(Some(cluster)) if !cluster.provider.is_empty());
+    let price = site.ok().filter(|_| is_own).and_then(|site| site.price(context, nodes));
+    Some(planned(&PlannedChange::HighestPrice { nodes, price }))
+}
+
+pub fn line(highest: &v1::PlannedChange) -> String {
+    format!("{}: {}", highest.subject, highest.detail)
+}

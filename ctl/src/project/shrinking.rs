@@ -1,0 +1,32 @@
+//! Asks before a lower number of nodes deletes copies of volumes.
+
+use crate::{
+    render::volumes::{self, copies_on},
+    terminal::{message::Failure, out::Out, prompt::ask},
+};
+use proto::v1;
+
+/// The nodes with copies among which the leader may have to choose. It ends lost machines first, and then those without any data.
+pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
+    let stays = |machine: &&v1::Instance| machine.desired != "terminated" && !matches!(machine.state.as_str(), "terminated" | "failed");
+    let machines: Vec<_> = status.instances.iter().filter(stays).map(|machine| machine.node.as_str()).collect();
+    let surplus = machines.len().saturating_sub(nodes as usize);
+    let has_data = |node: &str| status.volumes.iter().chain(&status.given_up_volumes).any(|volume| volume.node == node);
+    let has_copies = |node: &str| copies_on(status, node).next().is_some();
+    let is_plain = |node: &str| node.is_empty() || (!has_data(node) && !has_copies(node) && status.leader.as_deref() != Some(node));
+    let suffice = machines.iter().filter(|node| is_plain(node)).count() >= surplus;
+    let may_end = |node: &&v1::Node| surplus > 0 && machines.contains(&node.id.as_str()) && volumes::on(status, &node.id).next().is_none();
+    status.nodes.iter().filter(may_end).filter(|node| has_copies(&node.id) && (!suffice || node.state == "lost")).collect()
+}
+
+/// # Errors
+/// One of the `leaving` nodes has copies, and the user does not give them up.
+pub async fn confirm(out: Out, yes: bool, status: &v1::Status, leaving: &[&v1::Node]) -> Result<(), Failure> {
+    let lost = leaving.iter().flat_map(|node| copies_on(status, &node.id).map(|copies| format!("{copies} on {}", node.name)));
+    let lost: Vec<String> = lost.collect();
+    if lost.is_empty() || ask(out, yes, &format!("Fewer nodes may delete {}. Go on?", lost.join(", "))).await? {
+        return Ok(());
+    }
+    Err(Failure::negative("the number of nodes was not changed")
+        .hint("keep the copies in a bucket (docs/backups.md), or give them up with --yes"))
+}

@@ -1,0 +1,72 @@
+//! What nodes and tasks have used between two answers, for `disco top`, `disco ui` and `cluster.usage()`.
+
+use super::traffic::{Counts, Traffic};
+use crate::v1;
+use disco_model::project::Project;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The values of the usage counters at one point in time.
+pub struct Times {
+    pub at: Instant,
+    /// Processor time in microseconds, keyed by node id or task name.
+    busy_us: BTreeMap<String, u64>,
+    pub requests: Counts,
+}
+
+impl Times {
+    pub fn of(reply: &v1::UsageReply) -> Times {
+        // Leave out nodes that do not answer now. Otherwise their counters would be stored as 0, and once such a node answered again, its
+        // total processor time would be attributed to a single interval.
+        let nodes = reply.nodes.iter().filter(|node| node.answered).map(|node| (node.node.clone(), node.busy_us));
+        let tasks = reply.nodes.iter().flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
+        Times { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }
+    }
+
+    /// How much of one processor the node or task has used since `before`, in percent. `None`: one of the two measurements lacks that node
+    /// or task.
+    pub fn percent(&self, before: &Times, name: &str) -> Option<u64> {
+        let used = self.busy_us.get(name)?.saturating_sub(*before.busy_us.get(name)?);
+        let passed = self.at.duration_since(before.at).as_micros().max(1);
+        Some((u128::from(used) * 100 / passed) as u64)
+    }
+}
+
+pub fn to_json(reply: &v1::UsageReply, now: &Times, before: &Times) -> Value {
+    let tasks = |node: &v1::NodeUsage| {
+        let one = |task: &v1::TaskUsage| json!({ "id": task.task, "cpu_percent": now.percent(before, &task.task), "memory": task.memory });
+        node.tasks.iter().map(one).collect::<Vec<_>>()
+    };
+    let requests = |node: &v1::NodeUsage| {
+        let one = |(service, traffic): (String, Traffic)| json!({ "service": service, "per_second": traffic.per_second(), "errors_percent": traffic.errors_percent() });
+        now.requests.since(&before.requests, Some(&node.node)).into_iter().map(one).collect::<Vec<_>>()
+    };
+    let node = |node: &v1::NodeUsage| {
+        json!({
+            "id": node.node, "name": node.name, "answered": node.answered, "cpu_percent": now.percent(before, &node.node), "cpus": node.cpus,
+            "memory": node.memory, "memory_used": node.memory_used, "disk": node.disk, "disk_free": node.disk_free, "tasks": tasks(node),
+            "requests": requests(node),
+        })
+    };
+    reply.nodes.iter().map(node).collect()
+}
+
+/// `cluster.usage()`: measures for a second. Lists only the tasks and services of this project, by their short names.
+///
+/// # Errors
+/// Those of `ask`.
+pub async fn of_project<E>(project: &Project, mut ask: impl AsyncFnMut() -> Result<v1::UsageReply, E>) -> Result<Value, E> {
+    let shorten = |name: &mut String| project.owns(name).then(|| *name = project.short_name(name).into_owned()).is_some();
+    let own = |mut reply: v1::UsageReply| {
+        for node in &mut reply.nodes {
+            node.tasks.retain_mut(|task| shorten(&mut task.task));
+            node.visitors.retain_mut(|count| shorten(&mut count.service));
+        }
+        reply
+    };
+    let before = Times::of(&own(ask().await?));
+    async_io::Timer::after(Duration::from_secs(1)).await;
+    let reply = own(ask().await?);
+    Ok(to_json(&reply, &Times::of(&reply), &before))
+}
