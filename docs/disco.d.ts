@@ -189,6 +189,8 @@ declare class Cluster {
     notify?: string | null;
     /** only in cluster.js: the /16 from which containers get their addresses, like "10.88.0.0/16". They reach no outside host in it. */
     network_range?: string;
+    /** only in client.js: a file of at most 4 KiB that each new machine runs once as root, before its node is installed */
+    setup?: string;
     /** only in cluster.js: the proxies that may say who a visitor is (docs/routes.md). `null` removes the list. */
     trusted_proxies?: Addresses | null;
     /** On AWS: the bucket of `cluster.backups({ to: "s3" })`, which becomes the default for this project (docs/aws.md). (cluster.js) */
@@ -210,6 +212,7 @@ declare class Cluster {
   attach_ip(): Promise<string>;
   primary_ip(): Promise<string>;
   ssh_install(): Promise<void>;
+  /** @deprecated Only prints a note: nodes join by themselves, and scale() waits for them. */
   join(): Promise<void>;
   destroy(): Promise<void>;
   /**
@@ -311,7 +314,7 @@ declare class Cluster {
     allow?: ("run" | "processes" | "node" | "projects")[];
   }): void;
   /** Calls `body` for each such event while this node leads. Call on() while cluster.js loads, in init() or in configure(). */
-  on(event: EventName, body: (event: ClusterEvent) => unknown | Promise<unknown>): void;
+  on(event: EventName | "*", body: (event: ClusterEvent) => unknown | Promise<unknown>): void;
 }
 
 /** The result of importing a Compose file. `disco` reads the file; the cluster gets only its services. */
@@ -331,6 +334,7 @@ type EventName =
   | "instance.started" | "instance.stopped" | "instance.terminated"
   | "instance.ending" | "instance.failed" // ending: `text` says why; failed: a launch was refused (one event for all attempts)
   | "service.updated" | "service.degraded" | "service.healthy"
+  | "service.deployed" | "service.removed" // deployed: its first start or an update is complete
   | "task.started" | "task.exited"
   | "volume.renamed" | "volume.copies_deleted" // the latter: before `keep` was over, or the last ones; `text` says why
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // a removed volume keeps its data until "volume.deleted"
@@ -459,6 +463,8 @@ interface ServiceSpec {
   schedule?: string | { cron: string; zone?: string; overlap?: boolean };
   /** Stops a task after this long without a connection (at least "1s"). The next connection waits and starts it. See docs/sleep.md. */
   sleep?: Duration;
+  /** Also sends the output to "https://…" or to syslog, like "syslog+tls://HOST:PORT". See docs/logs.md. */
+  logs?: { to: string | Secret; headers?: Record<string, string | Secret | (string | Secret)[]>; tag?: string; facility?: string; root?: string };
   /**
    * How the node checks whether a task works. Set at most one of `command`, `http` and `tcp`. Without them, the node uses the image's
    * health check, unless `health` is `false`.
@@ -608,6 +614,22 @@ interface TaskStatus {
   note: { code: string; fields: Record<string, unknown> } | null;
   /** while the node fetches the image: the progress in percent */
   fetched: number | null;
+}
+
+/** Takes the place of the exports below. Call its functions at the top level of the script. */
+declare const disco: {
+  /** Like init(). If a subclass of Cluster has the methods configure() or bootstrap(), they are hooks too. */
+  start(cluster: Cluster, hooks?: Hooks): void;
+  readonly cluster: Cluster;
+  /** Like the exports leader() and follower(). (cluster.js) */
+  readonly node: { on(event: "leader" | "follower", body: (node: Node) => unknown): void };
+};
+type Hook<Argument = void> = (cluster: Cluster, argument: Argument) => unknown;
+/** docs/scripting.md says when each one runs. `bootstrap` and `teardown` belong in client.js, the others in cluster.js. */
+interface Hooks {
+  configure?: Hook; start?: Hook<Node>; stop?: Hook<Node>; metrics?: Hook<Awaited<ReturnType<Cluster["usage"]>>>;
+  deploy?: Hook<ClusterEvent>; undeploy?: Hook<ClusterEvent>; scale?: Hook<ClusterEvent>; status?: Hook<ClusterEvent>; events?: Hook<ClusterEvent>;
+  bootstrap?: Hook; teardown?: Hook;
 }
 
 // ---- the functions that a script exports

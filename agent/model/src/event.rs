@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 pub const NAMES: &str = "leader follower \
     node.joined node.lost node.back node.left node.leaving node.draining node.preferred node.differed \
     instance.started instance.stopped instance.ending instance.terminated instance.failed \
-    service.updated service.degraded service.healthy \
+    service.updated service.deployed service.removed service.degraded service.healthy \
     volume.created volume.removed volume.restored volume.deleted volume.moved volume.not_moved volume.not_copied volume.not_restored \
     volume.renamed volume.copies_deleted \
     task.started task.exited \
@@ -39,6 +39,11 @@ pub struct Event {
 }
 
 impl Event {
+    /// Whether `cluster.on(wanted, …)` gets this event.
+    pub fn matches(&self, wanted: &str) -> bool {
+        wanted == self.name || wanted == "*"
+    }
+
     /// The project whose service, task or script the event is about; `None` if it is about something else.
     pub fn project(&self) -> Option<Project> {
         project_of(&self.name, &self.subject)

@@ -154,6 +154,8 @@ pub mod parameter {
     pub const SEEDS: &str = "seeds";
     /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may take it back at any time.
     pub const SPOT: &str = "spot";
+    /// The user's script, which the machine runs before its node is installed (kind 8).
+    pub const SETUP: &str = "setup";
     /// The provider's identifier for the cluster's public address.
     pub const ADDRESS: &str = "address";
     /// The zone to launch the machine in. Only the leader sets it, for a disk or from `ZONES`. By default, the provider chooses.

@@ -12,11 +12,13 @@ use super::{
     copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep},
     disk::{DiskAnswer, DiskCall, DiskOrder},
     dns::DnsCall,
+    drain_order::DrainOrders,
     ids::{MemberId, NodeId, OperationId, Ticket},
     ingress::{IngressTable, VisitorTrouble},
     instance::{Attached, InstanceSeen},
     link::LinkTable,
     load::Counters,
+    log_drain::DrainTrouble,
     network::NetworkLimit,
     notice::Notice,
     project::Project,
@@ -215,6 +217,11 @@ pub enum Input {
     NetworkLimits(Vec<NetworkLimit>),
     /// The same from `discod ingress`.
     VisitorTroubles(Vec<VisitorTrouble>),
+    /// Replaces the earlier list for this service.
+    DrainTroubles {
+        service: String,
+        troubles: Vec<DrainTrouble>,
+    },
     /// Which tasks of this node must sleep or wake.
     Demand(Demand),
     /// The answer to a report said that this node was permanently removed from the cluster.
@@ -388,6 +395,11 @@ pub enum Effect {
     Links(LinkTable),
     /// How this node's tasks with `sleep` stand. Sent after each change.
     Supply(Supply),
+    /// The logs that this node must send under its name `node`. Replaces the previous orders.
+    Drains {
+        node: String,
+        orders: DrainOrders,
+    },
     /// The public names that this node must serve. Replaces the previous table.
     Ingress(IngressTable),
     /// The pushed images that this node must have. The driver gets missing ones from other nodes.

@@ -60,6 +60,10 @@ pub const INSTANCES_ENDED_KEPT: usize = 16;
 /// The parameters of a launch (image, size, network …): their number, and the size of one name or value.
 pub const LAUNCH_PARAMETERS_MAX: usize = 32;
 pub const LAUNCH_PARAMETER_BYTES_MAX: usize = 1024;
+/// The script of the option `setup`. It shares EC2's 16 KiB of user data with the installation of the node.
+pub const SETUP_BYTES_MAX: usize = 4096;
+/// How long that script may take.
+pub const SETUP_MS_MAX: u64 = 600_000;
 /// Maximum wait between two launches while the provider refuses them.
 pub const LAUNCH_WAIT_MS_MAX: u64 = 300_000;
 /// After a launch was refused for lack of spot capacity, no spot machine is requested for this long.

@@ -30,6 +30,7 @@ impl ServiceSpec {
         Some(ServiceSpec {
             command: self.before.clone()?,
             command_secrets: None,
+            logs: self.logs.clone(),
             // Keeps an older runner from starting it as a task of `disco run`.
             before: self.before.clone(),
             stop_signal: self.stop_signal,

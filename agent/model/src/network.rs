@@ -122,6 +122,9 @@ pub enum NetworkLimit {
     },
     #[n(5)]
     Visitors(#[n(0)] super::visitor_load::VisitorTrouble),
+    /// The output of this service does not reach its `logs.to`.
+    #[n(240)]
+    Drain(#[n(0)] String, #[n(1)] super::log_drain::DrainTrouble),
 }
 
 /// The part of the network that concerns one node.

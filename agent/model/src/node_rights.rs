@@ -42,6 +42,8 @@ pub enum NodeRight {
     Capability(String),
     Device(String),
     HostNetwork,
+    /// `logs`: the node itself sends them, so it reaches what containers do not.
+    SendsLogs,
     HostProcesses,
     /// `seccomp: false`.
     NoSyscallFilter,
@@ -68,6 +70,7 @@ impl fmt::Display for NodeRight {
             NodeRight::Capability(name) => write!(f, "has the capability {name}"),
             NodeRight::Device(path) => write!(f, "uses the node's device {path}"),
             NodeRight::HostNetwork => f.write_str("uses the node's network"),
+            NodeRight::SendsLogs => f.write_str("makes the node connect to `logs.to`"),
             NodeRight::HostProcesses => f.write_str("sees the node's processes"),
             NodeRight::NoSyscallFilter => f.write_str("has no filter for system calls"),
             NodeRight::Folder { path, writable: true } => write!(f, "writes to the node's {path}"),
@@ -89,6 +92,7 @@ impl ServiceSpec {
             (None, Some(_)) => {}
         }
         rights.extend(self.external.clone().map(NodeRight::Address));
+        rights.extend(self.logs.as_ref().map(|_| NodeRight::SendsLogs));
         rights.sort();
         rights.dedup();
         rights

@@ -29,6 +29,8 @@ coded! {
         ConnectionTableFull = "connection_table_full" { node: String, max: u64 },
         ProxyFull = "proxy_full" { node: String, max: u64 },
         /// Without `service`, the callers are visitors.
+        LogsNotSent = "logs_not_sent" { node: String, service: String, why: String },
+        LogsDropped = "logs_dropped" { node: String, service: String, bytes: u64 },
         LinkFull = "link_full" { node: String, service: Option<String>, target: String, max: u64 },
         VisitorMemoryFull = "visitor_memory_full" { node: String },
         VisitorFilesFull = "visitor_files_full" { node: String },
@@ -133,6 +135,8 @@ impl Problem {
             NodeNetworkFails { node, .. } => format!("network of {node}"),
             ConnectionTableFull { node, .. } => format!("connections of {node}"),
             ProxyFull { node, .. } => format!("proxy of {node}"),
+            LogsNotSent { node, service, .. } => format!("logs of {service} on {node}"),
+            LogsDropped { node, service, .. } => format!("dropped logs of {service} on {node}"),
             LinkFull { node, service, target, .. } => format!("link {} to {target} on {node}", service.as_deref().unwrap_or("of visitors")),
             VisitorMemoryFull { node } => format!("memory for visitors of {node}"),
             VisitorFilesFull { node } => format!("files for visitors of {node}"),
@@ -260,6 +264,10 @@ impl fmt::Display for Problem {
             }
             ProxyFull { node, max } => {
                 write!(f, "node {node} refuses connections, because its proxy carries at most {max}: `disco link ls` shows who has them")
+            }
+            LogsNotSent { node, service, why } => write!(f, "node {node} cannot send the output of {service} to its `logs.to`: {why}"),
+            LogsDropped { node, service, bytes } => {
+                write!(f, "node {node} has dropped {bytes} bytes of the output of {service}, which its `logs.to` did not take")
             }
             LinkFull { node, service, target, max } => write!(
                 f,

@@ -7,6 +7,7 @@ use super::{
     health::{Check, Health, Milestone},
     ids::{NodeId, TaskNumber},
     limits::NAME_BYTES_MAX,
+    log_drain::LogDrain,
     public::Public,
     schedule::{Runs, Schedule},
     service_options::Migration,
@@ -69,6 +70,9 @@ pub struct ServiceSpec {
     pub command: Vec<String>,
     #[n(1)]
     pub cwd: Option<String>,
+    /// Where the nodes send the output of its tasks.
+    #[n(41)]
+    pub logs: Option<Box<LogDrain>>,
     #[n(2)]
     pub user: Option<String>,
     /// Number of the signal that asks the process to end (default SIGTERM, 15).
@@ -161,6 +165,7 @@ impl Default for ServiceSpec {
         ServiceSpec {
             command: Vec::new(),
             cwd: None,
+            logs: None,
             user: None,
             stop_signal: 15,
             stop_timeout_ms: 10_000,
@@ -213,6 +218,7 @@ impl ServiceSpec {
             return 8;
         }
         if matches!(self.replicas, Replicas::Range(_))
+            || self.logs.is_some()
             || self.spread_zones.is_some()
             || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8)
         {
@@ -254,12 +260,13 @@ impl ServiceSpec {
         matches!(self.replicas, Replicas::Count(0 | 1))
     }
 
-    /// The names of the secrets that each task gets.
+    /// The names of the secrets that a node needs for each task.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let files = self.container.iter().flat_map(|container| container.files.values());
         let files = files.filter_map(|content| if let Content::Secret(name) = content { Some(name) } else { None });
         let arguments = self.command_secrets.iter().flat_map(BTreeMap::values);
-        self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).map(String::as_str)
+        let of_logs = self.logs.iter().flat_map(|logs| logs.secrets());
+        self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).chain(of_logs).map(String::as_str)
     }
 
     /// Returns the volumes and the written node folders that the service uses. This data binds the service to the node that stores it.
@@ -316,6 +323,7 @@ impl ServiceSpec {
             health,
             after,
             before: None,
+            logs: None,
             schedule,
             public,
             restart_with,
@@ -342,6 +350,7 @@ impl ServiceSpec {
         let ServiceSpec {
             command,
             cwd,
+            logs,
             user,
             stop_signal,
             stop_timeout_ms,
@@ -408,6 +417,7 @@ impl ServiceSpec {
         options.extend(links.iter().flatten().map(|(name, service)| option(&format!("links.{name}"), [service.clone()])));
         options.extend(networks.iter().flatten().map(|(network, names)| option(&format!("networks.{network}"), names.clone())));
         options.extend(deploy.iter().flat_map(|source| source.options()));
+        options.extend(logs.iter().flat_map(|logs| logs.options()));
         options.extend(public.iter().flat_map(|public| public.options()));
         options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
         options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));

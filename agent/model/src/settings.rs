@@ -139,6 +139,7 @@ impl SettingsChange {
             | SettingsChange { nodes: Some(_), .. }
             | SettingsChange { network_range: Some(_), .. }
             | SettingsChange { trusted_proxies: Some(_), .. } => 8,
+            SettingsChange { launch: Some(launch), .. } if launch.contains_key(super::instance::parameter::SETUP) => 8,
             SettingsChange { notify: Some(_), .. } | SettingsChange { certificates: Some(_), .. } | SettingsChange { dns: Some(_), .. } => {
                 7
             }

@@ -49,6 +49,12 @@ pub fn utc(ms: u64) -> String {
     format!("{}-{:02}-{:02} {:02}:{:02} UTC", at.year(), at.month(), at.day(), at.hour(), at.minute())
 }
 
+/// Formats a time in milliseconds since 1970, like `2026-12-22T14:30:05.250Z`.
+pub fn rfc3339(ms: u64) -> String {
+    let (at, second, milli) = (civil((ms / 60_000).cast_signed()), ms / 1000 % 60, ms % 1000);
+    format!("{}-{:02}-{:02}T{:02}:{:02}:{second:02}.{milli:03}Z", at.year(), at.month(), at.day(), at.hour(), at.minute())
+}
+
 /// The date and time of day of a number of minutes since 1970.
 pub(crate) fn civil(minute: i64) -> DateTime {
     Offset::UTC.to_datetime(timestamp(minute))

@@ -198,6 +198,26 @@ if [ -n "$changed" ]; then systemctl --no-block restart disco-runner.service; el
 if [ -n "$changed" ]; then systemctl --no-block restart disco.service; else systemctl --no-block start disco.service; fi
 "#;
 
+/// Wraps the user's script (the option `setup`) for root's shell, so that it succeeds only once on a machine. Its output goes to a file,
+/// because a process that it leaves behind would keep an SSH session open.
+pub fn once(script: &str) -> String {
+    let end = (0..=script.len()).map(|number| format!("END_OF_SETUP_{number}")).find(|end| !script.contains(end)).unwrap_or_default();
+    format!(
+        r#"if [ ! -e /etc/disco/setup.done ]; then
+mkdir -p -m 750 /etc/disco /var/log
+cat >/etc/disco/setup <<'{end}'
+{script}
+{end}
+chmod 700 /etc/disco/setup
+umask 077
+(umask 022; cd /; HOME=~root /etc/disco/setup) </dev/null >/var/log/disco-setup.log 2>&1 ||
+    {{ code=$?; tail /var/log/disco-setup.log; echo "setup ended with exit code $code; see /var/log/disco-setup.log"; exit 1; }} >&2
+mv /etc/disco/setup /etc/disco/setup.done
+fi
+"#
+    )
+}
+
 /// Returns a script for root that switches the runner to this program while the tasks keep running. If root has no copy of the program, the
 /// script changes nothing and prints [`MISSING`]. In that case, put the program into [`RUNNER_NEW`], named `discod`, and run the script
 /// again.

@@ -9,6 +9,7 @@ use crate::drivers::{
     acme,
     api::{Api, activity::Work, backup, copies, tasks::load, volumes},
     dns,
+    drains::Drains,
     inbox::{Inbox, ReplicaHandle},
     notify,
     peers::Peers,
@@ -52,6 +53,7 @@ pub(crate) struct Pump {
     pub links: Links,
     pub sleep: Option<SleepTalk>,
     pub ingress: Ingress,
+    pub drains: Drains,
     pub script: Script,
     pub api: Arc<Api>,
     /// Gets each input before the replica does, and writes to the data dir whatever must survive a restart.
@@ -195,6 +197,7 @@ impl Pump {
                 self.sleep.get_or_insert_with(|| self.links.talk_about_sleep(report)).tell(supply);
             }
             Effect::Ingress(table) => self.ingress.set(table),
+            Effect::Drains { node, orders } => self.drains.set(&node, orders),
             Effect::Images(images) => self.runtime.images.have(images),
             Effect::Notify { id, notice } => {
                 let replica = self.handle.clone();

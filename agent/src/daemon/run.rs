@@ -428,6 +428,7 @@ fn begin(
         replica,
         clock,
         inbox,
+        drains: crate::drivers::drains::Drains::new(api.logs.clone(), handle.clone()),
         handle,
         peers,
         store,

@@ -8,6 +8,7 @@ pub(crate) mod cap;
 pub(crate) mod compat;
 pub mod copies;
 pub mod dns;
+pub(crate) mod drains;
 pub(crate) mod file_access;
 pub mod images;
 pub mod inbox;

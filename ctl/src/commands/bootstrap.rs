@@ -72,6 +72,7 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
         }
         project.begin_restore()?;
         project.kind()?.revive(&mut project).await?;
+        crate::project::steps::send_setup(&mut project).await?;
         if project.kind()?.checks_intent() && project.client()?.is_none() {
             project.intent = rehearsal::foresee(context).await;
         }

@@ -10,5 +10,6 @@ pub mod modules;
 pub mod packed;
 pub mod programs;
 pub mod removal;
+pub mod setup;
 pub mod sources;
 pub mod tar;

@@ -3,7 +3,7 @@
 
 use super::{error::SshError, session::Session, socket_forward::SocketForward, target::Target};
 use crate::{
-    folder::programs::{Places, Program},
+    folder::{context::Context, programs::Program, setup},
     terminal::message::Failure,
 };
 use disco_os::digest::Digest;
@@ -18,6 +18,8 @@ pub(super) const QUICK: Duration = Duration::from_secs(20);
 /// Enough for 10 MB over a slow connection.
 const UPLOAD_MAX: Duration = Duration::from_secs(600);
 const SETUP_MAX: Duration = Duration::from_secs(120);
+/// For the user's script, which may install packages.
+const OWN_SETUP_MAX: Duration = Duration::from_millis(disco_model::limits::SETUP_MS_MAX);
 /// The pause between two attempts to connect.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
 /// The pause after a failed login. sshd blocks an address whose logins fail more often (sshd_config(5), PerSourcePenalties).
@@ -175,11 +177,15 @@ impl Machine {
     ///
     /// # Errors
     /// There is no program for the architecture of this machine, or a step fails.
-    pub async fn install(&self, places: &Places, found: &Found, config: Option<String>) -> Result<Installed, Failure> {
+    pub async fn install(&self, context: &Context, found: &Found, config: Option<String>) -> Result<Installed, Failure> {
         let what = format!("cannot install the node on {}", self.shown());
-        let program = places.find(&self.arch)?;
+        let program = context.places().find(&self.arch)?;
+        let own_setup = setup::kept(context)?.filter(|_| !found.configured);
         let mut installed = Installed { sent: None, configured: config.is_some() };
         let steps = async {
+            if let Some(script) = own_setup {
+                self.as_root_by_stdin("run `setup`", unit::once(&script), OWN_SETUP_MAX).await?;
+            }
             if found.program.as_ref() != Some(&program.sha256) {
                 if found.waiting.as_ref() != Some(&program.sha256) {
                     installed.sent = Some((program.path, program.bytes.len()));

@@ -22,6 +22,7 @@ use crate::{
         context::{ClusterFile, Context, JOURNAL, Lock},
         journal::{Journal, What},
         programs::Program,
+        setup,
     },
     install::socket_forward,
     project::{
@@ -377,8 +378,10 @@ impl Project {
                 .hint("a cluster cannot change its provider; end it first with `disco destroy`"));
         }
         self.check_name(&options.name)?;
+        let script = options.setup(&self.context)?;
         (self.sites)(&options.provider)?.take_options(&self.context, options)?;
         self.decide(&options.name, &options.provider)?;
+        setup::keep(&self.context, script.as_deref())?;
         // The machines listed in client.js may have changed.
         self.open_provider()
     }

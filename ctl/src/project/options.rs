@@ -1,6 +1,10 @@
 //! The options that client.js gives to `new Cluster({…})`. The process that runs the script has already validated the options, so this
 //! module only reads them.
 
+use crate::{
+    folder::{context::Context, setup},
+    terminal::message::Failure,
+};
 use proto::v1;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -25,6 +29,11 @@ impl Options {
     /// The options that client.js gave to the provider's `init({…})`. Returns `None` if they cannot be deserialized as a `T`.
     pub fn of_provider<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_value(self.value.get("provider")?.clone()).ok()
+    }
+
+    /// The text of the script that the option `setup` names.
+    pub fn setup(&self, context: &Context) -> Result<Option<String>, Failure> {
+        self.value["setup"].as_str().map(|given| setup::read(context, given)).transpose()
     }
 
     /// The cluster's settings. Fields that the script does not set stay absent, so that the cluster keeps their values.

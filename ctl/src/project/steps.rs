@@ -2,9 +2,11 @@
 
 use crate::cluster::client::TimeLimits;
 use crate::cluster::ready;
+use crate::folder::setup;
 use crate::project::options::Options;
 use crate::project::{Project, shrinking};
 use crate::terminal::message::Failure;
+use disco_model::instance::parameter::SETUP;
 use proto::v1::{self, write_request};
 use std::time::Duration;
 
@@ -35,6 +37,30 @@ pub async fn scale(project: &mut Project, options: &Options, mut nodes: u32, yes
     project.begin(SCALE)?;
     let outcome = project.kind()?.scale(project, Some(options), nodes).await.map(drop);
     project.end(SCALE, outcome, |()| nodes.to_string())
+}
+
+/// Gives a changed `setup` to a cluster that launches machines. client.js usually skips all steps if the cluster is healthy.
+pub async fn send_setup(project: &mut Project) -> Result<(), Failure> {
+    if !setup::was_ever_set(&project.context) {
+        return Ok(());
+    }
+    let Some(status) = project.status(TimeLimits::both(Duration::from_secs(10))).await? else { return Ok(()) };
+    if status.launch.is_empty() || status.launch.get(SETUP) == setup::kept(&project.context)?.as_ref() {
+        return Ok(());
+    }
+    let Some(parameters) = project.kind()?.launches_with(&project.context, &[])? else { return Ok(()) };
+    let configure = v1::ConfigureRequest { launch: setup::added_to(&project.context, parameters)?, ..Default::default() };
+    if let Err(error) = project.cluster_client()?.write(write_request::Op::Configure(configure)).await {
+        if !status.launch.contains_key(SETUP) {
+            // `disco upgrade` sends the launch parameters too, and must not fail for this reason.
+            setup::keep(&project.context, None)?;
+        }
+        return Err(error
+            .failure("cannot give `setup` to the cluster")
+            .hint("a cluster of an earlier release needs `disco upgrade` first"));
+    }
+    project.progress.line("`setup` has changed for new machines; the existing ones stay as they are");
+    Ok(())
 }
 
 /// `cluster.destroy()`: ends every instance. If the cluster answers, `disco` tells the cluster first. Without that notice, the leader would

@@ -59,7 +59,7 @@ impl Ops {
             }
             "cluster.ssh_install" => project.kind()?.ssh_install(&mut project).await.map(|()| Value::Null),
             "cluster.join" => {
-                project.progress.line("join: nothing to do (nodes join by themselves)");
+                project.progress.line("join: nodes join by themselves; `await cluster.scale(n)` adds them and waits for them");
                 Ok(Value::Null)
             }
             "cluster.scale" => {

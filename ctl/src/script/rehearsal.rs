@@ -81,6 +81,7 @@ async fn play(context: &Context, stand: &Stand) -> Result<Options, Failure> {
     let value = host.call("init", Vec::new(), stand).await.map_err(failed)?;
     let options =
         Options::read(&value).ok_or_else(|| Failure::negative("cannot plan").because("init() of client.js returned no cluster"))?;
+    options.setup(context)?;
     host.call("bootstrap", vec![Arg::Handle], stand).await.map_err(failed)?;
     Ok(options)
 }

@@ -19,6 +19,7 @@ use disco_model::{
     ingress::{VisitorLimit, VisitorTrouble},
     instance::InstanceDesired,
     limits,
+    log_drain::DrainTrouble,
     network::NetworkLimit,
     node::{Role, TaskUsers},
     query::{Op, Peer, Principal, Query, Report},
@@ -173,6 +174,10 @@ fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
     let cut = |text: String| text.chars().filter(|c| !c.is_control()).take(limits::EVENT_TEXT_BYTES_MAX).collect();
     Some(match codec::decode(bytes).ok()? {
         NetworkLimit::Link { service, target, max } => NetworkLimit::Link { service: cut(service), target: cut(target), max },
+        NetworkLimit::Drain(service, DrainTrouble::Fails { why }) => {
+            NetworkLimit::Drain(cut(service), DrainTrouble::Fails { why: cut(why) })
+        }
+        NetworkLimit::Drain(service, dropped @ DrainTrouble::Dropped { .. }) => NetworkLimit::Drain(cut(service), dropped),
         NetworkLimit::NoSwitch { why } => NetworkLimit::NoSwitch { why: cut(why) },
         NetworkLimit::NoAddress { at } => NetworkLimit::NoAddress { at: cut(at) },
         NetworkLimit::Visitors(VisitorTrouble::Limit(limit)) => NetworkLimit::Visitors(VisitorTrouble::Limit(match limit {
@@ -280,7 +285,8 @@ fn launch(wire: HashMap<String, String>) -> Result<BTreeMap<String, String>, Sta
         if name.is_empty() || name.len() > limits::NAME_BYTES_MAX {
             return Err(invalid("launch", name));
         }
-        if value.len() > limits::LAUNCH_PARAMETER_BYTES_MAX {
+        let is_script = name == disco_model::instance::parameter::SETUP;
+        if value.len() > if is_script { limits::SETUP_BYTES_MAX } else { limits::LAUNCH_PARAMETER_BYTES_MAX } {
             return Err(invalid(name, value));
         }
     }

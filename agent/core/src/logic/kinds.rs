@@ -69,6 +69,8 @@ pub(crate) const UPDATE_COPIES: u32 = 8;
 pub(crate) const STANDBYS: u32 = 8;
 /// Nodes, services and containers have addresses, and a change of links leaves containers running.
 pub const NETWORK: u32 = 8;
+/// A complete update and the removal of a service have events of their own.
+pub(crate) const DEPLOY_EVENTS: u32 = 8;
 /// What costs a node visitors is an event.
 pub(crate) const VISITOR_EVENTS: u32 = 8;
 /// Nodes build images, and the state has the architectures of nodes and of pushed images.

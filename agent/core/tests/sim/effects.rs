@@ -73,6 +73,7 @@ impl World {
             | Effect::Task(_)
             | Effect::Assignment(_)
             | Effect::Links(_)
+            | Effect::Drains { .. }
             | Effect::Supply(_)
             | Effect::CopyVolume(_)
             | Effect::DeleteVolume { .. }
@@ -161,6 +162,8 @@ impl World {
             Effect::SetDns { .. } => panic!("no simulated cluster sets DNS records"),
             // The simulated nodes have no files, and no visitors.
             Effect::Images(_) | Effect::Ingress(_) => {}
+            // Simulated tasks have no output.
+            Effect::Drains { .. } => {}
             Effect::Supply(supply) => self.supplied(host, life, supply),
             Effect::Links(table) => self.links_ordered(host, table),
             Effect::Task(call) => self.task_called(host, life, call),

@@ -9,7 +9,11 @@ use crate::{
     unit,
     unit::{Beginning, NodeConfig},
 };
-use disco_model::{ids::ClusterId, instance::parameter::SEEDS, query::LaunchRequest};
+use disco_model::{
+    ids::ClusterId,
+    instance::parameter::{SEEDS, SETUP},
+    query::LaunchRequest,
+};
 use disco_pki::{JoinToken, pem};
 use sigv4_ec2::USER_DATA_BYTES_MAX;
 
@@ -73,7 +77,9 @@ pub(crate) fn of_any_cloud(
         .replace("@CONFIG@", config.text().trim_end())
         .replace("@SETUP@", &unit::setup())
         .replace("@AS_NODE@", unit::AS_NODE)
-        .replace("@KEEP_PROGRAM@", unit::KEEP_PROGRAM.trim_end());
+        .replace("@KEEP_PROGRAM@", unit::KEEP_PROGRAM.trim_end())
+        // Last, so that nothing in the user's script is replaced.
+        .replace("@ONCE@", &request.parameters.get(SETUP).map(|script| unit::once(script)).unwrap_or_default());
     if script.len() > USER_DATA_BYTES_MAX {
         return Err(ProviderError::Answer {
             what: format!("user data has {} bytes, but EC2 accepts at most {USER_DATA_BYTES_MAX}", script.len()),
@@ -104,6 +110,7 @@ mod tests {
         let parameters = [
             (SEEDS, "10.0.0.1:5080,10.0.0.2:5080"),
             (parameter::REGION, "eu-central-1"),
+            (SETUP, &format!("{:'<1$}", "END_OF_SETUP_0\n(", disco_model::limits::SETUP_BYTES_MAX)),
             (parameter::PROGRAM_SHA256_ARM64, "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"),
         ];
         LaunchRequest {

@@ -22,7 +22,7 @@ case $(uname -m) in
     *) digest=none ;;
 esac
 [ "$digest" != none ] || { say "there is no discod for $(uname -m)"; exit 1; }
-
+@ONCE@
 @IDENTIFY@
 
 # Downloads the program from any manager: only a manager's certificate has the name manager.disco. The digest proves that it is the

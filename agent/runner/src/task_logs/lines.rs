@@ -110,6 +110,20 @@ impl Reader {
     }
 }
 
+/// The next lines of one log for a receiver outside the cluster, from the `Line::end` of an earlier one. See `Wanted::follow`.
+pub fn from_offset(kept: &KeptLog, offset: u64, follow: bool) -> io::Result<Vec<Line>> {
+    let mut cursor = Cursor { offset, ..Cursor::open(format!("{}.{}", kept.service, kept.number.0), kept, &Wanted::default())? };
+    let (mut lines, mut bytes) = (Vec::new(), 0);
+    // Larger than a reader's batch, because each one costs a round trip.
+    while lines.len() < 8 * BATCH_LINES && bytes < 2 * BATCH_BYTES {
+        cursor.fill(0, follow)?;
+        let Some(line) = cursor.head.take() else { break };
+        bytes += line.text.len();
+        lines.push(line);
+    }
+    Ok(lines)
+}
+
 struct Cursor {
     id: String,
     source: LogFile,

@@ -30,6 +30,8 @@ use crate::frame::{Arg, Mode, Modules, Target};
 use disco_model::limits::SCRIPT_PRINTED_BYTES_MAX;
 
 const PRELUDE: &str = include_str!("prelude.js");
+/// A script can give these functions to the object `disco`, instead of exporting them.
+const HOOKS: [&str; 6] = ["init", "configure", "leader", "follower", "bootstrap", "destroy"];
 
 pub(super) struct Engine {
     context: Context,
@@ -49,6 +51,7 @@ struct Prelude {
     plain_cluster: JsFunction,
     print: JsFunction,
     named: JsFunction,
+    hook: JsFunction,
 }
 
 /// The state of a load or a call.
@@ -88,6 +91,7 @@ impl Engine {
             plain_cluster: part("plain_cluster")?,
             print: part("print")?,
             named: part("named")?,
+            hook: part("hook")?,
         };
         Ok(Engine { context, bridge, loader, prelude, exports: None, cluster: None })
     }
@@ -139,7 +143,13 @@ impl Engine {
         let (hooks, values): (Vec<_>, Vec<_>) =
             keys.iter().filter(|key| matches!(key, PropertyKey::String(_))).partition(|key| is_function(key));
         let names = |keys: Vec<&PropertyKey>| keys.iter().map(ToString::to_string).collect();
-        (names(hooks), names(values))
+        let mut hooks: Vec<String> = names(hooks);
+        for name in HOOKS.map(String::from) {
+            if !hooks.contains(&name) && matches!(self.exported(&name), Ok(Some(_))) {
+                hooks.push(name);
+            }
+        }
+        (hooks, names(values))
     }
 
     /// Calls `target`. Call `progress` with the returned promise until the promise settles. Then pass its value to `result`.
@@ -193,7 +203,10 @@ impl Engine {
 
     fn exported(&mut self, name: &str) -> Result<Option<JsFunction>, Trouble> {
         let exports = self.exports.clone().ok_or_else(|| Trouble::new("no module is loaded"))?;
-        Ok(exports.get(js_string!(name), &mut self.context).ok().and_then(|v| v.as_object()).and_then(JsFunction::from_object))
+        let context = &mut self.context;
+        let arguments = [JsString::from(name).into(), exports.get(js_string!(name), context).unwrap_or_default()];
+        let hook = self.prelude.hook.call(&JsValue::undefined(), &arguments, context).map_err(|e| describe(e, context))?;
+        Ok(hook.as_object().and_then(JsFunction::from_object))
     }
 
     fn registered(&mut self, number: u32) -> Result<JsFunction, Trouble> {

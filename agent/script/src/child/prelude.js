@@ -218,10 +218,8 @@
     return recorded.bodies.push(body) - 1;
   }
 
-  const absent_yet = (what) => new Error(`${what} is not available yet in this version`);
-
   /** The service options that are maps whose keys the user chooses. */
-  const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, networks: (spec) => spec.networks, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "place.labels": (spec) => spec.place?.labels };
+  const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, networks: (spec) => spec.networks, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "logs.headers": (spec) => spec.logs?.headers, "place.labels": (spec) => spec.place?.labels };
 
   /** Converts a spec to JSON. Throws for values that JSON.stringify would silently drop or replace, but skips undefined options. */
   function spec_text(spec) {
@@ -301,6 +299,7 @@
   const awsFields = ["name", "region", "profile", "endpoint", "role", "vpc", "subnet", "allow"];
 
   function aws_of(given) {
+    if (given?.access_key_id || given?.secret_access_key) throw new TypeError("the aws provider takes no keys, because the cluster stores its scripts: name a `profile`, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
     const o = known("the aws provider", given, awsFields);
     const options = { name: text("the aws provider's `name`", o.name) };
     if (o.region !== undefined) options.region = text("the aws provider's `region`", o.region);
@@ -425,7 +424,7 @@
   // ---- cluster
 
   const events = native.events.split(" ");
-  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage", "network_range", "trusted_proxies"];
+  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage", "network_range", "trusted_proxies", "setup"];
   const named = (object) => Object.defineProperty(object, "toString", { value: () => object.name ?? object.id, configurable: true });
   let optionsOf;
   /** The functions of the option `dns`. */
@@ -460,6 +459,11 @@
       if (!(o.storage instanceof FileStorage.S3)) throw new TypeError(`\`storage\` must be \`await aws.storage()\` or a FileStorage.S3, not ${show(o.storage)}`);
       if (native.mode() === "client") console.warn("`storage` takes effect only where cluster.js has it");
       options.storage = { bucket: o.storage.bucket };
+    }
+    if (has("setup")) {
+      if (o.provider instanceof LocalProvider) throw new TypeError("`setup` prepares new machines, but local nodes share yours: call run() in bootstrap()");
+      options.setup = text("`setup`", o.setup);
+      if (native.mode() === "recording") recorded.warnings.push("`setup` takes effect only where client.js has it");
     }
     if (has("network_range")) {
       options.network_range = text("`network_range`", o.network_range);
@@ -649,11 +653,11 @@
       recorded.backups = JSON.parse(json).backups;
     }
     on(event, body) {
-      oneOf("the event of cluster.on()", event, events);
+      if (event !== "*") oneOf("the event of cluster.on()", event, events);
       register("cluster.on()", { kind: "on", event }, body_of("cluster.on()", body));
     }
     link() {
-      throw absent_yet("cluster.link()");
+      throw new Error("there is no cluster.link(): give the calling service the option `links`");
     }
   }
 
@@ -731,6 +735,60 @@
       oneOf("the event of a key's on()", event, ["change"]);
       register("the key's on()", { kind: "key", key: this.#args.key }, body_of("the key's on()", body));
     }
+  }
+
+  // ---- the object `disco`: hooks without exports
+
+  /** `hooks`: pairs of an export's name and a function that runs after that export. */
+  const started = { cluster: undefined, hooks: [], is_loaded: false };
+  const hookExports = { configure: "configure", start: "leader", stop: "follower", bootstrap: "bootstrap", teardown: "destroy" };
+  const hookEvents = { deploy: "service.deployed", undeploy: "service.removed", scale: "cluster.scaled", status: "service.healthy service.degraded", events: "*" };
+
+  function add_hook(verb, name, body) {
+    if (started.is_loaded) throw new Error(`${verb} works only at the top level of the script`);
+    started.hooks.push([name, body]);
+  }
+
+  const disco = Object.freeze({
+    start(cluster, hooks = {}) {
+      if (optionsOf(cluster) === undefined) throw new TypeError(`disco.start() needs a Cluster, not ${show(cluster)}`);
+      if (hooks?.logs) throw new TypeError("there is no hook `logs`: give the service `logs: { to }`, or call its logs() in every()");
+      known("disco.start()", hooks, [...Object.keys(hookExports), ...Object.keys(hookEvents), "metrics"]);
+      add_hook("disco.start()", "init", () => cluster);
+      started.cluster = cluster;
+      for (const name of ["configure", "bootstrap"]) if (cluster[name]) add_hook(name, name, () => cluster[name](cluster));
+      for (const name of Object.keys(hooks)) {
+        const verb = `the hook \`${name}\``;
+        const body = body_of(verb, hooks[name]).bind(hooks);
+        (name === "bootstrap" || name === "teardown" ? only_in_client : not_in_client)(verb);
+        if (name in hookExports) add_hook(verb, hookExports[name], body);
+        else if (name === "metrics") every("1m", async () => body(cluster, await cluster.usage()));
+        else for (const event of hookEvents[name].split(" ")) cluster.on(event, (found) => body(cluster, found));
+      }
+    },
+    get cluster() {
+      if (started.cluster === undefined) throw new Error("there is no disco.cluster before disco.start() or init()");
+      return started.cluster;
+    },
+    node: Object.freeze({
+      on(event, body) {
+        not_in_client("disco.node.on()");
+        body_of("disco.node.on()", body);
+        add_hook("disco.node.on()", oneOf("the event of disco.node.on()", event, ["leader", "follower"]), (_, node) => body(node));
+      },
+    }),
+  });
+
+  /** The function that Disco calls under this name, if there is one. */
+  function hook(name, exported) {
+    started.is_loaded = true;
+    const bodies = typeof exported === "function" ? [exported] : [];
+    for (const [of, body] of started.hooks) if (of === name) bodies.push(body);
+    if (bodies.length < 2) return bodies[0];
+    return async (...values) => {
+      if (name === "init") throw new Error("a script has one cluster: call disco.start() once, or export init()");
+      for (const body of bodies) await body(...values);
+    };
   }
 
   // ---- functions
@@ -844,12 +902,12 @@
   for (const level of ["log", "info", "warn", "error", "debug"]) console[level] = (...values) => native.console(level, ...values);
 
   const ENV = Object.freeze(native.env());
-  const names = { Cluster, Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider, FileStorage, console, delay, ask, ENV, fetch, run, setTimeout, clearTimeout, every, secret };
+  const names = { Cluster, Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider, FileStorage, console, delay, ask, ENV, fetch, run, setTimeout, clearTimeout, every, disco, secret };
   for (const name of Object.keys(names)) Object.defineProperty(globalThis, name, { value: names[name], writable: true, configurable: true });
 
   return {
     modules: { disco: names, "@disco/provider": { Provider, LocalProvider, AwsProvider, HostsProvider, ScriptProvider }, "@disco/storage": { FileStorage }, "@disco/cluster": { Cluster } },
-    options_of: (value) => { const options = optionsOf(value); return options && JSON.stringify(options); },
+    options_of: (value) => { const options = optionsOf(value); started.cluster = value; return options && JSON.stringify(options); },
     encode: (value) => JSON.stringify(value),
     declared: () => {
       join_old_stacks();
@@ -866,7 +924,8 @@
       });
     },
     registered: (number) => recorded.bodies[number],
-    plain_cluster: (name) => new Cluster(Object.freeze({ name }), inner),
+    plain_cluster: (name) => (started.cluster = new Cluster(Object.freeze({ name }), inner)),
+    hook,
     print,
     /** Prepares an argument for a hook, so that converting a node object to a string gives the node's name. */
     named: (value) => (value !== null && typeof value === "object" ? named(value) : value),

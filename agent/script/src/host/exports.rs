@@ -5,6 +5,8 @@ use disco_model::spelling::nearest;
 const CONFIGURE: &str = "configure";
 /// The exports of cluster.js that Disco uses.
 const OF_CLUSTER: [&str; 5] = ["init", CONFIGURE, "leader", "follower", "project"];
+/// Hooks of `disco.start`. Exports with these names are not called, because scripts of earlier releases may have them for `disco eval`.
+const OF_START: [&str; 9] = ["start", "stop", "scale", "deploy", "undeploy", "status", "metrics", "events", "teardown"];
 
 /// The names that a module exports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +39,11 @@ impl Exports {
             }
         }
         let warning = |name: &String| match meant(name).filter(|meant| !self.has(meant) && !self.values.contains(meant)) {
+            _ if OF_START.contains(&name.as_str()) => {
+                format!(
+                    "cluster.js exports `{name}`, which only `disco eval` can use; for a hook, write `disco.start(cluster, {{ {name} }})`"
+                )
+            }
             Some(meant) => format!("cluster.js exports `{name}`, which Disco does not use; did you mean `{meant}`?"),
             None => format!("cluster.js exports `{name}`, which only `disco eval` can use; Disco knows {}", OF_CLUSTER.join(", ")),
         };

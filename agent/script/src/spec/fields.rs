@@ -18,14 +18,15 @@ pub(super) struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    pub(super) fn of(value: &'a Value, path: &str, known: &[&str], unsupported: &[&str]) -> Result<Fields<'a>, String> {
+    /// `replaced`: fields that people may expect, each with what to do instead.
+    pub(super) fn of(value: &'a Value, path: &str, known: &[&str], replaced: &[(&str, &str)]) -> Result<Fields<'a>, String> {
         let what = || if path.is_empty() { "the spec".to_owned() } else { format!("`{}`", path.trim_end_matches('.')) };
         let Value::Object(values) = value else {
             return Err(format!("{} must be an object with {}, not {}", what(), known.join(", "), shown(value)));
         };
         for field in values.keys() {
-            if unsupported.contains(&field.as_str()) {
-                return Err(format!("`{path}{field}` is not available yet in this version"));
+            if let Some((_, instead)) = replaced.iter().find(|(name, _)| name == field) {
+                return Err(format!("there is no `{path}{field}`: {instead}"));
             }
             if !known.contains(&field.as_str()) {
                 return Err(format!("{} has no field `{}` (it knows {})", what(), cut(field), known.join(", ")));
@@ -42,8 +43,8 @@ impl<'a> Fields<'a> {
         self.get(field).map(|value| parse(&format!("{}{field}", self.path), value)).transpose()
     }
 
-    pub(super) fn inner(&self, field: &str, known: &[&str], unsupported: &[&str]) -> Result<Option<Fields<'a>>, String> {
-        self.get(field).map(|value| Fields::of(value, &format!("{}{field}.", self.path), known, unsupported)).transpose()
+    pub(super) fn inner(&self, field: &str, known: &[&str], replaced: &[(&str, &str)]) -> Result<Option<Fields<'a>>, String> {
+        self.get(field).map(|value| Fields::of(value, &format!("{}{field}.", self.path), known, replaced)).transpose()
     }
 }
 

@@ -9,8 +9,7 @@ use disco_model::{
     service::ServiceSpec,
 };
 
-/// Documented fields that only later versions support.
-const LATER: &[&str] = &["script"];
+const REPLACED: &[(&str, &str)] = &[("script", "use `health.command`, or check in every() and call the service's restart()")];
 /// The largest allowed value of `failures`. A higher value is assumed to be a mistake.
 const FAILURES_MAX: u32 = 10_000;
 /// The shortest allowed interval between checks. There is a minimum because each `command` check starts a process.
@@ -23,7 +22,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         return Ok(());
     }
     let known = ["command", "http", "tcp", "every", "timeout", "failures", "grace"];
-    let Some(health) = fields.inner("health", &known, LATER)? else { return Ok(()) };
+    let Some(health) = fields.inner("health", &known, REPLACED)? else { return Ok(()) };
     let checks: Vec<&str> = ["command", "http", "tcp"].into_iter().filter(|field| health.get(field).is_some()).collect();
     if let [one, other, ..] = checks[..] {
         return Err(format!("`health` has both `{one}` and `{other}`, but a service has only one check"));
@@ -115,7 +114,10 @@ mod tests {
             (json!({ "every": "5s" }), "`health.every` needs a check"),
             (json!({ "tcp": 80, "every": 5 }), "`health.every` must be at least 100 ms, not 5"),
             (json!({ "tcp": 80, "failures": 0 }), "`health.failures` must be a whole number from 1 to"),
-            (json!({ "script": "x" }), "`health.script` is not available yet in this version"),
+            (
+                json!({ "script": "x" }),
+                "there is no `health.script`: use `health.command`, or check in every() and call the service's restart()",
+            ),
         ];
         for (health, expected) in mistakes {
             let error = read(health).expect_err(expected);

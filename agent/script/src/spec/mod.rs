@@ -1,7 +1,7 @@
 //! Parses and strictly validates the services and keys that a script declares.
 //!
 //! A spec is the object that declares a service. An unknown field in it is probably a typo, which would be hard to find if we ignored it.
-//! So we refuse the field, and name it in the error. We also refuse fields that only later versions support. The child process that runs
+//! So we refuse the field, and name it in the error. The child process that runs
 //! the script checks each spec as soon as the script declares it, so that an error can point to the line in the script. The parent process
 //! then checks the spec again. Each part of a spec has its own file.
 
@@ -15,6 +15,7 @@ pub(crate) mod deploy;
 mod fields;
 mod health;
 mod links;
+mod logs;
 pub(crate) mod network;
 mod placement;
 mod ports;
@@ -42,10 +43,9 @@ use disco_model::{
 /// The fields that every service may have. `container::KNOWN` lists the additional fields of services with an image.
 const KNOWN: &[&str] = &[
     "command", "cwd", "user", "stop", "env", "replicas", "ports", "memory", "cpus", "place", "restart", "health", "update", "after",
-    "links", "external", "schedule", "public", "reserve", "sleep",
+    "links", "external", "schedule", "public", "reserve", "sleep", "logs",
 ];
-/// Documented fields that only later versions support.
-const LATER: &[&str] = &[];
+const REPLACED: &[(&str, &str)] = &[("log_drain", "write `logs: { to: \"https://…\" }`")];
 
 /// A service's declaration is wrong. The text names the service, the field and its allowed values; callers only show it.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -73,13 +73,14 @@ pub(crate) fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
         let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
         return Err(format!("a service's name must have {rule}, not `{}`", cut(name)));
     }
-    let spec =
-        Fields::of(value, "", &options(), LATER).and_then(|fields| read(name, &fields)).and_then(|spec| match codec::encode(&spec).len() {
+    let spec = Fields::of(value, "", &options(), REPLACED).and_then(|fields| read(name, &fields)).and_then(|spec| {
+        match codec::encode(&spec).len() {
             bytes if bytes > SERVICE_SPEC_BYTES_MAX => {
                 Err(format!("it has {bytes} bytes, but at most {SERVICE_SPEC_BYTES_MAX} are allowed"))
             }
             _ => Ok(spec),
-        });
+        }
+    });
     spec.map_err(|why| format!("service `{name}`: {why}"))
 }
 
@@ -117,6 +118,7 @@ fn read(name: &str, fields: &Fields) -> Result<ServiceSpec, String> {
     health::read(fields, &mut spec)?;
     update::read(fields, &mut spec)?;
     after::read(fields, &mut spec)?;
+    logs::read(fields, &mut spec)?;
     links::read(fields, &mut spec)?;
     public::read(name, fields, &mut spec)?;
     container::read(name, fields, &mut spec)?;

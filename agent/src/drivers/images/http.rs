@@ -21,7 +21,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// A request fails if the server sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// The files in which Debian, Red Hat and Alpine keep the certificates that are installed on the machine.
-const INSTALLED: [&str; 3] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+pub(crate) const INSTALLED_ROOTS: [&str; 3] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 const REDIRECTS_MAX: usize = 5;
 const BUFFER_BYTES: usize = 32 * 1024;
 
@@ -151,7 +152,7 @@ impl Http {
 
 /// Where to look for the certificates of additional authorities. The first file that can be read counts.
 pub(super) fn authority_files(given: Option<&Path>) -> Vec<PathBuf> {
-    given.map_or_else(|| INSTALLED.iter().map(PathBuf::from).collect(), |path| vec![path.to_owned()])
+    given.map_or_else(|| INSTALLED_ROOTS.iter().map(PathBuf::from).collect(), |path| vec![path.to_owned()])
 }
 
 fn agent(roots: RootCerts, is_local: bool) -> Agent {

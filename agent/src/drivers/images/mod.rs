@@ -33,6 +33,8 @@ pub(crate) use neighbours::Neighbours;
 pub use order::Login;
 pub use pushed::NewImage;
 
+pub(crate) use self::http::INSTALLED_ROOTS;
+
 use self::{
     blobs::Store,
     child::FetchChild,

@@ -207,7 +207,7 @@ fn mistakes_in_configure_are_named_with_their_line() {
         ),
         (
             "cluster.service('web', { command: ['x'], health: { script: () => true } });",
-            "`health.script` is not available yet in this version",
+            "there is no `health.script`: use `health.command`, or check in every() and call the service's restart()",
         ),
         ("cluster.service('web', { command: ['x'], env: { A: () => 1 } });", "TypeError: `A` of a service cannot be a function"),
         (
@@ -255,7 +255,7 @@ fn mistakes_in_configure_are_named_with_their_line() {
             "Error: a.yaml and b.yaml are both the stack `blog`: give one of them another `name`",
         ),
         ("cluster.volume('a', { disk: '1MiB' });", "`disk` must be a whole number of GiB"),
-        ("cluster.link('a', 'b');", "Error: cluster.link() is not available yet in this version"),
+        ("cluster.link('a', 'b');", "Error: there is no cluster.link(): give the calling service the option `links`"),
         ("secret();", "TypeError: secret()'s name must be a string, not undefined"),
         ("cluster.service('a', { command: ['x'], files: { '/a': secret('a') } });", "service `a`: `files` needs `image`"),
         ("throw new Error('no');", "cluster.js:3:9: in configure(): Error: no"),

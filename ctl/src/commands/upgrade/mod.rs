@@ -16,6 +16,7 @@ use crate::{
     args::table::Upgrade,
     cluster::client::CallError,
     folder::programs::{Places, Program},
+    folder::setup,
     provider::site_of,
     terminal::{
         message::{Exit, Failure},
@@ -202,7 +203,7 @@ impl Programs {
         let Some(cluster) = session.context.own_cluster()?.filter(|_| session.context.socket.is_none()) else { return Ok(()) };
         let programs: Vec<(String, String)> = self.found.iter().map(|(arch, program)| (arch.clone(), program.sha256.clone())).collect();
         let Some(launch) = site_of(&cluster.provider)?.launches_with(&session.context, &programs)? else { return Ok(()) };
-        let configure = v1::ConfigureRequest { launch: launch.into_iter().collect(), ..Default::default() };
+        let configure = v1::ConfigureRequest { launch: setup::added_to(&session.context, launch)?, ..Default::default() };
         let answer = session.client.write(Op::Configure(configure)).await;
         answer.map(drop).map_err(|e| e.failure("new machines would still get the previous program"))
     }

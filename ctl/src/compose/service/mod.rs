@@ -9,6 +9,7 @@ mod container;
 mod deploy;
 mod given;
 mod health;
+mod logging;
 mod mounts;
 mod network;
 mod order;
@@ -99,7 +100,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("label_file", Lost("labels have no effect")),
     ("labels", Read),
     ("links", Read),
-    ("logging", Lost("`disco logs` keeps the last 4 MiB of each task")),
+    ("logging", Read),
     ("mac_address", Lost("the node chooses the hardware address")),
     ("mem_limit", Read),
     ("mem_reservation", Read),
@@ -198,6 +199,7 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
     };
     service.check()?;
     service.set("compose", true);
+    logging::read(&mut service);
     process::read(&mut service)?;
     container::read(&mut service)?;
     let owner = network::read(&mut service)?;

@@ -2,6 +2,7 @@
 
 use super::{Notes, failed, host, provider};
 use crate::{
+    folder::setup,
     install::{
         error::SshError,
         machine::Machine,
@@ -122,8 +123,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     };
     let labels = first.zone.as_ref().map(|zone| format!("\n[labels]\nzone = {}\n", serde_json::json!(zone))).unwrap_or_default();
     let config = found.cluster.is_none().then(|| config.text() + &labels);
-    let places = project.context.places();
-    let installed = machine.install(&places, &found, config).await?;
+    let installed = machine.install(&project.context, &found, config).await?;
     let sent = installed.sent.map_or("discod was installed already".to_owned(), |(path, bytes)| {
         format!("{} sent ({:.1} MB)", path.display(), bytes as f64 / 1e6)
     });
@@ -134,7 +134,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let notes = Notes::change(&project.context, |notes| notes.parameters.extend(digests))?;
     let reached = format!("{address}:{}", first.address.rsplit(':').next().unwrap_or_default());
     admission::through(project, &machine, &first.id, Some(&reached), &first.address).await?;
-    let configure = v1::ConfigureRequest { launch: notes.parameters.into_iter().collect(), ..Default::default() };
+    let configure = v1::ConfigureRequest { launch: setup::added_to(&project.context, notes.parameters)?, ..Default::default() };
     let answer = project.cluster_client()?.write(write_request::Op::Configure(configure)).await;
     answer.map(drop).map_err(|e| e.failure("the cluster does not accept the launch parameters"))
 }

@@ -34,6 +34,7 @@ use crate::{
     folder::{
         context::{ClusterFile, Context},
         programs::Program,
+        setup,
     },
     project::{
         Project, Site,
@@ -542,10 +543,9 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
 
 /// Gives the cluster the launch parameters and the number of nodes, and waits until that many nodes are ready.
 async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
-    let launch = Notes::read(&project.context)?.parameters;
+    let launch = setup::added_to(&project.context, Notes::read(&project.context)?.parameters)?;
     let progress = project.progress;
-    let configure =
-        proto::v1::ConfigureRequest { launch: launch.into_iter().collect(), ..options.map(Options::configure).unwrap_or_default() };
+    let configure = proto::v1::ConfigureRequest { launch, ..options.map(Options::configure).unwrap_or_default() };
     let client = project.cluster_client()?;
     let configured = client.write(write_request::Op::Configure(configure)).await;
     configured.map_err(|e| e.failure("the cluster does not accept its options"))?;

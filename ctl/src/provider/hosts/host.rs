@@ -36,7 +36,7 @@ pub async fn look(machine: &Machine) -> Result<Found, Failure> {
 
 pub async fn install(project: &Project, entry: &Entry, machine: &Machine, found: &Found, config: Option<String>) -> Result<(), Failure> {
     touch(project, entry)?;
-    let installed = machine.install(&project.context.places(), found, config).await?;
+    let installed = machine.install(&project.context, found, config).await?;
     print_result(project, entry, machine, installed);
     Ok(())
 }

@@ -151,8 +151,8 @@ async fn begin(project: &mut Project, visit: Visit) -> Result<Install, Failure> 
     let Visit { entry, machine, found } = visit;
     let (found, config) = prepare(project, &entry, &machine, found).await?;
     touch(project, &entry)?;
-    let (places, joins, host) = (project.context.places(), config.is_some(), machine.clone());
-    let work = project.spawner.0.spawn(async move { host.install(&places, &found, config).await });
+    let (context, joins, host) = (project.context.clone(), config.is_some(), machine.clone());
+    let work = project.spawner.0.spawn(async move { host.install(&context, &found, config).await });
     Ok(Install { entry, machine, joins, work })
 }
 

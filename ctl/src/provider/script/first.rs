@@ -176,7 +176,7 @@ async fn install(project: &mut Project) -> Result<(), Failure> {
         provider: section(),
     };
     let places = project.context.places();
-    machine.install(&places, &found, found.cluster.is_none().then(|| config.text())).await?;
+    machine.install(&project.context, &found, found.cluster.is_none().then(|| config.text())).await?;
     project.progress.line(format!("{id} ({}): discod is installed", machine.arch));
     // All machines have one architecture, so new ones fetch the program that this one runs.
     let (arch, program) = (machine.arch.to_string(), places.find(&machine.arch)?);

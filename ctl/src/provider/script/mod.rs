@@ -15,6 +15,7 @@ use crate::{
     folder::{
         context::{ClusterFile, Context},
         programs::Program,
+        setup,
     },
     project::{
         Project, Site,
@@ -337,9 +338,9 @@ async fn hand_over(project: &mut Project, options: Option<&Options>) -> Result<(
     let (cloud, notes) = cloud(project)?;
     // Only a cluster without secrets accepts a backup. The scaling that follows the restore sends the script.
     let takes_secrets = project.backup.is_none();
+    let launch = setup::added_to(&project.context, notes.parameters)?;
     let client = project.cluster_client()?;
-    let configure =
-        v1::ConfigureRequest { launch: notes.parameters.into_iter().collect(), ..options.map(Options::configure).unwrap_or_default() };
+    let configure = v1::ConfigureRequest { launch, ..options.map(Options::configure).unwrap_or_default() };
     client.write(write_request::Op::Configure(configure)).await.map_err(|e| e.failure("the cluster does not accept its options"))?;
     if takes_secrets {
         let value = serde_json::to_vec(&cloud.module).expect("its keys are strings");

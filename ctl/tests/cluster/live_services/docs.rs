@@ -45,7 +45,7 @@ fn every_example_of_the_page_works() {
             project.write(name, source);
             continue;
         }
-        let needs_none = source.contains("function init") || source.contains("export const project");
+        let needs_none = source.contains("function init") || source.contains("disco.start(") || source.contains("export const project");
         let init = if needs_none { "" } else { INIT };
         project.write(name, &format!("{init}{source}"));
         // One of the examples imports this variable.

@@ -120,6 +120,23 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
 }
 
 #[test]
+fn setup_must_succeed_once_before_a_node_is_installed() {
+    let lab = Lab::new(&[&[]]);
+    let client = fs::read_to_string(lab.project.path().join("client.js")).expect("the file exists");
+    lab.project.write("client.js", &client.replace("new Cluster({", "new Cluster({ setup: './node.sh',"));
+    for (script, error) in [("#".repeat(5000), "it has 5000 bytes"), ("echo 'no disk'; exit 3".into(), "no disk")] {
+        lab.project.write("node.sh", &script);
+        let words = lab.refused(&["bootstrap", "--yes"]);
+        assert!(words.contains(error), "{words}");
+    }
+    lab.project.write("node.sh", "#!/bin/sh -e\ntest ! -e /usr/local/bin/discod\necho \"$(id -u) $HOME\" >>/etc/prepared");
+    for _ in 0..2 {
+        lab.ok(&["bootstrap", "--yes"]);
+        assert_eq!(lab.machine_ok(&["run", "m1", "cat", "/etc/prepared"]), "0 /root\n");
+    }
+}
+
+#[test]
 fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block_scaling() {
     let lab = Lab::new(&[&[], &[], &[]]);
     lab.ok(&["bootstrap", "--yes"]);

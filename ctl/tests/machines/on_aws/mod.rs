@@ -26,6 +26,23 @@ const SOON: Duration = Duration::from_secs(300);
 const ZONES: [&str; 3] = ["eu-central-1a", "eu-central-1b", "eu-central-1c"];
 
 #[test]
+fn a_launched_machine_runs_the_newest_setup() {
+    let cloud = Cloud::start();
+    let project = Project::new(&cloud);
+    let client = project.read("client.js").replace("new Cluster({", "new Cluster({ setup: './node.sh',");
+    project.write("client.js", &client.replace("scale(3)", "scale(1)"));
+    for word in ["first", "second"] {
+        project.write("node.sh", &format!("echo '{word} @CA@ $x' >>/etc/prepared\n{}", "#".repeat(4000)));
+        project.ok(&["bootstrap", "--yes"]);
+    }
+    project.ok(&["scale", "2"]);
+    project.until("the second node is ready", SOON, || project.ready() == 2);
+    let mut found: Vec<_> = project.instances().iter().map(|instance| cloud.prints(&instance.id, "cat /etc/prepared")).collect();
+    found.sort();
+    assert_eq!(found, ["first @CA@ $x\n", "second @CA@ $x\n"]);
+}
+
+#[test]
 fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     let cloud = Cloud::start();
     let project = Project::new(&cloud);

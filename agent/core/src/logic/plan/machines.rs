@@ -18,7 +18,7 @@ use disco_model::{
     command::Command,
     ids::NodeId,
     instance::{EndReason, InstanceDesired, InstanceRecord, InstanceState, parameter},
-    limits::{LAUNCH_PARAMETER_BYTES_MAX, SPOT_REFUSED_FOR_MS},
+    limits::{LAUNCH_PARAMETER_BYTES_MAX, SETUP_MS_MAX, SPOT_REFUSED_FOR_MS},
     node::{NodeRecord, NodeState, Role},
     problem::Problem,
 };
@@ -238,7 +238,10 @@ fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bo
     match instance.node.and_then(|n| input.state.nodes.get(&n)) {
         Some(node) => matches!(node.state, NodeState::Lost | NodeState::Joining) && input.in_state_ms(node) > after_ms,
         // The machine was launched, but its node never joined.
-        None if instance.id.is_some() => input.waited_ms(instance.launched_ms) > after_ms,
+        None if instance.id.is_some() => {
+            let setup_ms = if instance.parameters.contains_key(parameter::SETUP) { SETUP_MS_MAX } else { 0 };
+            input.waited_ms(instance.launched_ms) > after_ms.saturating_add(setup_ms)
+        }
         // The provider never answered the launch, and the launch is too old to be repeated. A jump of the clock can make a launch look old,
         // so also check `waited_ms`.
         None => !may_repeat(input, instance) && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS,

@@ -298,6 +298,7 @@ impl Replica {
             Input::CertificateStatus(certificate_status) => self.handle_certificate_status(certificate_status),
             Input::OldProcesses(list) => self.contact.old_processes.set(list),
             Input::NetworkLimits(list) => self.handle_network_limits(list),
+            Input::DrainTroubles { service, troubles } => self.handle_drain_troubles(&service, troubles),
             Input::VisitorTroubles(list) => self.handle_visitor_troubles(list),
             Input::Demand(demand) => self.tasks.handle_demand(demand),
             Input::Removed => self.tasks.handle_removed(self.now.mono),

@@ -2,13 +2,24 @@
 
 use super::Replica;
 use crate::logic::kinds;
-use disco_model::{command::Command, ids::NodeId, ingress::VisitorTrouble, network::NetworkLimit, node::NodeState, problem::Problem};
+use disco_model::{
+    command::Command, ids::NodeId, ingress::VisitorTrouble, log_drain::DrainTrouble, network::NetworkLimit, node::NodeState,
+    problem::Problem,
+};
 use std::mem::discriminant;
 
 impl Replica {
     pub(super) fn handle_network_limits(&mut self, limits: Vec<NetworkLimit>) {
         let kept = of_visitors(self.contact.network_limits.list()).cloned().map(NetworkLimit::Visitors);
-        self.set_own_limits(kept.chain(limits).collect());
+        let drains = self.contact.network_limits.list().iter().filter(|limit| matches!(limit, NetworkLimit::Drain(..))).cloned();
+        self.set_own_limits(kept.chain(limits).chain(drains).collect());
+    }
+
+    pub(super) fn handle_drain_troubles(&mut self, service: &str, troubles: Vec<DrainTrouble>) {
+        let mut limits = self.contact.network_limits.list().to_vec();
+        limits.retain(|limit| !matches!(limit, NetworkLimit::Drain(of, _) if of == service));
+        limits.extend(troubles.into_iter().map(|trouble| NetworkLimit::Drain(service.to_owned(), trouble)));
+        self.set_own_limits(limits);
     }
 
     pub(super) fn handle_visitor_troubles(&mut self, troubles: Vec<VisitorTrouble>) {
@@ -71,6 +82,8 @@ fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
         NetworkLimit::Link { service, target, max } => {
             Problem::LinkFull { node, service: Some(service).filter(|name| !name.is_empty()), target, max }
         }
+        NetworkLimit::Drain(service, DrainTrouble::Fails { why }) => Problem::LogsNotSent { node, service, why },
+        NetworkLimit::Drain(service, DrainTrouble::Dropped { bytes }) => Problem::LogsDropped { node, service, bytes },
         NetworkLimit::NoSwitch { why } => Problem::NodeNetworkFails { node, why },
         NetworkLimit::Visitors(VisitorTrouble::Limit(limit)) => limit.problem(node),
         NetworkLimit::Visitors(VisitorTrouble::Restart) | NetworkLimit::NoAddress { .. } => return None,

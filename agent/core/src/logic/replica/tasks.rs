@@ -13,6 +13,7 @@ use crate::logic::{state::State, supervisor::TaskSupervisor};
 use disco_model::{
     codec,
     command::Command,
+    drain_order::DrainOrders,
     ids::Now,
     ingress::IngressTable,
     io::{Effect, Level},
@@ -48,6 +49,7 @@ pub(super) struct Tasks {
     links: Option<LinkTable>,
     ingress: Option<IngressTable>,
     supply: Supply,
+    drains: DrainOrders,
     /// The content and time of the last report.
     reported: Vec<TaskSeen>,
     reported_at: u64,
@@ -145,6 +147,14 @@ impl Tasks {
         if self.links.as_ref() != Some(&links) {
             self.links = Some(links.clone());
             outbox.push(Effect::Links(links));
+        }
+    }
+
+    fn set_drains(&mut self, orders: &Orders, config: &Config, outbox: &mut Outbox) {
+        let drains = orders.drains(&self.drains);
+        if drains != self.drains {
+            self.drains = drains.clone();
+            outbox.push(Effect::Drains { node: config.name.clone(), orders: drains });
         }
     }
 
@@ -318,6 +328,7 @@ impl Replica {
         } else {
             answered.clone()
         };
+        self.tasks.set_drains(&orders, &self.config, &mut self.outbox);
         self.tasks.follow(orders, &mut self.outbox);
     }
 }

@@ -34,6 +34,7 @@ impl State {
                 task.removed = task.removed.take().or(removed.remove(&task.number).map(Box::new));
             }
             self.event("service.updated", name, "removed");
+            self.deploy_event("service.removed", name, "its tasks are ending");
         }
     }
 

@@ -368,7 +368,8 @@ impl State {
             match roll {
                 Rollout::Done => {
                     let text = self.reworded(format!("the update to version {version} is complete"), format!("version {version} runs"));
-                    self.event("service.updated", name, &text)
+                    self.event("service.updated", name, &text);
+                    self.deploy_event("service.deployed", name, &format!("version {version}"));
                 }
                 Rollout::Stopped(why) => {
                     self.give_up_migration(name);
@@ -379,6 +380,13 @@ impl State {
             self.drop_unused_specs(name);
         }
         Outcome::Done
+    }
+
+    /// Leaves out the services that `disco run`, builds and migrations make.
+    pub(super) fn deploy_event(&mut self, event: &str, service: &str, text: &str) {
+        if self.allows(kinds::DEPLOY_EVENTS) && single_of(service).is_none() {
+            self.event(event, service, text);
+        }
     }
 
     /// Adds an event when a service drops below its desired number of copies, and another when it reaches that number again.

@@ -18,6 +18,19 @@ fn a_stopped_instance_is_started_again_unless_a_person_stopped_it() {
 }
 
 #[test]
+fn a_machine_is_not_replaced_while_its_setup_may_still_run() {
+    for (parameter, age_ms, ends) in [("image", 300_000, true), ("setup", 300_000, false), ("setup", 900_000, true)] {
+        let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
+        play.state.nodes.remove(&NodeId(2));
+        let instance = play.instance(2);
+        (instance.node, instance.launched_ms) = (None, NOW.wall - age_ms);
+        instance.parameters.insert(parameter.into(), "true".into());
+        let end = Decision::Propose(Command::InstanceEnd { operation: instance.operation, why: EndReason::NeverJoined });
+        assert_eq!(play.decide().contains(&end), ends, "{parameter} after {age_ms} ms");
+    }
+}
+
+#[test]
 fn a_launch_that_became_too_old_to_be_repeated_makes_room_for_another() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
     play.state.nodes.remove(&NodeId(2));

@@ -67,7 +67,7 @@ impl Timetable {
 
     /// The timetable after this node has stopped leading. It contains only the hooks that react to the loss of leadership.
     pub(crate) fn after_term(self, term: u64, event: &Event) -> Timetable {
-        let listens = |kind: &RegistrationKind| *kind == RegistrationKind::On { event: event.name.clone() };
+        let listens = |kind: &RegistrationKind| matches!(kind, RegistrationKind::On { event: wanted } if event.matches(wanted));
         let listeners = self.registered.iter().filter(|registration| listens(&registration.kind));
         let registered = listeners.map(|one| Hook::Registered { number: one.number, argument: json::event(event) });
         let queue = std::iter::once(Hook::Follower).chain(registered).collect();
@@ -96,7 +96,7 @@ impl Timetable {
                     }
                 }
                 RegistrationKind::On { event } => {
-                    let matching = new_events.clone().filter(|e| e.name == *event).filter_map(|e| event_for_project(&self.project, e));
+                    let matching = new_events.clone().filter(|e| e.matches(event)).filter_map(|e| event_for_project(&self.project, e));
                     due.extend(matching.map(|e| (number, json::event(&e))));
                 }
                 RegistrationKind::Key { name } => {

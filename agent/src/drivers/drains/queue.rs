@@ -1,0 +1,77 @@
+//! The lines of one task that its receiver does not have yet.
+//!
+//! The file `sent` beside the log says how far they have arrived, so the next daemon continues there.
+
+use disco_os::{plain_file, process};
+use disco_runner::task_logs::{
+    KeptLog,
+    file::{self, LogFile},
+    lines::{self, Line},
+};
+use std::{fs::File, io, os::unix::fs::MetadataExt, time::Duration};
+
+const SENT: &str = "sent";
+/// A last line without a line feed is sent when the log has not grown for this long.
+const UNFINISHED_MAX: Duration = Duration::from_secs(5);
+
+pub(super) struct Queue {
+    kept: KeptLog,
+    /// Stays open, so that the length of a deleted log is known.
+    log: File,
+    sent: u64,
+    length: u64,
+}
+
+impl Queue {
+    pub(super) fn was_begun(kept: &KeptLog) -> bool {
+        kept.folder.join(SENT).exists()
+    }
+
+    pub(super) fn open(kept: KeptLog) -> io::Result<Queue> {
+        let log = plain_file::open(&LogFile::in_folder(&kept.folder).log)?;
+        let sent = plain_file::read(&kept.folder.join(SENT), 8).ok().and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes);
+        let mut queue = Queue { kept, log, sent, length: sent };
+        queue.advance(sent);
+        Ok(queue)
+    }
+
+    /// Notes the log's length. Returns how many unsent bytes were lost because the whole log was deleted or emptied.
+    pub(super) fn look(&mut self) -> io::Result<u64> {
+        let (about, mut lost) = (self.log.metadata()?, 0);
+        if about.len() < self.length {
+            lost = self.waiting_bytes();
+            self.advance(0);
+        }
+        self.length = about.len();
+        Ok(if about.nlink() == 0 { lost + self.give_up() } else { lost })
+    }
+
+    pub(super) fn waiting_bytes(&self) -> u64 {
+        self.length.saturating_sub(self.sent)
+    }
+
+    /// How many of the waiting bytes the full log has pushed out. The next batch begins with a line that says so.
+    pub(super) fn overflow_bytes(&self) -> u64 {
+        if self.waiting_bytes() == 0 { 0 } else { file::begin(&self.log).unwrap_or(0).saturating_sub(self.sent) }
+    }
+
+    pub(super) fn batch(&self) -> io::Result<Vec<Line>> {
+        if self.waiting_bytes() == 0 {
+            return Ok(Vec::new());
+        }
+        let is_growing = self.log.metadata()?.modified()?.elapsed().is_ok_and(|age| age < UNFINISHED_MAX);
+        lines::from_offset(&self.kept, self.sent, is_growing)
+    }
+
+    /// Returns how many bytes were passed.
+    pub(super) fn advance(&mut self, to: u64) -> u64 {
+        // A full disk must not stop the sending. At worst, the next daemon repeats lines.
+        let _ = process::replace_unsynced(&self.kept.folder.join(SENT), &to.to_le_bytes(), 0o600);
+        self.length = self.length.max(to);
+        to.saturating_sub(std::mem::replace(&mut self.sent, to))
+    }
+
+    pub(super) fn give_up(&mut self) -> u64 {
+        if self.waiting_bytes() == 0 { 0 } else { self.advance(self.length) }
+    }
+}

@@ -1,0 +1,148 @@
+//! Sends lines as messages of syslog (RFC 5424): over TLS (RFC 5425), TCP (RFC 6587), UDP (RFC 5426), or to a socket of the machine.
+
+use super::roots;
+use disco_model::{
+    log_drain::{FACILITIES, LogDrain, Receiver, TAG_BYTES_MAX},
+    task::TaskNumber,
+    units::rfc3339,
+};
+use disco_runner::task_logs::lines::Line;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, pki_types::ServerName};
+use std::{
+    io::{self, ErrorKind, Read, Write},
+    net::{SocketAddr, TcpStream, ToSocketAddrs, UdpSocket},
+    os::unix::net::UnixDatagram,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// Routers forget idle connections without a word, and the next lines would vanish.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// A proxy without a server behind it accepts a connection, and closes it within this time. The first batch is then sent again.
+const REFUSED_WITHIN: Duration = Duration::from_millis(500);
+/// A log does not say which lines were errors, so all have the severity "informational".
+const SEVERITY: usize = 6;
+/// UDP has no flow control. Without pauses, a backlog would overrun the receiver.
+const BURST_LINES: usize = 32;
+const BURST_PAUSE: Duration = Duration::from_millis(5);
+
+enum Socket {
+    Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
+    Tcp(TcpStream),
+    Udp(UdpSocket),
+    Unix(UnixDatagram),
+}
+
+pub(super) struct Syslog {
+    socket: Socket,
+    priority: usize,
+    used_at: Instant,
+    is_new: bool,
+}
+
+impl Syslog {
+    pub(super) fn connect(receiver: Receiver, drain: &LogDrain) -> io::Result<Syslog> {
+        let socket = match receiver {
+            Receiver::Web => return Err(ErrorKind::Unsupported.into()),
+            Receiver::Tcp(host, port) => Socket::Tcp(at_any(host, port, tcp)?),
+            Receiver::Tls(host, port) => Socket::Tls(Box::new(StreamOwned::new(tls(host, drain)?, at_any(host, port, tcp)?))),
+            Receiver::Udp(host, port) => Socket::Udp(at_any(host, port, udp)?),
+            Receiver::Unix(path) => {
+                let socket = UnixDatagram::unbound()?;
+                socket.connect(path)?;
+                socket.set_write_timeout(Some(SILENCE_MAX))?;
+                Socket::Unix(socket)
+            }
+        };
+        let facility = FACILITIES.iter().position(|name| *name == drain.facility.as_deref().unwrap_or("daemon")).unwrap_or_default();
+        Ok(Syslog { socket, priority: facility * 8 + SEVERITY, used_at: Instant::now(), is_new: true })
+    }
+
+    /// Syslog has no answers, and the first write to a closed connection succeeds. So ask before each batch.
+    pub(super) fn is_closed(&mut self) -> bool {
+        self.used_at.elapsed() > IDLE_MAX || self.check().is_err()
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        let (socket, stream): (TcpStream, &mut dyn Read) = match &mut self.socket {
+            Socket::Tls(stream) => (stream.sock.try_clone()?, stream),
+            Socket::Tcp(stream) => (stream.try_clone()?, stream),
+            Socket::Udp(socket) => return socket.take_error()?.map_or(Ok(()), Err),
+            Socket::Unix(_) => return Ok(()),
+        };
+        socket.set_nonblocking(true)?;
+        match stream.read(&mut [0]) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => socket.set_nonblocking(false),
+            Err(error) => Err(error),
+            Ok(_) => Err(io::Error::other("it closes the connection, or does not speak syslog")),
+        }
+    }
+
+    pub(super) fn send(&mut self, node: &str, tag: &str, task: TaskNumber, lines: &[Line]) -> io::Result<()> {
+        let (priority, node, task) = (self.priority, node.replace(|c: char| !c.is_ascii_graphic(), "-"), task.0);
+        let message = |line: &Line| {
+            let head = format!("<{priority}>1 {} {node} {tag:.TAG_BYTES_MAX$} {task} - - ", rfc3339(line.at_ms));
+            [head.as_bytes(), &line.text].concat()
+        };
+        let counted = |message: Vec<u8>| [format!("{} ", message.len()).into_bytes(), message];
+        let sent = match &mut self.socket {
+            Socket::Tls(stream) => write(stream, lines.iter().map(message).flat_map(counted)),
+            Socket::Tcp(stream) => write(stream, lines.iter().flat_map(|line| [message(line), vec![b'\n']])),
+            Socket::Udp(socket) => lines.chunks(BURST_LINES).try_for_each(|burst| {
+                burst.iter().try_for_each(|line| socket.send(&message(line)).map(drop)).map(|()| thread::sleep(BURST_PAUSE))
+            }),
+            // The machine's own socket takes the form of syslog(3).
+            Socket::Unix(socket) => {
+                let head = format!("<{priority}>{tag}[{task}]: ");
+                lines.iter().try_for_each(|line| socket.send(&[head.as_bytes(), &line.text].concat()).map(drop))
+            }
+        };
+        sent.map_err(|error| if error.kind() == ErrorKind::WouldBlock { ErrorKind::TimedOut.into() } else { error })?;
+        self.used_at = Instant::now();
+        if std::mem::take(&mut self.is_new) {
+            thread::sleep(REFUSED_WITHIN);
+        }
+        self.check()
+    }
+}
+
+fn write(stream: &mut impl Write, parts: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
+    stream.write_all(&parts.collect::<Vec<_>>().concat())?;
+    stream.flush()
+}
+
+/// Tries IPv4 first: UDP cannot tell that nothing listens at a name's IPv6 address.
+fn at_any<T>(host: &str, port: u16, connect: fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+    let mut addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
+    addresses.sort_by_key(SocketAddr::is_ipv6);
+    let (first, others) = addresses.split_first().ok_or(ErrorKind::AddrNotAvailable)?;
+    connect(*first).or_else(|error| others.iter().find_map(|address| connect(*address).ok()).ok_or(error))
+}
+
+fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&address, SILENCE_MAX)?;
+    stream.set_read_timeout(Some(SILENCE_MAX))?;
+    stream.set_write_timeout(Some(SILENCE_MAX))?;
+    // Otherwise the kernel would take lines for a dead machine for a quarter of an hour.
+    rustix::net::sockopt::set_tcp_user_timeout(&stream, SILENCE_MAX.as_millis() as u32)?;
+    Ok(stream)
+}
+
+fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.connect(address).map(|()| socket)
+}
+
+fn tls(host: &str, drain: &LogDrain) -> io::Result<ClientConnection> {
+    let mut trusted = RootCertStore::empty();
+    trusted.add_parsable_certificates(roots::of(drain).iter().map(|root| root.der().into()));
+    if trusted.is_empty() {
+        return Err(io::Error::other("the node trusts no authority: install ca-certificates there, or set `logs.root`"));
+    }
+    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().map_err(io::Error::other)?.with_root_certificates(trusted);
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    ClientConnection::new(Arc::new(config.with_no_client_auth()), name).map_err(io::Error::other)
+}
