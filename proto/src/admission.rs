@@ -38,6 +38,8 @@ impl Admission {
         let is_short = (limits.free_memory.0)() != FreeMemory::Enough;
         let share = if is_short { SHORT_SHARE } else { 1 };
         let known = if is_short { limits.connections_when_short.min(limits.connections_max) } else { limits.connections_max };
+        // A node that cannot report counts as lost, so it has a place even while memory is short.
+        let known = known + (limits.peers.0)() * if is_short { 1 } else { disco_model::limits::CONNECTIONS_PER_NODE };
         let reduced = |places: usize| places.div_ceil(share);
         let capacity = Capacity {
             awaiting_client_hello: reduced(limits.awaiting_client_hello_max),
@@ -191,6 +193,16 @@ mod tests {
         assert!(accept().is_none());
         short.store(false, Ordering::Relaxed);
         assert!(accept().is_some() && places.len() == 2);
+    }
+
+    #[test]
+    fn each_peer_adds_places() {
+        for (memory, peers, expected) in [(FreeMemory::Enough, 0, 64), (FreeMemory::Enough, 249, 562), (FreeMemory::Short, 249, 265)] {
+            let (free_memory, peers) = (CheckFreeMemory(Arc::new(move || memory)), crate::CountPeers(Arc::new(move || peers)));
+            let admission = Admission::new(ServerLimits { free_memory, peers, ..ServerLimits::default() });
+            let places: Vec<_> = (0..1000).map_while(|caller| admission.accept(None, Party::Caller(caller))).collect();
+            assert_eq!(places.len(), expected);
+        }
     }
 
     #[test]

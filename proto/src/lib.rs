@@ -33,7 +33,7 @@ pub use channel::{Channel, ChannelLimits};
 pub use explain::{Cause, Rejected, TransportError};
 pub use handshake::LINK_GREETING;
 pub use io::{HyperIo, SmolTimer, Spawner, poll_read_scratch, with_timeout};
-pub use limits::{Caller, CheckFreeMemory, FreeMemory, IdentifyCaller, ServerLimits, TakeLink};
+pub use limits::{Caller, CheckFreeMemory, CountPeers, FreeMemory, IdentifyCaller, ServerLimits, TakeLink};
 pub use prost::Message;
 pub use routes::Routes;
 pub use server::{Listener, serve};

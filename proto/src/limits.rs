@@ -9,6 +9,8 @@ use crate::{callback::Callbacks, tls::Session};
 pub struct ServerLimits {
     /// The maximum number of connections from known callers (see `identify_caller`).
     pub connections_max: usize,
+    /// Each peer adds to `connections_max`, and to `connections_when_short`.
+    pub peers: CountPeers,
     /// The maximum number of connections that have not sent a complete ClientHello yet.
     pub awaiting_client_hello_max: usize,
     /// The maximum number of concurrent TLS handshakes.
@@ -96,6 +98,16 @@ pub enum FreeMemory {
     None,
 }
 
+/// Says how many other nodes this node knows.
+#[derive(Clone)]
+pub struct CountPeers(pub Arc<dyn Fn() -> usize + Send + Sync>);
+
+impl fmt::Debug for CountPeers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "CountPeers({})", (self.0)())
+    }
+}
+
 /// Says how much memory is free. It is called often, so it has to be fast.
 #[derive(Clone)]
 pub struct CheckFreeMemory(pub Arc<dyn Fn() -> FreeMemory + Send + Sync>);
@@ -116,6 +128,7 @@ impl Default for ServerLimits {
     fn default() -> ServerLimits {
         ServerLimits {
             connections_max: 64,
+            peers: CountPeers(Arc::new(|| 0)),
             awaiting_client_hello_max: 128,
             handshakes_max: 96,
             unknown_callers_max: 16,

@@ -47,9 +47,9 @@ pub const BACKUP_PIECE_BYTES: usize = 32 * 1024;
 /// Maximum size of one Raft message from a peer. A batch of messages may be about as large.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 448 * 1024;
 
-pub const NODES_MAX: usize = 64;
+pub const NODES_MAX: usize = 250;
 pub const MANAGERS_MAX: usize = 7;
-pub const INSTANCES_MAX: usize = 128;
+pub const INSTANCES_MAX: usize = 2 * NODES_MAX;
 /// Maximum length of the URL to which notices are posted.
 pub const NOTIFY_BYTES_MAX: usize = 1024;
 /// Maximum number of problems that were posted and have not ended. Further problems are only counted in the notice.
@@ -125,6 +125,8 @@ pub const ARTIFACT_FETCH_MS_MAX: u64 = 300_000;
 
 /// Maximum number of connections from members and administrators that a node serves at once.
 pub const CONNECTIONS_MAX: usize = 64;
+/// Further connections for each other node that a node knows: one for its reports, and one for its calls.
+pub const CONNECTIONS_PER_NODE: usize = 2;
 /// Maximum number of concurrent connections to a node from callers that have no cluster certificate, such as joining nodes.
 pub const UNKNOWN_CALLERS_MAX: usize = 16;
 /// Maximum numbers of concurrent TLS handshakes, and of connections that have not sent a complete ClientHello yet.

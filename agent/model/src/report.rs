@@ -50,6 +50,8 @@ pub struct Report {
     pub doubled: bool,
     /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.
     pub lacks_memory_controller: bool,
+    /// The edition of the tables that the node has (`Tables`).
+    pub tables: Option<u64>,
     pub old_processes: Vec<OldProcess>,
     pub network_limits: Vec<NetworkLimit>,
     /// Only members have a state.

@@ -293,6 +293,19 @@ pub struct Orders {
     /// that report. This field is never stored.
     #[n(11)]
     pub lease: Option<u64>,
+    /// Never stored. `None`: not from a leader, or from one of an earlier release.
+    #[n(13)]
+    pub tables: Option<Tables>,
+}
+
+/// The edition of `links` and `ingress` in a leader's orders. These tables grow with the cluster, so a node gets each edition once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Tables {
+    #[n(0)]
+    pub edition: u64,
+    /// The node has reported this edition.
+    #[n(1)]
+    pub are_left_out: bool,
 }
 
 /// What the runtime driver reports about a process.

@@ -200,14 +200,23 @@ impl DataDir {
         let ingress = ingress.map(|ingress| codec::decode(&ingress)).transpose().map_err(damaged)?.unwrap_or_default();
         let secrets = sealed.and_then(|sealed| sealer.open(ASSIGNMENT.as_bytes(), &sealed));
         let secrets = secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
-        Ok(Some(Orders { index, tasks, secrets: secrets.unwrap_or_default(), next_images: Vec::new(), links, ingress, lease: None }))
+        Ok(Some(Orders {
+            index,
+            tasks,
+            secrets: secrets.unwrap_or_default(),
+            next_images: Vec::new(),
+            links,
+            ingress,
+            lease: None,
+            tables: None,
+        }))
     }
 
     /// Saves the node's orders. If they cannot be written, the old file is deleted, because following outdated orders is worse than having
     /// none.
     pub(crate) fn save_assignment(&self, orders: Orders, sealer: &Sealer) -> Result<(), DataDirError> {
         // Do not save `next_images`: only updates need them, and no update continues without a leader.
-        let Orders { index, tasks, secrets, next_images: _, links, ingress, lease: _ } = orders;
+        let Orders { index, tasks, secrets, next_images: _, links, ingress, lease: _, tables: _ } = orders;
         let ingress = (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
         let sealed = (!secrets.is_empty()).then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
         self.save(ASSIGNMENT, &codec::encode(&Assignment { index, tasks, sealed, links, ingress })).inspect_err(|_| {

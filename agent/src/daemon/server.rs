@@ -6,7 +6,7 @@ use disco_model::limits;
 use disco_net::links::Links;
 use disco_pki::Trust;
 use futures_lite::future::or;
-use proto::{CheckFreeMemory, IdentifyCaller, Listener, Routes, ServerLimits, Spawner, TakeLink};
+use proto::{CheckFreeMemory, CountPeers, IdentifyCaller, Listener, Routes, ServerLimits, Spawner, TakeLink};
 use std::{io, sync::Arc, time::Duration};
 
 #[derive(Debug, thiserror::Error)]
@@ -36,8 +36,10 @@ impl Server {
     ) -> Result<Server, ListenError> {
         let asked = api.clone();
         let identify_caller = IdentifyCaller(Arc::new(move |caller| asked.authorizer.knows(caller)));
+        let asked = api.clone();
+        let peers = CountPeers(Arc::new(move || asked.authorizer.peers()));
         let take_link = TakeLink(Arc::new(move |connection| links.take(connection)));
-        let limits = ServerLimits { free_memory, identify_caller, take_link, callbacks: api.peers.callbacks(), ..server_limits() };
+        let limits = ServerLimits { free_memory, peers, identify_caller, take_link, callbacks: api.peers.callbacks(), ..server_limits() };
         let port = Listener::tcp(config.listen, trust.server_tls()).map_err(|error| ListenError(config.listen.to_string(), error))?;
         let path = data_dir.file("control.sock");
         let socket = Listener::unix(&path).map_err(|error| ListenError(path.display().to_string(), error))?;

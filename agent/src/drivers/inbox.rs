@@ -8,7 +8,7 @@
 //! - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so does its sender.
 //! - `requests`: requests from users and nodes. When the queue is full, the caller gets `Busy` at once.
 
-use async_channel::{Receiver, Sender};
+use async_channel::{Receiver, Sender, TrySendError};
 use disco_model::{
     digest::Digest,
     ids::Ticket,
@@ -122,11 +122,18 @@ impl ReplicaHandle {
     /// Like `ask`, for another kind of input that carries a ticket.
     pub async fn put(&self, input: impl FnOnce(Ticket) -> Input) -> Answer {
         let Some((asking, reply)) = self.ticket() else { return Answer::Busy };
-        match self.0.requests.try_send(input(asking.ticket)) {
+        let sent = match self.0.requests.try_send(input(asking.ticket)) {
+            // A large cluster has more nodes than the queue has places, and all may report at once. The tickets limit how many wait.
+            Err(TrySendError::Full(report @ Input::Request { request: Request::Report(_), .. })) => {
+                Box::pin(self.0.requests.send(report)).await.map_err(|_| stopping())
+            }
+            sent => sent.map_err(|error| if error.is_full() { Answer::Busy } else { stopping() }),
+        };
+        match sent {
             Ok(()) => reply.recv().await.unwrap_or_else(|_| stopping()),
-            Err(error) => {
+            Err(answer) => {
                 self.waiting().replies.remove(&asking.ticket);
-                if error.is_full() { Answer::Busy } else { stopping() }
+                answer
             }
         }
     }

@@ -293,7 +293,7 @@ fn messages_over_their_limits_are_refused_with_the_reason_and_change_nothing() {
         ("an empty key", set("", 1), Code::InvalidArgument, "key"),
         ("a message of 1 MiB", set("k", 1 << 20), Code::ResourceExhausted, "327680"),
         ("a message of 13 MiB", set("k", 13 << 20), Code::OutOfRange, "12582912"),
-        ("65 nodes", Op::Scale(v1::ScaleRequest { nodes: 65 }), Code::InvalidArgument, "64"),
+        ("251 nodes", Op::Scale(v1::ScaleRequest { nodes: 251 }), Code::InvalidArgument, "250"),
         ("no nodes", Op::Scale(v1::ScaleRequest { nodes: 0 }), Code::InvalidArgument, "disco destroy"),
         ("an unknown node", Op::NodeRemove(v1::NodeRemove { node: "nobody".into() }), Code::NotFound, "node"),
         (

@@ -42,7 +42,7 @@ fn an_unknown_word_is_named_with_the_most_similar_known_one() {
         ("status --wach", "`disco status` has no flag `--wach`", "did you mean `--watch`?"),
         ("scale", "`disco scale` needs N", "usage: disco scale N [--yes]"),
         ("scale 3 4", "`disco scale` does not take `4`", "usage: disco scale N [--yes]"),
-        ("scale many", "`many` is not a number of nodes", "give a whole number from 1 to 64"),
+        ("scale many", "`many` is not a number of nodes", "give a whole number from 1 to 250"),
         ("service scale web many", "`many` is not a valid number of tasks", "give a whole number from 0 to 4096"),
         ("service scale web", "`disco service scale` needs N", "usage: disco service scale SERVICE N [--no-wait]"),
         ("logs web --since 5", "`5` is neither an age nor a time", "write 5m or 1h, 14:30, 2026-12-22, or '2026-12-22 14:30'"),

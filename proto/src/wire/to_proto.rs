@@ -128,6 +128,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         wall_ms: report.wall_ms,
         task_users: report.task_users.as_str().into(),
         lacks_memory_controller: report.lacks_memory_controller,
+        tables: report.tables,
         architecture: report.architecture.clone(),
         time_zone: report.time_zone.clone(),
         name: report.name.clone(),

@@ -1,7 +1,7 @@
 //! The deterministic simulator: it runs the production `Replica` in a simulated world with faults of all kinds.
 //!
 //! Usage: `cargo test --test sim -- [--seed N] [--seeds N] [--start N] [--hours H] [--threads N] [--trace] [--verbose] [--mutants [--budget
-//! SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME]`
+//! SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME] [--nodes N]`
 //!
 //! The scripted scenarios ("plays") in `tests/raft_scripts` run first. Then one random history runs for each seed. If a history fails, the
 //! last line of the output is the command that reproduces the failure.
@@ -32,6 +32,7 @@ mod gauntlet;
 mod guests;
 mod health;
 mod history;
+mod large;
 mod leases;
 mod linear;
 mod links;
@@ -95,6 +96,7 @@ struct Args {
     seed: Option<u64>,
     trace: bool,
     play: Option<String>,
+    nodes: Option<u32>,
     mutants: bool,
     budget: Duration,
 }
@@ -108,6 +110,10 @@ fn main() -> ExitCode {
         }
     };
     linear::check_the_checker();
+    if let Some(nodes) = args.nodes {
+        large::play(nodes, args.seed.unwrap_or(1));
+        return ExitCode::SUCCESS;
+    }
     runner::listen_to_panics();
     if args.mutants {
         return run_mutants(&args);
@@ -152,7 +158,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
         verbose: false,
     };
     let budget = Duration::from_secs(BUDGET_DEFAULT_S);
-    let mut args = Args { run, seed: None, trace: false, play: None, mutants: false, budget };
+    let mut args = Args { run, seed: None, trace: false, play: None, nodes: None, mutants: false, budget };
     while let Some(word) = words.next() {
         let mut number = || words.next().and_then(|n| n.parse().ok()).ok_or(format!("{word} needs a number"));
         match word.as_str() {
@@ -174,6 +180,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
                 let mutant = mutant(words.next())?;
                 (args.run.origin.mutant, args.run.origin.mix) = (Some(mutant), Some(mutant));
             }
+            "--nodes" => args.nodes = Some(number()? as u32),
             "--play" => args.play = words.next(),
             // `cargo test` may pass these to every test program.
             "--nocapture" | "--quiet" | "-q" | "--exact" => {}

@@ -97,7 +97,10 @@ impl World {
             return None;
         }
         let placed = self.counts.of(Count::TasksPlaced);
-        assert!(placed < TASKS_PLACED_MAX, "violation: {placed} tasks were placed in one history");
+        assert!(
+            placed < TASKS_PLACED_MAX.max(30 * u64::from(self.options.nodes_max)),
+            "violation: {placed} tasks were placed in one history"
+        );
         if let Some(missing) = self.missing_modules(state) {
             return Some(missing);
         }

@@ -40,6 +40,11 @@ impl Authorizer {
         self.callers.access().nodes.iter().any(|(known, _, manager)| *known == node && *manager)
     }
 
+    /// How many other nodes this node knows.
+    pub(crate) fn peers(&self) -> usize {
+        self.callers.access().nodes.len().saturating_sub(1)
+    }
+
     /// A number that identifies the caller if this node accepts its certificate; `None` for all other callers.
     pub fn knows(&self, caller: &Caller) -> Option<u64> {
         match self.callers.check(caller).ok()?.principal {

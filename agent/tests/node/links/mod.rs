@@ -270,6 +270,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         wall_ms: 0,
         task_users: Default::default(),
         lacks_memory_controller: false,
+        tables: None,
         old_processes: Vec::new(),
         network_limits: Vec::new(),
         time_zone: String::new(),

@@ -145,7 +145,7 @@ impl<'a> Group<'a> {
         let zone = self.disks.first().map_or("", |one| one.disk.zone.as_str());
         let is_near = |node: &NodeId| state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone);
         let mut near: Vec<NodeId> = state.nodes.keys().copied().filter(is_near).collect();
-        near.sort_by_cached_key(|node| state.tasks.values().filter(|task| task.node == *node).count());
+        near.sort_by_cached_key(|node| state.tasks.on(*node).count());
         let mut why = format!("no node in zone {zone} takes tasks");
         for needs_room in [true, false] {
             if let Some(node) = near.iter().find(|node| self.check(**node, needs_room).map_err(|lack| why = lack).is_ok()) {

@@ -28,6 +28,8 @@ pub struct FreeCapacity<'a> {
     volumes: BTreeMap<&'a str, NodeId>,
     /// For a service whose network others share: the node with their volumes.
     guests: BTreeMap<&'a str, NodeId>,
+    /// The number of tasks in the cluster.
+    tasks: usize,
 }
 
 #[derive(Clone)]
@@ -67,7 +69,7 @@ impl<'a> FreeCapacity<'a> {
         let volumes = state.volumes().map(|(name, volume)| (name, volume.node)).collect();
         let of_guest = |spec: &'a ServiceSpec| Some((spec.network_owner()?, spec.data().find_map(|name| state.volume(name))?.node));
         let guests = state.services.values().filter_map(|service| of_guest(service.spec())).collect();
-        let mut room = FreeCapacity { state, guests, slots: open.map(|n| (n.id, slot(n))).collect(), volumes };
+        let mut room = FreeCapacity { state, guests, tasks: state.tasks.len(), slots: open.map(|n| (n.id, slot(n))).collect(), volumes };
         for task in state.tasks.values() {
             room.count(task);
         }
@@ -105,6 +107,9 @@ impl<'a> FreeCapacity<'a> {
         if let Some(other) = self.state.fills_first(service, spec) {
             return Err(format!("the files of {other} must first move into their volume"));
         }
+        if self.tasks >= self.state.capacity().tasks {
+            return Err(format!("the cluster has {} tasks already, the most it takes", self.tasks));
+        }
         let choose = |among| self.choose(service, version, spec, self.candidates(spec, among)?);
         let node = match self.node_of_volumes(spec)? {
             None => {
@@ -115,6 +120,7 @@ impl<'a> FreeCapacity<'a> {
             Some(node) => choose(Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?,
         };
         let slot = self.slots.get_mut(&node).expect("it was chosen among the slots");
+        self.tasks += 1;
         slot.tasks += 1;
         slot.orders_bytes += spec.weight();
         slot.take(service, spec);
@@ -139,6 +145,7 @@ impl<'a> FreeCapacity<'a> {
         let state: &'a State = self.state;
         if let Some(spec) = state.spec_of(task) {
             slot.tasks -= 1;
+            self.tasks -= 1;
             slot.orders_bytes -= spec.weight();
             slot.give_back(&task.service, spec);
         }

@@ -33,6 +33,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
 pub(crate) const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 
+/// A plan ends after about this many commands, and the next one goes on. Managers send no heartbeats while they apply them.
+const COMMANDS_PER_PLAN: usize = 256;
+
 const ENDING: &str = "the task that it replaces has not ended yet";
 
 /// Why copies are missing, by service.
@@ -48,7 +51,9 @@ pub fn unplaced(input: &PlanInput) -> Unplaced {
 }
 
 fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
+    let full = decisions.len() + COMMANDS_PER_PLAN;
     forget_old_tasks(input, decisions);
+    decisions.truncate(full);
     // Stop these together: each of their updates would wait for the others to end.
     for tasks in input.state.tasks_before_merges().filter(|tasks| !tasks.iter().any(|task| lacks_next_image(input.state, task))) {
         decisions.extend(tasks.into_iter().map(|task| Decision::Propose(Command::TaskStop(task.number))));
@@ -61,6 +66,9 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
         return unplaced;
     }
     for service in input.state.services.values() {
+        if decisions.len() >= full {
+            break;
+        }
         if single_of(&service.name).is_some() {
             let is_migration = migrated_by(&service.name).is_some();
             let is_over = if is_migration { migrations::is_over } else { single::is_over };
@@ -327,6 +335,9 @@ impl<'a> ServicePlan<'a> {
         }
         let mut placed = true;
         for _ in awaited..missing {
+            if self.commands.len() >= COMMANDS_PER_PLAN {
+                return;
+            }
             placed = self.place(room, None);
             if !placed {
                 break;
@@ -377,18 +388,20 @@ impl<'a> ServicePlan<'a> {
     /// Stops surplus copies. Copies that are not up are stopped first, then the newest copies in the fullest zones and nodes.
     fn drop_surplus(&mut self) {
         let mut left = self.stays.clone();
-        while left.len() > self.desired {
-            let on = |node: NodeId| left.iter().filter(|t| t.node == node).count();
+        let mut on: BTreeMap<NodeId, usize> = BTreeMap::new();
+        left.iter().for_each(|task| *on.entry(task.node).or_default() += 1);
+        while left.len() > self.desired && self.commands.len() < COMMANDS_PER_PLAN {
             let zone = |task: &TaskRecord| self.input.state.nodes.get(&task.node)?.labels.get(super::score::ZONE);
             let mut in_zone = std::collections::BTreeMap::new();
             if self.service.spec().spread_zones == Some(true) {
                 left.iter().for_each(|t| *in_zone.entry(zone(t)).or_insert(0) += 1);
             }
             let near = |t: &TaskRecord| if in_zone.is_empty() { 0 } else { in_zone[&zone(t)] };
-            let rank = |t: &TaskRecord| (t.is_up(), usize::MAX - near(t), usize::MAX - on(t.node), u64::MAX - t.number.0);
+            let rank = |t: &TaskRecord| (t.is_up(), usize::MAX - near(t), usize::MAX - on[&t.node], u64::MAX - t.number.0);
             let worst = left.iter().enumerate().min_by_key(|(_, t)| rank(t));
             let Some(at) = worst.map(|(at, _)| at) else { return };
             let task = left.remove(at);
+            on.entry(task.node).and_modify(|count| *count -= 1);
             self.stop(task);
         }
     }
@@ -397,14 +410,19 @@ impl<'a> ServicePlan<'a> {
     fn plan_every_node(&mut self, room: &mut FreeCapacity<'a>) {
         let (state, service) = (self.input.state, self.service);
         let open: Vec<&NodeRecord> = state.nodes.values().filter(|n| state.takes_tasks(n) && has_labels(n, self.service.spec())).collect();
-        let (stays, leaves) = (self.stays.clone(), self.leaves.clone());
+        let (mut stays, mut leaves) = (self.stays.clone(), self.leaves.clone());
         // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception, because they may return with their tasks.
-        let keeps =
-            |t: &&TaskRecord| open.iter().any(|n| n.id == t.node) || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost);
+        let keeps = |t: &&TaskRecord| {
+            open.binary_search_by_key(&t.node, |n| n.id).is_ok() || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost)
+        };
         for task in stays.iter().chain(&leaves).filter(|t| !keeps(t)) {
             self.stop(task);
         }
-        let on = |tasks: &[&'a TaskRecord], node: NodeId| tasks.iter().copied().filter(|t| t.node == node).collect::<Vec<_>>();
+        stays.sort_by_key(|t| t.node);
+        leaves.sort_by_key(|t| t.node);
+        let on = |tasks: &[&'a TaskRecord], node: NodeId| {
+            tasks[tasks.partition_point(|t| t.node < node)..tasks.partition_point(|t| t.node <= node)].to_vec()
+        };
         let mut coming = stays.iter().filter(|t| !t.is_up()).count() + self.ending.len() + self.predecessors.len();
         for node in &open {
             let (new, old) = (on(&stays, node.id), on(&leaves, node.id));

@@ -31,7 +31,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 /// Whether a task that may use the volume is still active. The deletion waits for such a task, because a task that is just starting would
 /// create the deleted folder again.
 pub(super) fn is_in_use(input: &PlanInput, volume: &str, node: NodeId) -> bool {
-    let mut ending = input.state.tasks.values().filter(|task| task.node == node && !task.wanted && !task.seen.state.ended());
+    let mut ending = input.state.tasks.on(node).filter(|task| !task.wanted && !task.seen.state.ended());
     ending.any(|task| {
         let spec = input.state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
         spec.is_none_or(|spec| spec.data().any(|name| name == volume))

@@ -14,6 +14,8 @@ use std::sync::Arc;
 pub(super) struct Trust {
     /// The list that was last sent to the drivers.
     access: Option<Arc<Access>>,
+    /// The applied index at which a leader made that list, if only reports have arrived since. They do not change it.
+    pub(super) holds_at: Option<u64>,
     /// The state of this node's certificates, as the drivers report it.
     certificate_status: Option<CertificateStatus>,
 }
@@ -41,6 +43,10 @@ impl Replica {
     /// certificates against this data.
     pub(super) fn refresh_access(&mut self) {
         self.contact.forget_newer_members(self.applied.index());
+        let index = self.leading.as_ref().map(|_| self.applied.index());
+        if std::mem::replace(&mut self.trust.holds_at, index) == index && index.is_some() {
+            return;
+        }
         let access = self.access_now();
         self.trust.set_access(access, self.applied.index(), &mut self.outbox);
     }

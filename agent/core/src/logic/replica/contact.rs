@@ -338,6 +338,7 @@ impl Replica {
             wall_ms: self.now.wall,
             task_users: self.config.task_users,
             lacks_memory_controller: self.config.lacks_memory_controller,
+            tables: self.tasks.edition(),
             architecture: self.config.architecture.clone(),
             time_zone: self.config.time_zone.clone(),
             name: self.config.name.clone(),

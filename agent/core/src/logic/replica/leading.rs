@@ -40,6 +40,9 @@ const PLAN_EVERY_MS: u64 = 500;
 /// How long a plan is allowed to be delayed. The node usually wakes up within this time anyway to send heartbeats, which saves a separate
 /// wake-up for the plan.
 const PLAN_WAITS_MS: u64 = 200;
+/// Each node beyond this number adds a millisecond to the least time between two plans. A plan looks at the whole cluster, so one for each
+/// report would take time in the square of its size.
+const NODES_WITHOUT_PAUSE: usize = 16;
 /// A node that sent a message within this time is alive, even if the provider's list omits its instance.
 const HEARD_RECENTLY_MS: u64 = 2_000;
 
@@ -56,6 +59,7 @@ pub(super) struct Leading {
     proposed_to: u64,
     plan_soon: bool,
     planned_at: u64,
+    pause_ms: u64,
     /// Log index of the newest `ClockSetBack` entry: other commands are not proposed until that entry is applied.
     set_back_at: u64,
     /// How many more log entries the reports of other nodes may cause.
@@ -94,6 +98,7 @@ impl Leading {
             proposed_to: 0,
             plan_soon: true,
             planned_at: 0,
+            pause_ms: 0,
             set_back_at,
             allowances: Allowances::default(),
             refused_labels: BTreeMap::new(),
@@ -211,6 +216,7 @@ impl Leading {
     fn begin_plan(&mut self, state: &State, seat: &OwnSeat, now: u64) -> Vec<Command> {
         self.plan_soon = false;
         self.planned_at = now;
+        self.pause_ms = state.nodes.len().saturating_sub(NODES_WITHOUT_PAUSE) as u64;
         self.observed.watch(state, now);
         if let Some(consensus) = seat.consensus() {
             let group = consensus.membership();
@@ -232,6 +238,9 @@ impl Leading {
         // The next plan waits for the leader's pending entries. It starts as soon as they are applied, so it needs no deadline.
         if applied < self.begins_at?.max(self.proposed_to) {
             return None;
+        }
+        if self.plan_soon && now < self.planned_at + self.pause_ms {
+            return Some(self.planned_at + self.pause_ms);
         }
         Some(self.planned_at.max(now.saturating_sub(PLAN_EVERY_MS)) + PLAN_EVERY_MS + PLAN_WAITS_MS)
     }
@@ -269,7 +278,7 @@ impl Replica {
             leading.begins_at = proposed.ok().map(|(_, index)| index);
             return leading.begins_at.is_some();
         };
-        let due = leading.plan_soon || leading.planned_at + PLAN_EVERY_MS <= self.now.mono;
+        let due = leading.planned_at + if leading.plan_soon { leading.pause_ms } else { PLAN_EVERY_MS } <= self.now.mono;
         if !due || self.applied.index() < begins_at.max(leading.proposed_to) {
             return false;
         }

@@ -18,8 +18,8 @@ use disco_model::{
 
 impl Replica {
     /// Answers a report, with a lease if the node needs one. `wall_ms` identifies the report.
-    pub(super) fn answer_report(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
-        let tasks = self.state.tasks.values().filter(|task| task.node == node);
+    pub(super) fn answer_report(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64, tables: Option<u64>) {
+        let tasks = self.state.tasks.on(node);
         let mut specs = tasks.filter_map(|task| self.state.services.get(&task.service)?.specs.get(&task.version));
         if specs.any(|spec| Lease::of(spec).is_some())
             && may_get_lease(node, &self.state)
@@ -27,14 +27,14 @@ impl Replica {
         {
             self.pending.reads.add(Purpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
         } else {
-            let answer = self.reported(node, leave_seat, None);
+            let answer = self.reported(node, leave_seat, None, tables);
             self.outbox.reply(ticket, answer);
         }
     }
 
     /// Called once a majority has confirmed that this node still leads. The confirmation was requested after the report arrived.
     pub(super) fn grant_lease(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
-        let answer = self.reported(node, leave_seat, may_get_lease(node, &self.state).then_some(wall_ms));
+        let answer = self.reported(node, leave_seat, may_get_lease(node, &self.state).then_some(wall_ms), None);
         self.outbox.reply(ticket, answer);
     }
 

@@ -91,6 +91,7 @@ use disco_model::{
     command::Joiner,
     ids::{MemberId, Now},
     io::{Effect, Input, Level, Restored},
+    query::Request,
 };
 use disk::Disks;
 use doubled::Processes;
@@ -240,6 +241,9 @@ impl Replica {
     pub fn handle(&mut self, input: Input, now: Now) {
         self.now = Now { mono: self.now.mono.max(now.mono), wall: now.wall };
         self.seat.feed_ticks(self.now.mono);
+        if !matches!(input, Input::Request { request: Request::Report(_), .. }) {
+            self.trust.holds_at = None;
+        }
         match input {
             Input::Tick => {}
             Input::Persisted { number } => {

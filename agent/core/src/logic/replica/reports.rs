@@ -12,6 +12,7 @@ use super::{
 };
 use crate::logic::state::State;
 use disco_model::{
+    codec,
     command::Command,
     ids::{MemberId, NodeId, Ticket},
     io::Clocks,
@@ -19,7 +20,7 @@ use disco_model::{
     problem::Problem,
     query::{Answer, LogFacts, Report},
     report::DOUBLED,
-    task::Orders,
+    task::{Orders, Tables},
     volume::VolumeChange,
 };
 use std::collections::BTreeMap;
@@ -124,7 +125,7 @@ impl Replica {
         let left_seat = node
             .member
             .filter(|seat| report.member.is_none() && node.seated && has_left_group(*seat, &self.state, &self.seat, self.leads_settled()));
-        let (reporter, round_trip_ms, wall_ms) = (report.node, report.round_trip_ms, report.wall_ms);
+        let (reporter, round_trip_ms, wall_ms, tables) = (report.node, report.round_trip_ms, report.wall_ms, report.tables);
         let (task_users, old_processes) = (report.task_users, report.old_processes.clone());
         let (lacks_memory_controller, network_limits) = (report.lacks_memory_controller, report.network_limits.clone());
         let has_way_back = !report.unreached.contains(&self.config.address);
@@ -163,12 +164,16 @@ impl Replica {
         if let Some(member) = stray_seat {
             self.remove_stray_member(reporter, member);
         }
-        self.answer_report(ticket, reporter, leave_seat, wall_ms);
+        self.answer_report(ticket, reporter, leave_seat, wall_ms, tables);
     }
 
-    /// The leader's answer to a report. `lease`: see `Orders::lease`.
-    pub(super) fn reported(&self, reporter: NodeId, leave_seat: Option<MemberId>, lease: Option<u64>) -> Answer {
-        let orders = Box::new(Orders { lease, ..self.orders_for(reporter) });
+    /// The leader's answer to a report. `lease`: see `Orders::lease`. `held`: see `Report::tables`.
+    pub(super) fn reported(&self, reporter: NodeId, leave_seat: Option<MemberId>, lease: Option<u64>, held: Option<u64>) -> Answer {
+        let term = self.seat.consensus().map(|consensus| consensus.term());
+        let edition = codec::fingerprint(&codec::encode(&(self.config.boot, term, self.tasks.changes())));
+        let are_left_out = held == Some(edition);
+        let orders = if are_left_out { self.orders_without_tables(reporter) } else { self.orders_for(reporter) };
+        let orders = Box::new(Orders { lease, tables: Some(Tables { edition, are_left_out }), ..orders });
         let group = self.seat.group();
         Answer::Reported {
             leader: self.config.node,

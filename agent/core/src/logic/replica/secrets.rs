@@ -16,18 +16,22 @@ use disco_model::{
 };
 
 impl Replica {
-    /// Builds the orders for a node (its tasks and everything that they need) from this manager's copy of the state.
-    pub(super) fn orders_for(&self, node: NodeId) -> Orders {
+    pub(super) fn orders_without_tables(&self, node: NodeId) -> Orders {
         let mut tasks = self.state.orders_of(node);
         let next_images = self.state.next_images_of(node);
         let needed = self.state.secrets_for(&tasks, &next_images);
         let mut secrets = needed.filter_map(|(key, record)| Some((key.clone(), open_secret(key, record, &self.config)?))).collect();
         add_briefings(&mut tasks, &mut secrets, &self.state, &self.config);
+        Orders { index: self.applied.index(), tasks, secrets, next_images, ..Orders::default() }
+    }
+
+    /// Builds the orders for a node (its tasks and everything that they need) from this manager's copy of the state.
+    pub(super) fn orders_for(&self, node: NodeId) -> Orders {
         let mut ingress = self.state.ingress_of(node, |key| open_named(key, &self.state, &self.config));
         add_certificates(&mut ingress, &self.state, &self.config);
         let mut links = Box::new(self.state.links_of(node));
         add_hidden_nodes(node, &mut links, &self.state, &self.config, self.leading.as_ref());
-        Orders { index: self.applied.index(), tasks, secrets, next_images, links, ingress: Box::new(ingress), lease: None }
+        Orders { links, ingress: Box::new(ingress), ..self.orders_without_tables(node) }
     }
 
     pub(super) fn handle_task_secrets(&mut self, ticket: Ticket, task: TaskNumber) {

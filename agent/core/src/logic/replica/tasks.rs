@@ -38,6 +38,8 @@ pub(super) struct Tasks {
     /// The newest orders that a leader has sent since the daemon started; `None` until the first ones arrive.
     answered: Option<Orders>,
     orders_are_old: bool,
+    /// How often the orders of any node may have changed.
+    changes: u64,
     /// `assigned` is the digest of the orders on disk. It is used to write the orders only when they change. `remembered` holds the orders
     /// that were on disk at the start. They are kept until a leader answers, or until the node stops waiting for an answer.
     assigned: Option<u64>,
@@ -113,12 +115,26 @@ impl Tasks {
     }
 
     /// Handles the leader's orders: the tasks that this node must run.
-    pub(super) fn handle_orders(&mut self, orders: Orders) {
+    pub(super) fn handle_orders(&mut self, mut orders: Orders) {
+        if let Some(tables) = orders.tables.filter(|tables| tables.are_left_out) {
+            // If this node has dropped them since its report, the next report asks for them.
+            let Some(known) = self.answered.as_ref().filter(|_| self.edition() == Some(tables.edition)) else { return };
+            (orders.links, orders.ingress) = (known.links.clone(), known.ingress.clone());
+        }
         if self.follows_stored || self.answered.as_ref().is_none_or(|known| known.index <= orders.index) {
             self.follows_stored = false;
             self.answered = Some(orders);
             self.orders_are_old = true;
         }
+    }
+
+    /// See `Report::tables`.
+    pub(super) fn edition(&self) -> Option<u64> {
+        Some(self.answered.as_ref().filter(|_| !self.follows_stored)?.tables?.edition)
+    }
+
+    pub(super) fn changes(&self) -> u64 {
+        self.changes
     }
 
     /// Waits for new orders, whatever their log index. Until then, no task starts or ends.
@@ -128,6 +144,7 @@ impl Tasks {
 
     /// Must be called when the state's tasks or services may have changed.
     pub(super) fn orders_changed(&mut self) {
+        self.changes += 1;
         self.orders_are_old = true;
     }
 

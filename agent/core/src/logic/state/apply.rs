@@ -8,7 +8,7 @@ use crate::logic::kinds;
 use disco_model::{
     command::{Command, Proposal},
     ids::{MemberId, NodeId},
-    limits::{NODES_MAX, NOTIFY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX},
+    limits::{NOTIFY_BYTES_MAX, REFUSAL_TEXT_BYTES_MAX},
     network::RANGE_RULE,
     node::{NodeState, Role, is_address},
     notice::{Posted, is_web_address},
@@ -210,8 +210,9 @@ impl State {
     }
 
     fn scale(&mut self, nodes: u32) -> Outcome {
-        if nodes == 0 || nodes as usize > NODES_MAX {
-            return Outcome::refused("invalid", format!("a cluster keeps 1 to {NODES_MAX} nodes, not {nodes}; `disco destroy` ends it"));
+        let nodes_max = self.capacity().nodes;
+        if nodes == 0 || nodes as usize > nodes_max {
+            return Outcome::refused("invalid", format!("a cluster keeps 1 to {nodes_max} nodes, not {nodes}; `disco destroy` ends it"));
         }
         if nodes > self.settings.max_nodes {
             return Outcome::because(Reason::AboveMaxNodes { nodes, max: self.settings.max_nodes });
@@ -252,6 +253,7 @@ impl State {
     /// A value is outside its allowed range.
     pub(in crate::logic) fn with_settings(&self, change: &SettingsChange) -> Result<Settings, String> {
         let mut new = self.settings.clone();
+        let nodes_max = self.capacity().nodes;
         if let Some(managers) = change.managers {
             if ![1, 3, 5, 7].contains(&managers) {
                 return Err(format!("managers is 1, 3, 5 or 7, not {managers}"));
@@ -259,14 +261,14 @@ impl State {
             new.managers = managers;
         }
         if let Some(max) = change.max_nodes {
-            if max == 0 || max as usize > NODES_MAX {
-                return Err(format!("max_nodes is 1 to {NODES_MAX}, not {max}"));
+            if max == 0 || max as usize > nodes_max {
+                return Err(format!("max_nodes is 1 to {nodes_max}, not {max}"));
             }
             new.max_nodes = max;
         }
         if let Some(min) = change.min_nodes {
-            if min as usize > NODES_MAX {
-                return Err(format!("min_nodes is at most {NODES_MAX}, not {min}"));
+            if min as usize > nodes_max {
+                return Err(format!("min_nodes is at most {nodes_max}, not {min}"));
             }
             new.min_nodes = min;
         }

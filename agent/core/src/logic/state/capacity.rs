@@ -8,6 +8,7 @@ use disco_model::limits;
 #[derive(Clone, Copy)]
 pub(crate) struct Capacity {
     pub state_bytes: usize,
+    pub nodes: usize,
     pub projects: usize,
     pub modules: usize,
     pub source_bytes: usize,
@@ -31,6 +32,7 @@ pub(crate) struct Capacity {
 
 const NOW: Capacity = Capacity {
     state_bytes: limits::STATE_BYTES_MAX,
+    nodes: limits::NODES_MAX,
     projects: limits::PROJECTS_MAX,
     modules: limits::SCRIPT_MODULES_MAX,
     source_bytes: limits::SCRIPT_SOURCE_BYTES_MAX,
@@ -55,6 +57,7 @@ const NOW: Capacity = Capacity {
 /// For 69c97c8 and f15b0fb3.
 const BEFORE: Capacity = Capacity {
     state_bytes: 5 << 20,
+    nodes: 64,
     projects: 16,
     modules: 64,
     source_bytes: 256 << 10,

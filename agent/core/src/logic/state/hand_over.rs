@@ -77,6 +77,7 @@ impl State {
 
     /// Another service that must start first, because it fills a new volume of this spec with the files of its old task.
     pub(crate) fn fills_first<'a>(&'a self, name: &str, spec: &ServiceSpec) -> Option<&'a str> {
+        spec.data().next()?;
         let mut donors = self.tasks.values().filter(|task| task.hands_over == Some(HandOver::Volumes) && task.service != name);
         donors.find_map(|task| {
             let service = self.services.get(&task.service)?;

@@ -144,7 +144,7 @@ impl State {
     pub fn nodes_with_image(&self, digest: Digest, is_pushed: bool, me: NodeId) -> Vec<&NodeRecord> {
         let has_it = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.digests().any(|one| one == digest));
         let runs_it = |node: &NodeRecord| {
-            let mut running = self.tasks.values().filter(|task| task.node == node.id && self.runs_or_sleeps(task));
+            let mut running = self.tasks.on(node.id).filter(|task| self.runs_or_sleeps(task));
             running.any(|task| self.services.get(&task.service).and_then(|s| s.specs.get(&task.version)).is_some_and(has_it))
         };
         let is_there = |node: &NodeRecord| node.id != me && matches!(node.state, NodeState::Ready | NodeState::Draining);

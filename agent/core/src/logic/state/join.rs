@@ -7,7 +7,7 @@ use disco_model::{
     command::Joiner,
     ids::{NodeId, OperationId},
     instance::InstanceDesired,
-    limits::{LABELS_MAX, NAME_BYTES_MAX, NODES_MAX, REMOVED_NODES_KEPT, TOKENS_MAX},
+    limits::{LABELS_MAX, NAME_BYTES_MAX, REMOVED_NODES_KEPT, TOKENS_MAX},
     node::{NodeRecord, NodeState, Role, is_address},
     refusal::Reason,
     token::{Credential, TokenKey, TokenLabels, TokenRecord},
@@ -105,8 +105,8 @@ impl State {
         if self.nodes.values().any(|n| n.public_key == joiner.public_key) {
             return Outcome::refused("taken", "another node has this key".into());
         }
-        if self.nodes.len() >= NODES_MAX {
-            return Outcome::because(Reason::TooManyNodes { max: NODES_MAX });
+        if self.nodes.len() >= self.capacity().nodes {
+            return Outcome::because(Reason::TooManyNodes { max: self.capacity().nodes });
         }
         if joiner.commands_known < self.kinds_in_use {
             let why = format!("this build understands commands up to {}, the cluster uses {}", joiner.commands_known, self.kinds_in_use);

@@ -16,7 +16,7 @@ impl State {
     /// What a node needs to know for the links of its tasks.
     pub fn links_of(&self, node: NodeId) -> LinkTable {
         let mut table = LinkTable::default();
-        let serving = || self.tasks.values().filter(|task| task.node == node && self.serves(task));
+        let serving = || self.tasks.on(node).filter(|task| self.serves(task));
         let here: BTreeSet<&str> = serving().map(|task| task.service.as_str()).collect();
         // Between tasks that have an attachment, `network` says it all.
         let fixed: BTreeSet<&str> = serving().filter(|task| task.seen.attachment.is_none()).map(|task| task.service.as_str()).collect();

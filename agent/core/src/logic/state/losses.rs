@@ -47,7 +47,7 @@ impl State {
             }
             loss.parts.push((name.to_owned(), repository));
         }
-        for task in self.tasks.values().filter(|task| task.node == from && (task.wanted || !task.seen.state.ended())) {
+        for task in self.tasks.on(from).filter(|task| task.wanted || !task.seen.state.ended()) {
             // If the task's service was removed, its spec is gone, so assume that the task uses these volumes.
             let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
             if spec.is_none_or(|spec| spec.data().any(|used| loss.parts.iter().any(|(name, _)| name == used))) {

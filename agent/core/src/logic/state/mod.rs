@@ -28,6 +28,7 @@ mod hand_over;
 mod history;
 mod images;
 mod ingress;
+mod instance_table;
 mod instances;
 mod join;
 mod kv;
@@ -146,7 +147,7 @@ pub struct State {
     #[n(8)]
     pub next_member: u64,
     #[n(9)]
-    pub instances: BTreeMap<OperationId, InstanceRecord>,
+    pub instances: instance_table::InstanceTable,
     #[n(10)]
     pub next_ordinal: u32,
     /// Time stamps of recent launches, for enforcing the hourly launch limit.
@@ -341,7 +342,7 @@ impl State {
     }
 
     pub fn instance_of(&self, node: NodeId) -> Option<&InstanceRecord> {
-        self.instances.values().find(|i| i.node == Some(node))
+        self.instances.of(node)
     }
 
     /// Whether the node is being removed, or its machine is being terminated or has ended. Such a node leaves the Raft group first, then

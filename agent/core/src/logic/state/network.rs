@@ -19,8 +19,7 @@ impl State {
     pub(super) fn network_of<'a>(&'a self, node: NodeId, visited: impl Iterator<Item = &'a str>) -> Option<NetworkTable> {
         let book = self.addresses.as_ref()?;
         let is_seated = |task: &&TaskRecord| self.seat_address(task).is_some();
-        let here: BTreeSet<&str> =
-            self.tasks.values().filter(|task| task.node == node).filter(is_seated).map(|task| task.service.as_str()).collect();
+        let here: BTreeSet<&str> = self.tasks.on(node).filter(is_seated).map(|task| task.service.as_str()).collect();
         let mut names: BTreeSet<&str> = visited.filter(|name| self.tasks_of(name).any(|task| is_seated(&task))).collect();
         names.extend(&here);
         if names.is_empty() {

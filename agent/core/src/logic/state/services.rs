@@ -391,8 +391,15 @@ impl State {
 
     /// Adds an event when a service drops below its desired number of copies, and another when it reaches that number again.
     pub(super) fn update_service_health(&mut self) {
+        self.update_health_of(None);
+    }
+
+    /// `only`: the one service that has changed. Earlier releases look at all services anyway.
+    pub(super) fn update_health_of(&mut self, only: Option<&str>) {
+        let only = only.filter(|_| self.allows(kinds::CAPACITY));
+        let services = self.services.values().filter(|service| only.is_none_or(|name| service.name == name));
         let mut changed = Vec::new();
-        for service in self.services.values().filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none()) {
+        for service in services.filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none()) {
             let (up, coming) = self.count(&service.name);
             let desired = self.desired(service);
             let text = || self.reworded(format!("{up} of {desired} copies run"), format!("{up} of {desired} run"));

@@ -31,7 +31,7 @@ impl State {
             let needs = needs.filter_map(|(name, spec)| Some((name.to_owned(), spec.sleep_ms?))).collect();
             Some((task.number, Sleeper { service: task.service.clone(), after_ms, needs, port, is_container }))
         };
-        self.tasks.values().filter(|task| task.node == node && !task.seen.state.ended()).filter_map(sleeper).collect()
+        self.tasks.on(node).filter(|task| !task.seen.state.ended()).filter_map(sleeper).collect()
     }
 
     /// The services with `sleep` that this one links to, or waits for in a common network.

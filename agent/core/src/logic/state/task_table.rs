@@ -1,19 +1,22 @@
-//! The cluster's tasks, with an index by service. A plan asks for the tasks of each service many times. Without the index, its time would
+//! The cluster's tasks, with indexes by service and by node. Without them, the time for a plan and for the orders of all nodes would
 //! grow with the square of the cluster's size.
 
 use disco_model::{
     codec,
+    ids::NodeId,
     task::{TaskNumber, TaskRecord},
 };
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use std::{collections::BTreeMap, ops::Deref};
 
-/// Is read and stored as a map by number. Callers must not change the service of a task.
+/// Is read and stored as a map by number. Callers must not change the service or the node of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskTable {
     by_number: BTreeMap<TaskNumber, TaskRecord>,
     /// Sorted. Has the fingerprint of each service's name, which takes less memory than the name.
     by_service: Vec<(u64, TaskNumber)>,
+    /// Sorted.
+    by_node: Vec<(NodeId, TaskNumber)>,
 }
 
 fn key(task: &TaskRecord) -> (u64, TaskNumber) {
@@ -29,16 +32,25 @@ impl TaskTable {
         alike.map(|(_, number)| &self.by_number[number]).filter(move |task| task.service == service)
     }
 
+    /// The tasks on a node, oldest first.
+    pub(crate) fn on(&self, node: NodeId) -> impl Iterator<Item = &TaskRecord> {
+        let from = self.by_node.partition_point(|(other, _)| *other < node);
+        self.by_node[from..].iter().take_while(move |(other, _)| *other == node).map(|(_, number)| &self.by_number[number])
+    }
+
     pub(super) fn insert(&mut self, task: TaskRecord) {
         self.remove(task.number);
         let key = key(&task);
         self.by_service.insert(self.by_service.partition_point(|other| *other < key), key);
+        let key = (task.node, task.number);
+        self.by_node.insert(self.by_node.partition_point(|other| *other < key), key);
         self.by_number.insert(task.number, task);
     }
 
     pub(super) fn remove(&mut self, number: TaskNumber) {
-        if self.by_number.remove(&number).is_some() {
-            self.by_service.retain(|(_, other)| *other != number);
+        if let Some(task) = self.by_number.remove(&number) {
+            self.by_service.remove(self.by_service.binary_search(&key(&task)).expect("its service has not changed"));
+            self.by_node.remove(self.by_node.binary_search(&(task.node, number)).expect("its node has not changed"));
         }
     }
 
@@ -78,14 +90,14 @@ impl<'b, C> Decode<'b, C> for TaskTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use disco_model::{ids::NodeId, task::TaskSeen};
+    use disco_model::task::TaskSeen;
 
     fn task(number: u64) -> TaskRecord {
         TaskRecord {
             number: TaskNumber(number),
             service: format!("s{}", number % 7),
             version: 1,
-            node: NodeId(1),
+            node: NodeId(number % 5),
             wanted: true,
             seen: TaskSeen::pending(TaskNumber(number)),
             placed_ms: 0,
@@ -108,6 +120,9 @@ mod tests {
         table.insert(task(2));
         for service in (0..8).map(|number| format!("s{number}")) {
             assert!(table.of(&service).eq(table.values().filter(|task| task.service == service)), "{service}");
+        }
+        for node in (0..6).map(NodeId) {
+            assert!(table.on(node).eq(table.values().filter(|task| task.node == node)), "{node}");
         }
         assert_eq!(codec::decode(&codec::encode(&table.by_number)), Ok(table.clone()));
         assert_eq!(codec::encode(&table), codec::encode(&table.by_number));

@@ -53,7 +53,7 @@ impl State {
         };
         // A new task waits for its disks.
         let is_due = |order: &TaskOrder| !order.wanted || order.disks.iter().all(|number| self.is_usable(*number));
-        self.tasks.values().filter(|t| t.node == node).map(order).filter(is_due).collect()
+        self.tasks.on(node).map(order).filter(is_due).collect()
     }
 
     /// Whether a task drains before it stops, that is, finishes serving its visitors' requests. A task drains only if another task of the
@@ -90,7 +90,7 @@ impl State {
 
     /// `next_image` of each task on this node.
     pub fn next_images_of(&self, node: NodeId) -> Vec<NextImage> {
-        self.tasks.values().filter(|task| task.node == node).filter_map(|task| self.next_image(task)).collect()
+        self.tasks.on(node).filter_map(|task| self.next_image(task)).collect()
     }
 
     /// Whether tasks must stop or pause because too few nodes are alive; `None` if they may run normally.
@@ -154,7 +154,7 @@ impl State {
             Some(record) if !self.takes_tasks(record) => return Outcome::refused("stale", format!("node {} takes no tasks", record.name)),
             Some(_) => {}
         }
-        if self.tasks.len() >= tasks_max || self.tasks.values().filter(|t| t.node == node).count() >= TASKS_PER_NODE_MAX {
+        if self.tasks.len() >= tasks_max || self.tasks.on(node).count() >= TASKS_PER_NODE_MAX {
             return Outcome::refused("limit", format!("a cluster has at most {tasks_max} tasks, a node {TASKS_PER_NODE_MAX}"));
         }
         let spec = &service.specs[&version];
@@ -199,11 +199,11 @@ impl State {
     }
 
     pub(super) fn task_stop(&mut self, number: TaskNumber) -> Outcome {
-        if !self.tasks.contains_key(&number) {
+        let Some(service) = self.tasks.get(&number).map(|task| task.service.clone()) else {
             return Outcome::refused("not_found", format!("no task {}", number.0));
-        }
+        };
         self.give_up_task(number);
-        self.update_service_health();
+        self.update_health_of(Some(&service));
         Outcome::Done
     }
 
@@ -228,7 +228,7 @@ impl State {
         self.take_address_back(number);
         self.tasks.remove(number);
         self.drop_unused_specs(&service);
-        self.update_service_health();
+        self.update_health_of(Some(&service));
         Outcome::Done
     }
 

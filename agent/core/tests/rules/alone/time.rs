@@ -79,6 +79,7 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl
         wall_ms,
         task_users: Default::default(),
         lacks_memory_controller: false,
+        tables: None,
         old_processes: Vec::new(),
         network_limits: Vec::new(),
         time_zone: String::new(),
