@@ -43,6 +43,7 @@ const CHECKS: &[Check] = &[
     ("an installed node starts, and its tasks continue while it restarts", an_installed_node),
     ("a task gets no more memory than its service says", a_task_over_its_memory_limit),
     ("a hostile task reaches neither the daemon nor its files, groups and credentials", a_hostile_task),
+    ("all tasks together get no more than the node's share", a_share),
     ("systemd restarts a node that hangs", a_node_that_hangs),
     ("a runner that is killed starts again, and its tasks continue", a_killed_runner),
 ];
@@ -183,6 +184,22 @@ fn a_task_over_its_memory_limit() {
         let service = INSTALLED.status()?.services.into_iter().next()?;
         service.roll_problem.contains("killed: it needed more memory than its limit of 16 MiB").then_some(())
     });
+}
+
+fn a_share() {
+    let limits = || run("cd /sys/fs/cgroup/system.slice/disco-tasks.scope/tasks && cat memory.max cpu.max; true");
+    run("sed -i -e '1i memory = \"24MiB\"' -e '1i cpus = 0.5' /etc/disco/disco.toml && systemctl --no-block restart disco");
+    until("the node offers its share", || INSTALLED.status().filter(|status| status.nodes.iter().any(|node| node.memory == 24 << 20)));
+    INSTALLED.declare("{ command: ['tail', '/dev/zero'], restart: { policy: 'never' } }");
+    until("a task without a limit of its own is killed", || {
+        INSTALLED.status()?.services.first()?.roll_problem.contains("together needed more than `memory`").then_some(())
+    });
+    INSTALLED.declare("{ command: ['sleep', '1000002'] }");
+    let task = INSTALLED.running();
+    assert_eq!(limits(), "25165824\n50000 100000");
+    run("sed -i 1,2d /etc/disco/disco.toml && systemctl --no-block restart disco");
+    until("the limits are lifted", || (limits() == "max\nmax 100000").then_some(()));
+    goes_on(task);
 }
 
 fn a_killed_runner() {

@@ -345,6 +345,14 @@ pub enum Command {
         #[n(1)]
         architecture: String,
     },
+    /// Kind 8.
+    #[n(210)]
+    NodeOffer {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        offer: Box<crate::share::Offer>,
+    },
     /// Removes a pushed image by its full name.
     #[n(96)]
     ImageRemove(#[n(0)] String),
@@ -482,7 +490,7 @@ impl Command {
             ServiceImage { service: name, .. } | ServiceRun(name) => Topic::Copies(owner(name)),
             Scale(_) => Topic::Size,
             BuildStart(_) => Topic::Cluster,
-            NodeArchitecture { .. } | Load(_) => Topic::Leader,
+            NodeArchitecture { .. } | NodeOffer { .. } | Load(_) => Topic::Leader,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
             InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
@@ -504,7 +512,7 @@ impl Command {
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
             Configure(change) => change.launch.is_some(),
-            BuildStart(_) | NodeArchitecture { .. } | Load(_) => false,
+            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | Load(_) => false,
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
@@ -525,7 +533,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
-            BuildStart(_) | NodeArchitecture { .. } | ImageSet { architectures: Some(_), .. } => 8,
+            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
             AdminIssue { scope: Some(_), .. } => super::admin::Scope::KIND,
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,

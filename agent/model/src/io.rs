@@ -215,6 +215,7 @@ pub enum Input {
     OldProcesses(Vec<OldProcess>),
     /// All limits at which this node refuses connections now. Sent after each change.
     NetworkLimits(Vec<NetworkLimit>),
+    ShareTrouble(crate::share::ShareTrouble),
     /// The same from `discod ingress`.
     VisitorTroubles(Vec<VisitorTrouble>),
     /// Replaces the earlier list for this service.

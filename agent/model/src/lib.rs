@@ -76,6 +76,7 @@ mod service_load;
 pub mod service_network;
 mod service_options;
 pub mod settings;
+pub mod share;
 pub mod sleep;
 pub mod spelling;
 pub mod stored_images;

@@ -4,8 +4,9 @@ use super::{
     authority::CertificateStatus,
     ids::{MemberId, NodeId},
     limits::ADDRESS_BYTES_MAX,
+    share::Offer,
 };
-use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The port for all connections to a node, unless the node's configuration sets another. Machines that a provider creates always use it.
@@ -78,6 +79,15 @@ pub struct NodeRecord {
     /// Its processor, as Rust names it (kind 8).
     #[n(21)]
     pub architecture: Option<String>,
+    /// Kind 8.
+    #[n(23)]
+    pub offer: Option<Box<Offer>>,
+}
+
+impl NodeRecord {
+    pub fn offer(&self) -> Offer {
+        self.offer.as_deref().copied().unwrap_or_default()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]

@@ -24,6 +24,7 @@ coded! {
         NodeLabelsRefused = "node_labels_refused" { node: String, why: String },
         NodeClockWrong = "node_clock_wrong" { node: String, ahead_ms: i64 },
         NodeDiskFull = "node_disk_full" { node: String, free: u64 },
+        NodeShareFull = "node_share_full" { node: String, disk: u64 },
         NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 },
         NodeNetworkFails = "node_network_fails" { node: String, why: String },
         ConnectionTableFull = "connection_table_full" { node: String, max: u64 },
@@ -131,6 +132,7 @@ impl Problem {
             NodeLabelsRefused { node, .. } => format!("labels of {node}"),
             NodeClockWrong { node, .. } => format!("clock of {node}"),
             NodeDiskFull { node, .. } => format!("disk of {node}"),
+            NodeShareFull { node, .. } => format!("share of {node}"),
             NodeDiskSlow { node, .. } => format!("slow disk of {node}"),
             NodeNetworkFails { node, .. } => format!("network of {node}"),
             ConnectionTableFull { node, .. } => format!("connections of {node}"),
@@ -233,6 +235,14 @@ impl fmt::Display for Problem {
                 write!(f, "node {node} came back with an old copy of its data folder: wait until the leader has sent it the log")
             }
             NodeLabelsRefused { node, why } => write!(f, "node {node} keeps its former labels: {why}"),
+            NodeShareFull { node, disk } => {
+                let remedy = "raise `disk` in its disco.toml, or remove services or volumes from it";
+                write!(
+                    f,
+                    "node {node} runs no tasks, because its files take more than its share of {}: {remedy}",
+                    crate::units::size(*disk)
+                )
+            }
             NodeClockWrong { node, ahead_ms } => {
                 let (wrong, direction) = (rough(ahead_ms.unsigned_abs()), if *ahead_ms > 0 { "ahead" } else { "behind" });
                 write!(f, "the clock of node {node} is {wrong} {direction}: correct it, or let the machine use a time server")

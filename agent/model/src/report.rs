@@ -8,6 +8,7 @@ use super::{
     network::NetworkLimit,
     node::TaskUsers,
     runner::OldProcess,
+    share::Offer,
     task::TaskSeen,
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
@@ -52,6 +53,7 @@ pub struct Report {
     pub lacks_memory_controller: bool,
     /// The edition of the tables that the node has (`Tables`).
     pub tables: Option<u64>,
+    pub offer: Box<Offer>,
     pub old_processes: Vec<OldProcess>,
     pub network_limits: Vec<NetworkLimit>,
     /// Only members have a state.

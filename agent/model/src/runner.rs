@@ -11,6 +11,7 @@ use crate::{
     limits::LARGE_MESSAGE_BYTES_MAX,
     network::Address,
     secret::TaskSecrets,
+    share::{Share, ShareTrouble},
     switch::Traffic,
     task::{Exit, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
@@ -43,6 +44,10 @@ pub struct NodeInfo {
     /// The path of the device that holds all volumes of this node. `None`: they are on the disk of the runner's folder.
     #[n(12)]
     pub volumes_device: Option<String>,
+    /// What all tasks together may take.
+    #[n(14)]
+    #[cbor(default)]
+    pub share: Share,
 }
 
 /// A program to run in the environment of a task.
@@ -544,4 +549,7 @@ pub enum Reply {
     /// The call with this id was carried out. All events that the call caused were sent before this message.
     #[n(3)]
     Done(#[n(0)] u64),
+    /// Only for a daemon that has set a share.
+    #[n(210)]
+    Share(#[n(0)] ShareTrouble),
 }

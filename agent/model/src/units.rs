@@ -1,4 +1,4 @@
-//! Formats sizes, cores, durations and options for display.
+//! Formats sizes, cores, durations and options for display, and reads sizes.
 
 use alloc::{
     borrow::ToOwned,
@@ -16,6 +16,14 @@ pub fn size(bytes: u64) -> String {
         Some((unit, name)) => format!("{:.1} {name}", bytes as f64 / *unit as f64),
         None => format!("{bytes} bytes"),
     }
+}
+
+/// Reads a size like `1.5GiB` as bytes.
+pub fn parse_size(text: &str) -> Option<f64> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+    let factor = 1024u64 << (10 * ["KiB", "MiB", "GiB", "TiB"].iter().position(|name| *name == unit)?);
+    // `parse` alone would also accept "1." and ".5".
+    number.parse::<f64>().ok().filter(|_| !number.starts_with('.') && !number.ends_with('.')).map(|number| number * factor as f64)
 }
 
 /// Formats thousandths of a core as cores, like `0.5`.

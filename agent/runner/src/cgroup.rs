@@ -8,7 +8,7 @@
 //! their group, into a child group next to the tasks' groups. The runner does this only if their group contains no process of another
 //! program.
 
-use disco_model::ids::NodeId;
+use disco_model::{ids::NodeId, share::Share};
 use std::{
     fs::{self, File},
     io::{self, BufRead, BufReader, ErrorKind},
@@ -41,7 +41,8 @@ pub struct Cgroups {
     base: PathBuf,
     tasks: PathBuf,
     /// Locked while a task's group is created or the node's empty group is removed: the two must not happen at the same time.
-    turn: Mutex<()>,
+    /// Holds the limits of the node's group.
+    turn: Mutex<Share>,
 }
 
 /// The controllers for the limits of tasks. A machine may have only one: Raspberry Pi OS turns off the memory controller.
@@ -80,11 +81,26 @@ impl Cgroups {
     }
 
     fn below(base: PathBuf, tasks: PathBuf) -> Option<Cgroups> {
-        let cgroups = Cgroups { tasks, base, turn: Mutex::new(()) };
+        let cgroups = Cgroups { tasks, base, turn: Mutex::default() };
         cgroups.with_parent(|_| Ok(())).ok()?;
         // An earlier runner may have left groups.
         remove_empty(&cgroups.tasks);
         Some(cgroups)
+    }
+
+    /// Limits the memory and the CPU time of all tasks together. `false`: this machine cannot do it.
+    pub(crate) fn set_share(&self, share: Share) -> bool {
+        *self.turn.lock().expect("no code that holds this lock can panic") = share;
+        if !share.is_set() {
+            return cap(&self.tasks, share);
+        }
+        let try_out = |tasks: &Path| {
+            let is_capped = cap(tasks, share);
+            // This fails while there are tasks.
+            let _ = fs::remove_dir(tasks);
+            Ok(is_capped)
+        };
+        self.with_parent(try_out).unwrap_or(false)
     }
 
     /// What can be limited here.
@@ -114,8 +130,7 @@ impl Cgroups {
             let _ = fs::write(leaf.join("memory.swap.max"), "0");
         }
         if let Some(milli) = cpus_milli {
-            let quota_us = (u64::from(milli) * PERIOD_US / 1000).max(QUOTA_US_MIN);
-            limited &= fs::write(leaf.join("cpu.max"), format!("{quota_us} {PERIOD_US}")).is_ok();
+            limited &= fs::write(leaf.join("cpu.max"), quota(milli)).is_ok();
         }
         Ok((leaf, limited))
     }
@@ -141,7 +156,7 @@ impl Cgroups {
     }
 
     fn with_parent<T>(&self, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-        let _turn = self.turn.lock().expect("no code that holds this lock can panic");
+        let share = self.turn.lock().expect("no code that holds this lock can panic");
         if let Err(error) = fs::create_dir(&self.tasks)
             && error.kind() != ErrorKind::AlreadyExists
         {
@@ -150,8 +165,28 @@ impl Cgroups {
         if pass_down(&self.base).is_ok() {
             let _ = pass_down(&self.tasks);
         }
+        // The group is removed with its last task, and loses its limits then.
+        if share.is_set() {
+            cap(&self.tasks, *share);
+        }
         act(&self.tasks)
     }
+}
+
+fn quota(cpus_milli: u32) -> String {
+    format!("{} {PERIOD_US}", (u64::from(cpus_milli) * PERIOD_US / 1000).max(QUOTA_US_MIN))
+}
+
+/// Sets or lifts the limits of the node's group. Returns whether those of `share` are in force.
+fn cap(tasks: &Path, share: Share) -> bool {
+    let set = |file, value: Option<String>| fs::write(tasks.join(file), value.as_deref().unwrap_or("max")).is_ok() || value.is_none();
+    set("memory.swap.max", share.memory.map(|_| "0".into()));
+    set("memory.max", share.memory.map(|bytes| bytes.to_string())) & set("cpu.max", share.cpus_milli.map(quota))
+}
+
+/// For the daemon: the group in which the runner makes the node's group. `has_scope`: the service manager starts the runner.
+pub fn of_tasks(has_scope: bool) -> Option<PathBuf> {
+    if has_scope { crate::scope::Scope::find().map(|scope| scope.folder().to_owned()) } else { own() }
 }
 
 fn name_of(node: NodeId) -> String {
@@ -304,6 +339,8 @@ fn gather(group: &Path, levels: usize, found: &mut Vec<u32>) {
 pub(crate) enum OutOfMemory {
     /// The group reached its limit.
     Group,
+    /// All tasks together reached the share of the node.
+    Share,
     /// The whole machine had no memory left, or an ancestor of this group reached its limit.
     Machine,
 }
@@ -314,7 +351,10 @@ pub(crate) fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
     let happened = |name: &str| events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0");
     // According to the kernel's cgroup-v2 documentation, `oom_kill` counts every kill for lack of memory, but `oom` increases only when
     // this group has reached its own limit.
-    happened("oom_kill ").then(|| if happened("oom ") { OutOfMemory::Group } else { OutOfMemory::Machine })
+    let of_all = fs::read_to_string(group.with_file_name("memory.events.local")).unwrap_or_default();
+    let above =
+        if of_all.lines().any(|line| line.starts_with("oom ") && line != "oom 0") { OutOfMemory::Share } else { OutOfMemory::Machine };
+    happened("oom_kill ").then(|| if happened("oom ") { OutOfMemory::Group } else { above })
 }
 
 /// Moves a process into a group. The move takes about 10 ms. For a new process, use `HeldChild::fork`: it is faster, because it starts the

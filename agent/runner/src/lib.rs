@@ -37,6 +37,7 @@ mod recorded;
 pub mod renewal;
 mod running;
 mod scope;
+mod share;
 mod stage;
 mod start;
 pub mod storage;

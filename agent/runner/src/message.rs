@@ -33,6 +33,11 @@ pub(crate) enum Message {
     ExecOver,
     /// Asks the runner to replace itself with another version of `discod`.
     Renew(Wish),
+    /// Whether the node's files take more than its share, as counted for the daemon on this connection.
+    Counted {
+        connection: u64,
+        is_full: bool,
+    },
     /// Sent some seconds after `Renew`.
     RenewalLate,
     /// The build of a container has ended. Either its program is now running, or `built` says why not. `call`: the id of the daemon's call

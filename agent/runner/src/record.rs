@@ -192,6 +192,10 @@ impl Tasks {
         Ok(Tasks { path, node })
     }
 
+    pub(crate) fn top(&self) -> &Path {
+        &self.path
+    }
+
     pub fn folder(&self, number: TaskNumber) -> PathBuf {
         self.path.join(number.0.to_string())
     }

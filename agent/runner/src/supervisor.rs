@@ -22,6 +22,7 @@ use super::{
     renewal::Wish,
     running,
     running::Running,
+    share,
     stage::{Means, Request, Started},
     start,
     watch::{StopWish, Watched},
@@ -33,6 +34,7 @@ use disco_model::{
     ids::NodeId,
     migration::awaits_program,
     runner::{NodeInfo, Reply},
+    share::{Share, ShareTrouble},
     task::{Exit, TaskCall, TaskEvent, TaskNumber},
 };
 use disco_os::{helpers, syscall::ProcessHandle, user::Users};
@@ -89,6 +91,9 @@ pub(crate) struct Supervisor {
     holders: usize,
     /// See `Message::Seated`.
     seated: BTreeSet<TaskNumber>,
+    trouble: ShareTrouble,
+    /// See `share::watch`.
+    counting: Option<smol::Task<()>>,
 }
 
 impl Supervisor {
@@ -118,6 +123,8 @@ impl Supervisor {
             switch,
             holders: 0,
             seated: BTreeSet::new(),
+            trouble: ShareTrouble::default(),
+            counting: None,
         }
     }
 
@@ -158,6 +165,8 @@ impl Supervisor {
                     self.running.entry(task).and_modify(|running| running.used = true);
                     let _ = answer.try_send(self.beside(task).await);
                 }
+                Message::Counted { connection, is_full } if self.daemon.is_none() || self.is_of(connection) => self.set_full(is_full).await,
+                Message::Counted { .. } => {}
                 Message::Unpacking => self.beside += 1,
                 Message::ExecOver => {
                     self.beside -= 1;
@@ -258,7 +267,9 @@ impl Supervisor {
     }
 
     fn is_idle(&self) -> bool {
-        self.running.is_empty() && self.beside == 0 && (self.holders == 0 || self.replaced)
+        // The daemon must learn when there is room again.
+        let awaits_room = self.trouble.is_full && self.daemon.is_some();
+        !awaits_room && self.running.is_empty() && self.beside == 0 && (self.holders == 0 || self.replaced)
     }
 
     fn when_idle(&self) {
@@ -339,7 +350,9 @@ impl Supervisor {
             // start.
             return;
         }
+        let (share, connection) = (daemon.node.share, daemon.connection);
         self.daemon = Some(daemon);
+        self.set_share(share, connection);
         for task in known {
             let event = match self.running.get(&task.number()) {
                 Some(running) => running.up(true),
@@ -357,6 +370,33 @@ impl Supervisor {
                 .chain(self.means.tasks.held_files(*number))
                 .for_each(|event| self.tell(*number, event));
         }
+    }
+
+    fn set_share(&mut self, share: Share, connection: u64) {
+        let is_capped = self.means.cgroups.as_ref().is_some_and(|cgroups| cgroups.set_share(share));
+        self.trouble.is_uncapped = !is_capped && Share { disk: None, ..share }.is_set();
+        self.trouble.is_full &= share.disk.is_some();
+        self.counting = share.disk.map(|max| {
+            let (folder, logs) = (self.means.tasks.top().to_owned(), self.output.logs.to_path_buf());
+            self.spawner.spawn(share::watch(folder, logs, max, connection, self.messages.clone()))
+        });
+        if share.is_set() {
+            self.reply(Reply::Share(self.trouble));
+        }
+    }
+
+    async fn set_full(&mut self, is_full: bool) {
+        if std::mem::replace(&mut self.trouble.is_full, is_full) == is_full {
+            return;
+        }
+        self.reply(Reply::Share(self.trouble));
+        for task in self.recorded().await {
+            if is_full && self.running.contains_key(&task.number()) {
+                let (signal, timeout_ms) = (task.order.spec.stop_signal, task.order.spec.stop_timeout_ms);
+                self.stop(task.number(), StopWish { signal, timeout_ms, failure: Some(share::FULL.into()), drains: false }).await;
+            }
+        }
+        self.when_idle();
     }
 
     /// Carries out a call, and returns whether the call is complete. If it is not, `Message::Built` later reports its completion.
@@ -404,6 +444,10 @@ impl Supervisor {
             return true;
         }
         let Some(node) = self.daemon.as_ref().map(|daemon| daemon.node.clone()) else { return true };
+        if self.trouble.is_full {
+            self.tell(number, TaskEvent::NotStarted { why: share::FULL.into() });
+            return true;
+        }
         let taken: BTreeSet<u16> = self.running.values().flat_map(|running| running.ports.values().copied()).collect();
         let (means, switch) = (self.means.clone(), self.switch.clone());
         self.starts += 1;

@@ -368,6 +368,7 @@ fn try_finish(task: &mut TaskFile, is_child: bool, seen: Option<Exit>, tasks: &T
             let limit = task.order.spec.memory.map_or_else(String::new, |bytes| format!(" of {}", units::size(bytes)));
             task.failure = Some(match reason {
                 cgroup::OutOfMemory::Group => format!("killed: it needed more memory than its limit{limit}"),
+                cgroup::OutOfMemory::Share => "killed: the node's tasks together needed more than `memory` in its disco.toml".to_owned(),
                 cgroup::OutOfMemory::Machine => "killed: the machine had no memory left".to_owned(),
             });
         }

@@ -9,6 +9,7 @@
 use super::{
     config::Config,
     data_dir::{DataDir, DataDirError, Identity},
+    offer,
 };
 use crate::drivers::{
     peers::join::{Admitted, Answer, JoinRequest, ask},
@@ -19,7 +20,6 @@ use disco_model::{
     ids::{ClusterId, NodeId},
     limits::SEEDS_MAX,
 };
-use disco_os::machine;
 use disco_pki::{FilesError, JoinToken, KeyFiles, PkiError};
 use proto::Spawner;
 use std::{collections::BTreeMap, time::Duration};
@@ -109,12 +109,13 @@ impl<'a> Applicant<'a> {
         let files = KeyFiles::new(data_dir.path());
         drop(Store::open(&data_dir.file("store.redb"), Expect::New)?);
         let key = files.key_or_new()?;
+        let offer = offer::of(config);
         let join_request = JoinRequest {
             csr: disco_pki::new_csr(&key)?,
             name,
             address,
-            cpus: machine::cpus(),
-            memory: machine::memory(),
+            cpus: offer::cpus(&offer),
+            memory: offer::memory(&offer),
             labels: config.labels.clone(),
             instance: config.instance.clone(),
         };

@@ -13,6 +13,7 @@ mod image;
 mod join;
 mod keys;
 mod memory;
+mod offer;
 mod origin;
 mod provide;
 mod pump;

@@ -3,6 +3,7 @@
 use super::{
     config::{Config, ProviderConfig},
     image::{Image, ImageError},
+    offer,
     saved_state::SavedState,
     seeds,
     upgrade::Program,
@@ -32,13 +33,15 @@ pub(crate) fn replica_config(
 ) -> Result<replica::Config, ImageError> {
     let identity = saved.identity();
     let plain_seeds = config.seeds.iter().filter(|seed| !seeds::is_list(seed)).cloned().map(ManagerAddress::unknown);
+    let offer = offer::of(config);
     Ok(replica::Config {
         node: identity.node,
         boot: u64::from_be_bytes(disco_pki::random_bytes()),
         name: config.name.clone().unwrap_or_else(|| identity.name.clone()),
         address: advertised,
-        cpus: machine::cpus(),
-        memory: machine::memory(),
+        cpus: offer::cpus(&offer),
+        memory: offer::memory(&offer),
+        offer,
         labels: config.labels.clone(),
         instance: config.instance.clone(),
         public_key: trust.identity().expect("the caller installed it").public_key,

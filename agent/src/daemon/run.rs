@@ -460,7 +460,8 @@ fn runtime(
 ) -> Result<Runtime, RunError> {
     let folder = data_dir.file("tasks");
     let (name, volumes_device) = (identity.name.clone(), config.volumes_device.as_ref().map(|path| path.display().to_string()));
-    let node_info = NodeInfo { node: identity.node, name, host: host_of(advertised), cluster: identity.cluster, volumes_device };
+    let node_info =
+        NodeInfo { node: identity.node, name, host: host_of(advertised), cluster: identity.cluster, volumes_device, share: config.share };
     // Use /proc/self/exe, not the program's path: another program may have replaced the file before the first task starts.
     let place =
         Place { tasks: folder.clone(), logs: data_dir.file("logs"), program: "/proc/self/exe".into(), service: config.runner.clone() };

@@ -154,6 +154,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         task_users: TaskUsers::parse(&request.task_users),
         lacks_memory_controller: request.lacks_memory_controller,
         tables: request.tables,
+        offer: records("offer", &request.offer)?,
         architecture: request.architecture,
         time_zone: request.time_zone,
         name: request.name,

@@ -129,6 +129,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         task_users: report.task_users.as_str().into(),
         lacks_memory_controller: report.lacks_memory_controller,
         tables: report.tables,
+        offer: codec::encode(&report.offer),
         architecture: report.architecture.clone(),
         time_zone: report.time_zone.clone(),
         name: report.name.clone(),
@@ -529,6 +530,7 @@ mod tests {
             preference: None,
             certificate_status: Default::default(),
             label_limits: None,
+            offer: None,
             architecture: None,
         };
         assert_eq!(node(record.clone(), None, &[], &[], &BTreeMap::new()).role, "worker");

@@ -57,6 +57,8 @@ pub(crate) const STRANDED_NODES: u32 = 8;
 pub(crate) const VERSIONS: u32 = 8;
 /// The limits are those of `limits`, and a command may take several log entries.
 pub(crate) const CAPACITY: u32 = 8;
+/// The state has what each node gives of its machine.
+pub(crate) const SHARES: u32 = 8;
 /// A secret holds the provider's script. A launch may make a second machine: the record follows the one that has joined, and the token of
 /// an ended launch is void.
 pub(crate) const SCRIPT_PROVIDER: u32 = 8;

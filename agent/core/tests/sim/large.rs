@@ -11,6 +11,8 @@ const PATIENCE_MS: u64 = 120_000;
 pub fn play(nodes: u32, seed: u64) {
     let options = Options { nodes_max: nodes, services: true, links: true, ..Options::calm() };
     let world = &mut World::with(options, Rng::new(seed), Lines::Off, None);
+    world.workload.patient = true;
+    world.admin_acts();
     rest(world, "growth", nodes, 0);
     apply(world, nodes, "a");
     rest(world, "the first apply", nodes, 10 * nodes);
@@ -25,7 +27,7 @@ pub fn play(nodes: u32, seed: u64) {
 
     let workers = world.hosts().into_iter().filter(|host| world.consensus(*host).is_none());
     let lost: Vec<String> = workers.filter_map(|host| world.machines[host].instance.clone()).step_by(10).collect();
-    lost.iter().for_each(|id| world.terminate_instance(id));
+    lost.iter().for_each(|id| drop(world.terminate_instance(id)));
     rest(world, "the loss of a tenth", nodes, 10 * nodes);
     apply(world, 3, "b");
     rest(world, "fewer tasks", nodes, nodes + 27);
@@ -45,7 +47,6 @@ fn apply(world: &mut World, size: u32, program: &str) {
 fn rest(world: &mut World, step: &str, nodes: u32, tasks: u32) {
     let (began, really) = (world.now, Instant::now());
     loop {
-        world.admin_acts();
         world.run_until(world.now + 1_000);
         let Some(missing) = world.missing() else { break };
         assert!(world.now < began + PATIENCE_MS, "violation: no rest after {step}: {missing}");

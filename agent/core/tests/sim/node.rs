@@ -353,6 +353,7 @@ impl Machine {
             on_trial: self.trial.map(|trial| trial.before),
             task_users: disco_model::node::TaskUsers::Own,
             lacks_memory_controller: false,
+            offer: Default::default(),
             time_zone: String::new(),
             architecture: String::new(),
             sign_deploy: |_, _, key, _, _| Some(key.to_vec()),

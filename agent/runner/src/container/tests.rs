@@ -31,7 +31,14 @@ fn plan(image: &ImageConfig, change: impl FnOnce(&mut ServiceSpec, &mut Containe
     change(&mut spec, &mut container);
     let service = "blog/web_app".to_owned();
     let order = TaskOrder { number: TaskNumber(17), service, version: 1, wanted: true, spec, ..TaskOrder::default() };
-    let node = NodeInfo { node: NodeId(1), name: "n1".into(), host: "127.0.0.1".into(), cluster: ClusterId(1), volumes_device: None };
+    let node = NodeInfo {
+        node: NodeId(1),
+        name: "n1".into(),
+        host: "127.0.0.1".into(),
+        cluster: ClusterId(1),
+        volumes_device: None,
+        share: Default::default(),
+    };
     Plan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")
 }
 

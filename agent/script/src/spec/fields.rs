@@ -114,14 +114,6 @@ pub(super) fn duration(at: &str, value: &Value) -> Result<u64, String> {
         .ok_or_else(|| format!("`{at}` must be a duration like \"30s\" or a number of milliseconds, not {}", shown(value)))
 }
 
-pub(crate) fn with_unit(text: &str, units: &[(&str, f64)]) -> Option<f64> {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-    let (number, unit) = text.split_at(end);
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit)?;
-    // `parse` alone would also accept "1." and ".5".
-    (number.starts_with(|c: char| c.is_ascii_digit()) && !number.ends_with('.')).then(|| number.parse::<f64>().ok())?.map(|n| n * factor)
-}
-
 pub(super) fn shown(value: &Value) -> String {
     match value {
         Value::Object(_) => "an object".into(),

@@ -55,6 +55,9 @@ pub(crate) const KEYS: &[Key] = &[
     row("alone_after", "TIME", "time to wait for a manager at startup before following the stored orders (default 30s)", "1s to 3600s"),
     row("on_stop", "WHAT", "what happens to this node's tasks at SIGTERM: keep or stop (default keep)", "keep or stop"),
     row("runner", "SOCKET", "where the process that runs tasks listens (default: this node starts one)", "a path"),
+    row("memory", "SIZE", "the memory for all tasks together (default: all)", "a size like \"2GiB\", at least 16MiB"),
+    row("cpus", "NUMBER", "the processors for all tasks together (default: all)", "a number like 0.5 or 2, at least 0.01"),
+    row("disk", "SIZE", "the disk space for this node's files (default: all)", "a size like \"20GiB\", at least 16MiB"),
     row(
         "volumes_device",
         "DEVICE",

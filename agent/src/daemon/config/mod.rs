@@ -14,7 +14,7 @@ pub use keys::help;
 pub(crate) use values::seed_address;
 
 use super::telemetry::Filter;
-use disco_model::{ids::ClusterId, limits, node::PORT, spelling::nearest};
+use disco_model::{ids::ClusterId, limits, node::PORT, share::Share, spelling::nearest};
 use disco_os::syscall;
 use error::Origin;
 use keys::{KEYS, Key};
@@ -82,6 +82,7 @@ pub struct Config {
     pub runner: Option<PathBuf>,
     /// The absolute path of the block device for all volumes of this node.
     pub volumes_device: Option<PathBuf>,
+    pub share: Share,
     /// The URLs of registries to ask before Docker Hub.
     pub registry_mirrors: Vec<String>,
     /// The maximum number of external programs that scripts may run at the same time.
@@ -398,6 +399,11 @@ impl Sources {
             on_stop_end_tasks: self.take("on_stop", Raw::ends_on_stop)?.unwrap_or(false),
             runner: self.take_path("runner")?,
             volumes_device: self.take_path("volumes_device")?,
+            share: Share {
+                memory: self.take("memory", Raw::size)?,
+                cpus_milli: self.take("cpus", Raw::cpus_milli)?,
+                disk: self.take("disk", Raw::size)?,
+            },
             external_commands_max: self.take("external_commands_max", |raw| raw.count(1, COMMANDS_MAX))?.unwrap_or(COMMANDS_MAX),
             log: self.take("log", |raw| Filter::parse(raw.text()?))?.unwrap_or_default(),
             instance: self.take("instance", Raw::name)?,

@@ -1,7 +1,7 @@
 //! Parses setting values: text from flags and variables, typed values from TOML.
 
 use crate::drivers::compat::config::old_duration_ms;
-use disco_model::{duration::duration_ms, ids::ClusterId, limits, node};
+use disco_model::{duration::duration_ms, ids::ClusterId, limits, node, units};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -68,6 +68,20 @@ impl Raw {
     pub(crate) fn duration_ms(&self, least: u64, most: u64) -> Option<u64> {
         let text = self.text()?;
         duration_ms(text).or_else(|| old_duration_ms(text)).filter(|ms| (least..=most).contains(ms))
+    }
+
+    /// The least size catches a forgotten unit.
+    pub(super) fn size(&self) -> Option<u64> {
+        self.number().or_else(|| Some(units::parse_size(self.text()?)? as u64)).filter(|bytes| (16 << 20..1 << 60).contains(bytes))
+    }
+
+    pub(super) fn cpus_milli(&self) -> Option<u32> {
+        let cpus = match self {
+            Raw::Toml(toml::Value::Float(cpus)) => *cpus,
+            Raw::Toml(toml::Value::Integer(cpus)) => *cpus as f64,
+            _ => self.text()?.parse().ok()?,
+        };
+        (0.01..1e6).contains(&cpus).then(|| (cpus * 1000.0).round() as u32)
     }
 
     pub(super) fn path(&self) -> Option<PathBuf> {

@@ -13,6 +13,7 @@ use async_channel::{Receiver, Sender};
 use disco_model::{
     io::Input,
     runner::{NodeInfo, Reply, Request},
+    share::ShareTrouble,
     task::{Exit, TaskCall, TaskEvent, TaskNumber},
 };
 use disco_os::frame;
@@ -236,6 +237,9 @@ impl Client {
                 Ok(Reply::AllFound { has_leases, keeps_files }) => {
                     self.fetches.has_old_runner.store(!keeps_files, Ordering::Relaxed);
                     self.has_leases = has_leases;
+                    if !keeps_files && self.node.share.is_set() {
+                        (self.report)(Input::ShareTrouble(ShareTrouble { is_uncapped: true, is_full: false }));
+                    }
                     break;
                 }
                 Ok(Reply::Found { order, event }) => {
@@ -283,6 +287,7 @@ impl Client {
     fn handle(&mut self, reply: Reply) {
         match reply {
             Reply::Task { number, event } => self.tell(number, event),
+            Reply::Share(trouble) => (self.report)(Input::ShareTrouble(trouble)),
             Reply::Done(id) => {
                 if let Some(TaskCall::Forget { number }) = self.open.remove(&id) {
                     self.known.remove(&number);

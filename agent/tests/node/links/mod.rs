@@ -63,7 +63,14 @@ impl End {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (report, tasks) = async_channel::unbounded();
         let report = Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
-        let at = NodeInfo { node, name: "n".into(), host: "127.0.0.1".into(), cluster: ClusterId(1), volumes_device: None };
+        let at = NodeInfo {
+            node,
+            name: "n".into(),
+            host: "127.0.0.1".into(),
+            cluster: ClusterId(1),
+            volumes_device: None,
+            share: Default::default(),
+        };
         let place = Place {
             tasks: folder.path().join("tasks"),
             logs: folder.path().join("logs"),
@@ -270,6 +277,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         wall_ms: 0,
         task_users: Default::default(),
         lacks_memory_controller: false,
+        offer: Default::default(),
         tables: None,
         old_processes: Vec::new(),
         network_limits: Vec::new(),

@@ -32,6 +32,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         preference: None,
         certificate_status: Default::default(),
         label_limits: None,
+        offer: None,
         architecture: None,
     };
     let task = |(at, (node, _)): (usize, &(NodeId, String))| {

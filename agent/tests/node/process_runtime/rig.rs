@@ -54,7 +54,14 @@ pub fn fresh_node() -> NodeId {
 impl Rig {
     pub fn open(folder: &Path, node: NodeId, spawner: &Spawner) -> Rig {
         let (report, inputs) = async_channel::unbounded();
-        let here = NodeInfo { node, name: "n1".into(), host: "127.0.0.1".into(), cluster: ClusterId(1), volumes_device: None };
+        let here = NodeInfo {
+            node,
+            name: "n1".into(),
+            host: "127.0.0.1".into(),
+            cluster: ClusterId(1),
+            volumes_device: None,
+            share: Default::default(),
+        };
         let report = Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
         let place = place(folder);
         let (tasks, logs) = (place.tasks.clone(), place.logs.clone());

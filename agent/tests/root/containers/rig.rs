@@ -237,7 +237,14 @@ impl Ground {
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let mut rig = Rig { stream, last: 0, logs: self.path().join("data/logs"), found: BTreeMap::new(), switch: None };
         let volumes_device = self.volumes_device.clone();
-        rig.send(&Request::Hello(NodeInfo { node: self.node, name: "n1".into(), host: host.into(), cluster, volumes_device }));
+        rig.send(&Request::Hello(NodeInfo {
+            node: self.node,
+            name: "n1".into(),
+            host: host.into(),
+            cluster,
+            volumes_device,
+            share: Default::default(),
+        }));
         while let Reply::Found { order, event } = rig.receive() {
             rig.found.insert(order.number.0, event);
         }

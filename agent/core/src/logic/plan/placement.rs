@@ -57,8 +57,8 @@ impl<'a> FreeCapacity<'a> {
         let open = state.nodes.values().filter(|n| state.takes_tasks(n));
         let slot = |node: &'a NodeRecord| Slot {
             node,
-            memory_free: node.memory.into(),
-            cpus_free_milli: i128::from(node.cpus) * 1000,
+            memory_free: node.offer().room.memory.unwrap_or(node.memory).into(),
+            cpus_free_milli: node.offer().room.cpus_milli.map_or(i128::from(node.cpus) * 1000, i128::from),
             ports: Vec::new(),
             tasks: 0,
             volumes: Vec::new(),
@@ -136,6 +136,9 @@ impl<'a> FreeCapacity<'a> {
     pub fn reserve(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, node: NodeId) -> Result<(), String> {
         self.choose(service, version, spec, self.slots.get(&node).into_iter().collect())?;
         self.slots.entry(node).and_modify(|slot| slot.take(service, spec));
+        for name in spec.data() {
+            self.volumes.entry(name).and_modify(|at| *at = node);
+        }
         Ok(())
     }
 
@@ -239,6 +242,24 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() { Err(format!("it needs the network of {owner}, which runs on no suitable node")) } else { Ok(fit) }
     }
 
+    /// For each node whose disk is too small for the sizes of its volumes and those that this spec would add: the missing bytes.
+    fn lacking_disk(&self, spec: &ServiceSpec, slots: &[&Slot]) -> BTreeMap<NodeId, u64> {
+        let sized: BTreeMap<&str, u64> = spec.data().filter_map(|name| Some((name, self.state.size_of(name)?))).collect();
+        if sized.is_empty() {
+            return BTreeMap::new();
+        }
+        let mut booked: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for (name, node) in &self.volumes {
+            *booked.entry(*node).or_default() += self.state.size_of(name).unwrap_or(0);
+        }
+        let lack = |node: &NodeRecord| {
+            let added: u64 = sized.iter().filter(|(name, _)| self.volumes.get(*name) != Some(&node.id)).map(|(_, bytes)| bytes).sum();
+            let bytes = (added + booked.get(&node.id).unwrap_or(&0)).saturating_sub(node.offer().room.disk?);
+            (added > 0 && bytes > 0).then_some((node.id, bytes))
+        };
+        slots.iter().filter_map(|slot| lack(slot.node)).collect()
+    }
+
     fn choose(&self, service: &str, version: u64, spec: &ServiceSpec, mut fit: Vec<&Slot>) -> Result<NodeId, String> {
         if fit.is_empty() {
             return Err("no node takes tasks".into());
@@ -277,6 +298,17 @@ impl<'a> FreeCapacity<'a> {
                 "on each node, the commands and environments of all tasks would together exceed {}",
                 size(self.state.capacity().orders_bytes as u64)
             ));
+        }
+        fit.retain(|s| !s.node.offer().trouble.is_full);
+        if fit.is_empty() {
+            return Err("each suitable node has used up its share of the disk".into());
+        }
+        // The file of a volume takes only what its data needs, so a disk may be overbooked, unless it is lent.
+        let lacking = self.lacking_disk(spec, &fit);
+        fit.retain(|s| s.node.offer().lent.disk.is_none() || !lacking.contains_key(&s.node.id));
+        if let Some((node, bytes)) = lacking.iter().min_by_key(|(_, bytes)| **bytes).filter(|_| fit.is_empty()) {
+            let name = &self.slots[node].node.name;
+            return Err(format!("no node's `disk` has room for the `size` of its volumes ({name} lacks {})", size(*bytes)));
         }
         let reserved = spec.reserved();
         if reserved != Reserve::default() || !spec.may_overlap() {
@@ -326,7 +358,18 @@ impl<'a> FreeCapacity<'a> {
             // Tasks that are ending do not count: the choice may hold for good.
             let wanted: usize = s.runs.values().sum();
             let near = if in_zone.is_empty() { 0 } else { in_zone[&s.node.labels.get(ZONE)] };
-            (is_alone, avoided, near, same, fellows, ready != Some(s.node.id), wanted, s.tasks, Reverse(s.memory_free), s.node.id)
+            (
+                is_alone,
+                avoided,
+                near,
+                same,
+                (fellows, lacking.contains_key(&s.node.id)),
+                ready != Some(s.node.id),
+                wanted,
+                s.tasks,
+                Reverse(s.memory_free),
+                s.node.id,
+            )
         });
         Ok(best.expect("the last filter left at least one node").node.id)
     }

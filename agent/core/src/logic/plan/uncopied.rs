@@ -60,6 +60,9 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
         let why = match state.keeper_for(name, volume) {
             Some(keeper) if state.has_repository_for(volume, &keeper) => last_failure(input, volume),
             Some(_) => Some("the cluster has as many repositories as it can keep; `disco volume forget` deletes old ones"),
+            None if state.nodes.values().any(|node| node.offer().lent.disk.is_some()) => {
+                Some("no other node without a `disk` share is ready")
+            }
             None => Some("no other node is ready"),
         };
         problems.push(Problem::CopyOverdue { volume: name.into(), age_ms, why: why.map(str::to_owned) });

@@ -72,6 +72,7 @@ pub struct Config {
     pub task_users: TaskUsers,
     /// The kernel's memory controller is off.
     pub lacks_memory_controller: bool,
+    pub offer: disco_model::share::Offer,
     /// The rule of the machine's time zone (see `Zone::parse`). An empty rule means UTC.
     pub time_zone: String,
     /// See `NodeRecord::architecture`.

@@ -306,6 +306,7 @@ impl Replica {
                     || self.contact.old_processes.is_news(consensus.term())
                     || self.contact.network_limits.is_news(consensus.term())
                     || self.state.architecture_change(self.config.node, &self.config.architecture).is_some()
+                    || self.state.offer_change(self.config.node, &self.config.offer).is_some()
                     || own_update(&self.state, &self.config).is_some()
                     || own_description(&self.state, &self.config) != Description::default()
                     || self.trust.certificate_status_update(&self.state, &self.config).is_some();
@@ -339,6 +340,7 @@ impl Replica {
             task_users: self.config.task_users,
             lacks_memory_controller: self.config.lacks_memory_controller,
             tables: self.tasks.edition(),
+            offer: Box::new(self.config.offer),
             architecture: self.config.architecture.clone(),
             time_zone: self.config.time_zone.clone(),
             name: self.config.name.clone(),

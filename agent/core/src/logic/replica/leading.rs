@@ -293,6 +293,7 @@ impl Replica {
                 .into_iter()
                 .chain(self.tasks.own_news(&self.state, &self.config, self.leads_settled()))
                 .chain(super::passes::pass_changes(&self.state, &self.config))
+                .chain(self.state.offer_change(self.config.node, &self.config.offer))
                 .chain(own_update(&self.state, &self.config))
                 .chain(own_description(&self.state, &self.config).command)
                 .chain(self.state.architecture_change(self.config.node, &self.config.architecture))

@@ -301,6 +301,7 @@ impl Replica {
             Input::Invited { from, address } => self.monitors.stranded.handle_invitation(from, address),
             Input::CertificateStatus(certificate_status) => self.handle_certificate_status(certificate_status),
             Input::OldProcesses(list) => self.contact.old_processes.set(list),
+            Input::ShareTrouble(trouble) => self.config.offer.trouble = trouble,
             Input::NetworkLimits(list) => self.handle_network_limits(list),
             Input::DrainTroubles { service, troubles } => self.handle_drain_troubles(&service, troubles),
             Input::VisitorTroubles(list) => self.handle_visitor_troubles(list),

@@ -65,6 +65,7 @@ impl Replica {
         status.notes.extend(self.state_notes());
         status.notes.extend(stranded_notes(&self.state, &self.config));
         status.notes.extend(self.memory_note());
+        status.notes.extend(self.state.share_notes());
         status.notes.extend(self.state.deploy_notes());
         status.notes.extend(backup_note(&self.state).or_else(|| self.leading.as_ref()?.uploads.note(&self.state)));
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
@@ -89,6 +90,7 @@ impl Replica {
         problems.extend(self.time.clock_problems(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now));
         problems.extend(self.state_problems());
         problems.extend(self.label_problems());
+        problems.extend(self.state.share_problems());
         problems.extend(self.state.deploy_problems());
         problems.extend(self.network_problems());
         problems.extend(self.monitors.disks.full_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono));

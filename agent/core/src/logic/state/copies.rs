@@ -156,7 +156,9 @@ impl State {
         if let Some(bucket) = options.and_then(|backups| backups.bucket.clone()) {
             return Some(Keeper::Bucket(Box::new(bucket)));
         }
-        let nodes = || self.nodes.values().filter(|node| node.id != volume.node && self.takes_tasks(node)).map(|node| node.id);
+        // Copies could fill the share of a lent disk, which stops its tasks.
+        let whole = || self.nodes.values().filter(|node| node.offer().lent.disk.is_none());
+        let nodes = || whole().filter(|node| node.id != volume.node && self.takes_tasks(node)).map(|node| node.id);
         let known = self.copies_elsewhere(volume).filter(|copies| nodes().any(|node| copies.node() == Some(node)));
         let count = |node: &NodeId| self.repositories().filter(|(_, repository)| repository.node() == Some(*node)).count();
         let node = match known.max_by_key(|copies| (copies.is_due, copies.changed_ms)) {

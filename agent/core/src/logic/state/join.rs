@@ -40,6 +40,7 @@ pub(super) fn record(joiner: Joiner, admitted: Role, stamp_ms: u64) -> NodeRecor
         certificate_status: CertificateStatus::default(),
         leaving: false,
         label_limits: None,
+        offer: None,
         architecture: None,
     }
 }

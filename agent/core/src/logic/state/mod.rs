@@ -56,6 +56,7 @@ mod secrets;
 mod services;
 mod shared_folders;
 mod shared_networks;
+mod shares;
 mod sizes;
 mod sleep;
 mod stack_secrets;

@@ -60,7 +60,7 @@ fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
     report_of(world, id, memory, wall_ms, |_| ());
 }
 
-fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl FnOnce(&mut Report)) {
+fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl FnOnce(&mut Report)) -> disco_model::task::Orders {
     let mut report = Report {
         node: NodeId(id),
         boot: 1,
@@ -79,6 +79,7 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl
         wall_ms,
         task_users: Default::default(),
         lacks_memory_controller: false,
+        offer: Default::default(),
         tables: None,
         old_processes: Vec::new(),
         network_limits: Vec::new(),
@@ -90,7 +91,8 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl
     };
     change(&mut report);
     let answer = ask(world, Principal::Node(NodeId(id)), Request::Report(report));
-    assert!(matches!(answer, Answer::Reported { .. }), "{answer:?}");
+    let Answer::Reported { orders, .. } = answer else { panic!("{answer:?}") };
+    *orders
 }
 
 fn status(world: &mut World) -> StatusView {
@@ -173,6 +175,22 @@ fn new_clients_wait_while_too_many_recent_ones_are_remembered() {
     assert_eq!(write(&mut world, 10), first, "a retry still gets its first answer");
     world.advance(ANSWERS_KEPT_MS + 5_000);
     assert!(matches!(write(&mut world, 9_999), Answer::Written { .. }), "old clients were forgotten");
+}
+
+#[test]
+fn a_node_gets_its_tables_again_only_after_a_change() {
+    let mut world = World::new();
+    let secret = token(&mut world, HOUR);
+    join(&mut world, &secret, 2);
+    let tables = |world: &mut World, held| {
+        let wall = world.now.wall;
+        report_of(world, 2, 1 << 30, wall, |report| report.tables = held).tables.expect("a leader has answered")
+    };
+    let first = [(); 3].map(|()| tables(&mut world, None))[2];
+    assert!(!first.are_left_out && tables(&mut world, Some(first.edition)).are_left_out);
+    let secret = token(&mut world, HOUR);
+    join(&mut world, &secret, 3);
+    assert!(!tables(&mut world, Some(first.edition)).are_left_out);
 }
 
 #[test]

@@ -85,6 +85,7 @@ pub fn config(originate: bool) -> Config {
         on_trial: None,
         task_users: TaskUsers::Own,
         lacks_memory_controller: false,
+        offer: Default::default(),
         time_zone: String::new(),
         architecture: String::new(),
         sign_deploy: |_, _, key, _, _| Some(key.to_vec()),

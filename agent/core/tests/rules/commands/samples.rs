@@ -108,6 +108,7 @@ samples! {
     Certificate: [Command::Certificate(CertificateChange::Forget("example.org".into()))],
     Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
     ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
+    NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer().into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
     BuildStart: [Command::BuildStart(BuildOrder { project: Default::default(), architecture: "x86_64".into(), secrets: Vec::new(), options: Some(build_options()) }.into())],
     ImageRemove: [Command::ImageRemove("app:latest".into())],
@@ -470,4 +471,10 @@ fn ca_advance(from: Stage) -> Command {
 
 fn admin_issue(by: Issuer, scope: Option<Scope>) -> Command {
     Command::AdminIssue { name: "anna".into(), key: PublicKey(vec![4; 32]), by, scope }
+}
+
+fn offer() -> disco_model::share::Offer {
+    use disco_model::share::{Offer, Share, ShareTrouble};
+    let share = Share { memory: Some(1 << 30), cpus_milli: Some(1500), disk: Some(1 << 34) };
+    Offer { lent: share, room: share, trouble: ShareTrouble { is_uncapped: true, is_full: true } }
 }

@@ -60,6 +60,7 @@ fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
         preference: None,
         certificate_status: Default::default(),
         label_limits: None,
+        offer: None,
         architecture: None,
     }
 }
