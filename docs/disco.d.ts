@@ -518,8 +518,11 @@ interface ServiceSpec {
    * becomes a volume, which gets your later edits too.
    * "/mnt/photos:/photos": a folder of the node.
    * `:ro` at the end makes the mount read-only.
+   * `{ nfs: "nas:/photos", at: "/photos" }`: an NFS share, for any number of tasks on any node. `options`: as in nfs(5).
    */
-  volumes?: string[];
+  volumes?: (string | { nfs: string; at: string; options?: string; read_only?: boolean })[];
+  /** gives the container /run/disco/keys.sock, which serves the keys of its project over HTTP (docs/containers.md) */
+  keys?: "read" | "write";
   /** services whose mounts this one gets too, like "app" or "app:ro"; it starts after them */
   volumes_from?: string[];
   /** false: the image's `VOLUME`s are ordinary folders of the container, which an update loses (docs/containers.md) */

@@ -4,6 +4,9 @@
 //! machine is busy, its clock advances with the number of executed instructions, not with real time. So load on the real machine causes no
 //! timeouts.
 
+#[path = "machine/nfs.rs"]
+mod nfs;
+
 use disco_model::ids::{ClusterId, NodeId};
 use disco_os::{
     syscall,
@@ -46,6 +49,7 @@ const CHECKS: &[Check] = &[
     ("all tasks together get no more than the node's share", a_share),
     ("systemd restarts a node that hangs", a_node_that_hangs),
     ("a runner that is killed starts again, and its tasks continue", a_killed_runner),
+    ("containers share an NFS export, and a silent server holds up nothing else", nfs::shares),
 ];
 
 fn main() -> ExitCode {
@@ -58,13 +62,16 @@ fn main() -> ExitCode {
         let status = Command::new("scripts/vm").arg(me).current_dir(ROOT).env(INSIDE, "1").stdin(Stdio::null()).status();
         return if status.expect("the script exists").success() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    println!("running {} checks", CHECKS.len());
-    for (name, check) in CHECKS {
+    // For example, DISCO_CHECKS=installed,NFS runs only the checks whose names contain one of these words.
+    let words = std::env::var("DISCO_CHECKS").unwrap_or_default();
+    let checks: Vec<_> = CHECKS.iter().filter(|(name, _)| words.split(',').any(|word| name.contains(word))).collect();
+    println!("running {} checks", checks.len());
+    for (name, check) in &checks {
         // A failing check panics and ends the run, because the later checks build on the earlier ones.
         check();
         println!("check {name} ... ok");
     }
-    println!("check result: ok. {} passed", CHECKS.len());
+    println!("check result: ok. {} passed", checks.len());
     ExitCode::SUCCESS
 }
 
@@ -115,10 +122,14 @@ impl Node {
     }
 
     fn declare(&self, service: &str) {
+        self.configure(&format!("cluster.service('it', {service});"));
+    }
+
+    fn configure(&self, statements: &str) {
         until("the node leads", || self.status()?.leader);
         let cluster_js = format!(
             "export async function init() {{ return new Cluster({{ name: 'm', provider: await LocalProvider.init({{ name: 'l' }}) }}); }}
-             export function configure(cluster) {{ cluster.service('it', {service}); }}"
+             export function configure(cluster) {{ {statements} }}"
         );
         let put = v1::ModulesPut { files: [("cluster.js".to_owned(), cluster_js)].into() };
         // Use a new sequence number each time, because the cluster ignores a write whose number it has already seen.
@@ -153,6 +164,8 @@ fn an_installed_node() {
     };
     fs::write(unit::CONFIG_NEW, config.text()).expect("root may do this");
     fs::write("/run/setup", unit::setup()).expect("root may do this");
+    // The machine's root is an overlayfs, which cannot hold the files of containers.
+    run("mkdir -p /var/lib/disco-runner && mount -t tmpfs -o mode=700 memory /var/lib/disco-runner");
     run("sh /run/setup");
     INSTALLED.declare("{ command: ['sleep', '1000000'] }");
     let (node, before) = (INSTALLED.pid(), INSTALLED.running());

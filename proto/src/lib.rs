@@ -18,6 +18,7 @@ pub mod download;
 mod eviction;
 mod explain;
 mod handshake;
+pub mod http1;
 mod io;
 mod limits;
 mod plain;
@@ -46,7 +47,7 @@ pub mod v1 {
     tonic::include_proto!("disco.v1");
 }
 
-/// Generated from `proto/health.proto`. Only `disco metrics` serves this health service.
+/// Generated from `proto/health.proto`.
 #[allow(missing_docs, clippy::all)]
 pub mod health {
     tonic::include_proto!("grpc.health.v1");

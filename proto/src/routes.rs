@@ -16,6 +16,7 @@ use tonic::{Status, body::Body, server::NamedService};
 use tower_service::Service;
 
 use crate::{
+    health::health_server,
     limits::ServerLimits,
     v1::{disco_server, join_server, peer_server},
 };
@@ -73,6 +74,13 @@ impl Routes {
         let server = peer_server::PeerServer::from_arc(service);
         let server = server.max_encoding_message_size(LARGE_MESSAGE_BYTES_MAX);
         self.add(server.clone().max_decoding_message_size(bytes), Some(server.max_decoding_message_size(LARGE_MESSAGE_BYTES_MAX)))
+    }
+
+    /// Adds `grpc.health.v1`.
+    #[must_use]
+    pub fn health<T: health_server::Health>(self, service: T) -> Routes {
+        let bytes = self.message_bytes_max;
+        self.add(health_server::HealthServer::new(service).max_decoding_message_size(bytes), None)
     }
 
     /// Adds a service that is not gRPC. It gets all requests whose path begins with `/name/`, and must enforce its own limits.

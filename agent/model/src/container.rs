@@ -3,6 +3,7 @@
 use super::{
     digest::Digest,
     network_options::{NetworkMode, NetworkOptions},
+    nfs::NfsShare,
     surroundings::Surroundings,
     units,
     units::option,
@@ -161,7 +162,11 @@ impl ContainerSpec {
 
     /// Whether the runner of kind 7 would build another container than this one, because it skips the fields that it does not know.
     pub fn needs_newer_runner(&self) -> bool {
-        self.surroundings.is_some() || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
+        self.surroundings.is_some() || self.has_nfs() || self.mounts.iter().any(|mount| mount.filling.is_some() || mount.part().is_some())
+    }
+
+    pub fn has_nfs(&self) -> bool {
+        self.mounts.iter().any(|mount| matches!(mount.source, MountSource::Nfs(_)))
     }
 
     /// Whether any of the fields that kind 8 added is set.
@@ -378,6 +383,8 @@ pub enum MountSource {
     /// A file or folder beside cluster.js.
     #[n(2)]
     Local(#[n(0)] LocalFiles),
+    #[n(250)]
+    Nfs(#[n(0)] NfsShare),
 }
 
 /// A file or folder beside cluster.js, as a container gets it.
@@ -441,7 +448,7 @@ impl MountSource {
         match self {
             MountSource::Volume(name) => Some(name),
             MountSource::Local(files) => files.volume.as_deref(),
-            MountSource::Node(_) => None,
+            MountSource::Node(_) | MountSource::Nfs(_) => None,
         }
     }
 
@@ -450,6 +457,7 @@ impl MountSource {
         match self {
             MountSource::Volume(source) | MountSource::Node(source) => source,
             MountSource::Local(files) => &files.path,
+            MountSource::Nfs(share) => &share.source,
         }
     }
 }
@@ -466,6 +474,7 @@ impl fmt::Display for Mount {
             MountSource::Local(LocalFiles { packed: Some(packed), volume, part, .. }) if volume.is_none() || part.is_some() => {
                 write!(f, " ({})", &packed.layer.hex()[..12])
             }
+            MountSource::Nfs(share) => write!(f, " (NFS, {})", share.options),
             _ => Ok(()),
         }
     }

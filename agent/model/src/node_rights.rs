@@ -52,6 +52,8 @@ pub enum NodeRight {
         path: String,
         writable: bool,
     },
+    /// An NFS server trusts the node's address, and the node's kernel trusts the server.
+    Nfs(String),
     /// A folder in memory in which device files work.
     DeviceFiles(String),
     /// A limit that allows a higher priority than other programs have.
@@ -75,6 +77,7 @@ impl fmt::Display for NodeRight {
             NodeRight::NoSyscallFilter => f.write_str("has no filter for system calls"),
             NodeRight::Folder { path, writable: true } => write!(f, "writes to the node's {path}"),
             NodeRight::Folder { path, writable: false } => write!(f, "reads the node's {path}"),
+            NodeRight::Nfs(source) => write!(f, "makes the node mount the NFS share {source}"),
             NodeRight::DeviceFiles(path) => write!(f, "may use device files in {path}"),
             NodeRight::Priority(limit) => write!(f, "may raise its priority on the node (`limits.{limit}`)"),
             NodeRight::Address(address) => write!(f, "makes the node connect to {address}"),
@@ -134,6 +137,9 @@ fn of_container(container: &ContainerSpec, rights: &mut Vec<NodeRight>) {
     rights.extend(unusual.cloned().map(NodeRight::Capability));
     rights.extend(devices.iter().cloned().map(NodeRight::Device));
     for mount in mounts {
+        if let MountSource::Nfs(share) = &mount.source {
+            rights.push(NodeRight::Nfs(share.source.clone()));
+        }
         if let MountSource::Node(path) = &mount.source {
             rights.push(NodeRight::Folder { path: path.clone(), writable: !mount.read_only });
         }

@@ -109,7 +109,7 @@ impl Project {
                     files.path = self.image_name(&files.path);
                     files.volume = files.volume.as_ref().map(|name| self.full_name(name));
                 }
-                MountSource::Node(_) => {}
+                MountSource::Node(_) | MountSource::Nfs(_) => {}
             }
         }
     }

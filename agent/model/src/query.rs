@@ -52,6 +52,8 @@ pub enum Principal {
     Deploy(Project, Option<Rights>),
     /// A client whose certificate allows it only to watch the cluster.
     Reader,
+    /// A node that asks for one of its tasks (`model::key_socket`).
+    Task(NodeId, TaskNumber),
     /// A project's script on the leader of this term: the script's writes take effect only in that term.
     Script {
         term: u64,

@@ -6,6 +6,7 @@ use super::{
     deploy_record::{DeployRecord, Source},
     health::{Check, Health, Milestone},
     ids::{NodeId, TaskNumber},
+    key_socket::KeyAccess,
     limits::NAME_BYTES_MAX,
     log_drain::LogDrain,
     public::Public,
@@ -258,6 +259,11 @@ impl ServiceSpec {
     /// Whether the service is declared with at most one copy.
     pub fn has_one_task(&self) -> bool {
         matches!(self.replicas, Replicas::Count(0 | 1))
+    }
+
+    /// What its tasks may do with the keys of their project.
+    pub fn key_access(&self) -> Option<KeyAccess> {
+        self.container.as_ref()?.surroundings.as_ref()?.keys
     }
 
     /// The names of the secrets that a node needs for each task.

@@ -2,7 +2,7 @@
 //!
 //! The runner is root and checks these values again, so their rules are here, where both it and the reader of cluster.js find them.
 
-use super::{network_options::NetworkOptions, units::option};
+use super::{key_socket::KeyAccess, network_options::NetworkOptions, units::option};
 use alloc::{
     collections::BTreeMap,
     format,
@@ -67,6 +67,8 @@ pub struct Surroundings {
     pub files: BTreeMap<String, FileRights>,
     #[n(10)]
     pub network: Option<NetworkOptions>,
+    #[n(16)]
+    pub keys: Option<KeyAccess>,
 }
 
 /// `None`: no limit.
@@ -108,12 +110,25 @@ impl Surroundings {
     /// See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose. The container shows `tmpfs` together with its folders.
-        let Surroundings { compose, sysctls, limits, tmpfs: _, tty, stdin_open, groups, no_new_privileges, unconfined, files, network } =
-            self;
+        let Surroundings {
+            compose,
+            sysctls,
+            limits,
+            tmpfs: _,
+            tty,
+            stdin_open,
+            groups,
+            no_new_privileges,
+            unconfined,
+            files,
+            network,
+            keys,
+        } = self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
             flag("compose", compose),
             flag("tty", tty),
+            option("keys", keys.map(|access| if access == KeyAccess::Read { "read" } else { "write" }.into())),
             flag("stdin_open", stdin_open),
             option("groups", groups.clone()),
             flag("no_new_privileges", no_new_privileges),

@@ -33,9 +33,9 @@ impl Building {
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
     pub(crate) async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), String> {
         let (Building::Container(_, closing) | Building::Program(_, closing)) = &self;
-        until_free(closing, must_stop).await;
+        until_free(closing, &must_stop).await;
         match self {
-            Building::Container(building, _) => building.finish(opened).await,
+            Building::Container(building, _) => building.finish(opened, must_stop).await,
             Building::Program(program, _) => {
                 until_open(&program.task, opened).await;
                 let release = move || {

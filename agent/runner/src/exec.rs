@@ -136,12 +136,18 @@ impl Running {
             if !heir.is_some_and(|task| background::hand_over(group.as_deref(), &task)) {
                 process::end_session(pid);
             }
-            let status = syscall::wait_for(pid);
-            if let Some(group) = group {
-                let _ = cgroup::kill(&group);
-                let _ = cgroup::remove(&group);
-            }
-            status
+            let reap = move || {
+                let status = syscall::wait_for(pid);
+                if let Some(group) = group {
+                    let _ = cgroup::kill(&group);
+                    let _ = cgroup::remove(&group);
+                }
+                status
+            };
+            // A program with unsent writes to a silent NFS server outlives SIGKILL. It must not keep one of the few helper threads.
+            let lingers =
+                matches!(ProcessHandle::of_child(pid).and_then(|process| process.wait(std::time::Duration::from_secs(2))), Ok(false));
+            if lingers && std::thread::Builder::new().spawn(reap.clone()).is_ok() { None } else { reap() }
         });
         async { status.await.map_or(Exit::Unknown, Exit::from) }
     }

@@ -212,6 +212,7 @@ impl Prepared {
             Users::Ours => syscall::effective_uid(),
             Users::OnePerService { daemon } => daemon.identity.uid,
         };
+        let data_dir = logs.parent().unwrap_or(&logs).into();
         let (output, moving) = Output::new(logs, &users, scope, Box::new(report_lost));
         spawner.spawn(moving).detach();
         let cgroups = match node {
@@ -229,7 +230,7 @@ impl Prepared {
         let lease = lease::NodeLease::read(&folder);
         let switch = SharedSwitch::find(folder.clone());
         let tasks = Tasks::open(folder.clone(), node)?;
-        let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), lease };
+        let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), daemon: data_dir, lease };
         let mut supervisor = Supervisor::new(node, means, switch.clone(), output.clone(), spawner.clone(), messages.clone());
         supervisor.adopt().await;
         // This ends at once on a node without root or nftables, which has no switch either.

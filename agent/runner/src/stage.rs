@@ -38,6 +38,8 @@ pub(crate) struct Means {
     pub users: Arc<Users>,
     /// Folders that belong to Disco itself. Containers may not mount them.
     pub own: Arc<Vec<PathBuf>>,
+    /// The daemon's data dir.
+    pub daemon: Arc<std::path::Path>,
     pub lease: Arc<NodeLease>,
 }
 

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::drivers::{
     acme,
-    api::{Api, activity::Work, backup, copies, tasks::load, volumes},
+    api::{Api, KeySockets, activity::Work, backup, copies, tasks::load, volumes},
     dns,
     drains::Drains,
     inbox::{Inbox, ReplicaHandle},
@@ -59,6 +59,7 @@ pub(crate) struct Pump {
     /// Gets each input before the replica does, and writes to the data dir whatever must survive a restart.
     pub saved: SavedState,
     pub keys: Keys,
+    pub key_sockets: KeySockets,
     /// The main loop sends the watchdog messages itself, so that the service manager notices if the loop hangs.
     pub service_manager: Option<ServiceManager>,
 }
@@ -110,6 +111,12 @@ impl Pump {
 
     fn take_in(&mut self, input: Input) {
         self.saved.note(&input);
+        if matches!(&input, Input::ReportAnswered { leader: Some(_), managers, .. } if !managers.is_empty()) {
+            self.api.last_orders.note();
+        }
+        if let Input::TasksFound { orders } = &input {
+            self.key_sockets.adopt(&self.api, orders);
+        }
         if matches!(input, Input::Provided { .. }) {
             self.api.activity.note(Work::Routine);
         }
@@ -184,6 +191,7 @@ impl Pump {
             }
             Effect::Task(call) => {
                 self.api.activity.note(Work::Asked);
+                self.key_sockets.follow(&self.api, &call);
                 self.runtime.carry_out(call);
             }
             Effect::Links(table) => {

@@ -30,7 +30,7 @@ use super::{
     upgrade::{self, Program, with_own_program},
 };
 use crate::drivers::{
-    api::Api,
+    api::{Api, KeySockets},
     images,
     images::Images,
     inbox,
@@ -371,6 +371,7 @@ fn begin(
     let (script, scripted) = script::open(handle.clone(), setting);
     let server = Server::listen(&config, &data_dir, &keys.trust, &api, shed::room(script.clone()), links.clone())?;
 
+    let key_sockets = KeySockets::new(data_dir.file(disco_model::key_socket::FOLDER));
     let saved = SavedState::open(data_dir, identity, &key)?;
     let own_address = advertised.clone();
     let setup = replica_config(&config, &saved, &keys.trust, advertised, keyring, &program)?;
@@ -440,6 +441,7 @@ fn begin(
         api,
         saved,
         keys,
+        key_sockets,
         service_manager,
     };
     let pumped = pump.run();

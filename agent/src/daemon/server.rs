@@ -1,7 +1,7 @@
 //! The sockets on which a node answers: its port, and `control.sock` for callers on the same machine.
 
 use super::{config::Config, data_dir::DataDir, pump::Ended};
-use crate::drivers::api::Api;
+use crate::drivers::api::{Api, NodeHealth};
 use disco_model::limits;
 use disco_net::links::Links;
 use disco_pki::Trust;
@@ -17,6 +17,7 @@ pub(super) struct Server {
     port: Listener,
     socket: Listener,
     routes: Routes,
+    health: NodeHealth,
     limits: ServerLimits,
 }
 
@@ -43,13 +44,14 @@ impl Server {
         let port = Listener::tcp(config.listen, trust.server_tls()).map_err(|error| ListenError(config.listen.to_string(), error))?;
         let path = data_dir.file("control.sock");
         let socket = Listener::unix(&path).map_err(|error| ListenError(path.display().to_string(), error))?;
-        Ok(Server { port, socket, routes: api.routes(&limits), limits })
+        Ok(Server { port, socket, routes: api.routes(&limits), health: NodeHealth(api.clone()), limits })
     }
 
     /// Answers callers until a socket fails.
     pub(super) async fn serve(self, spawner: Spawner) -> Ended {
-        let Server { port, socket, routes, limits } = self;
+        let Server { port, socket, routes, health, limits } = self;
         let (port_limits, port_routes) = (limits.clone(), routes.clone());
+        let routes = routes.health(health);
         let both = or(proto::serve(spawner.clone(), port, port_routes, port_limits), proto::serve(spawner, socket, routes, limits));
         let why = both.await.map_or_else(|error| error.to_string(), |()| "it was closed unexpectedly".to_owned());
         Ended { failed: true, why: format!("a listening socket failed: {why}") }

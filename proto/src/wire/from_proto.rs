@@ -222,6 +222,11 @@ pub fn principal(text: &str) -> Result<Principal, Status> {
         "reader" => Ok(Principal::Reader),
         other => match other.split_once(':') {
             Some(("node", id)) => Ok(Principal::Node(node_id(id)?)),
+            Some(("task", rest)) => {
+                let parts = rest.split_once(':').and_then(|(node, task)| Some((node, task.parse().ok()?)));
+                let (node, task) = parts.ok_or_else(|| invalid("principal", other))?;
+                Ok(Principal::Task(node_id(node)?, disco_model::ids::TaskNumber(task)))
+            }
             Some(("deploy", rest)) => {
                 let (project, rights) = rest.split_once(':').map_or((rest, None), |(project, rights)| (project, Some(rights)));
                 let rights = rights.map(|rights| Rights::parse(rights).ok_or_else(|| invalid("principal", other))).transpose()?;

@@ -37,6 +37,7 @@ pub fn principal(principal: &Principal) -> String {
         Principal::Deploy(project, None) => format!("deploy:{}", project.name()),
         Principal::Deploy(project, Some(rights)) => format!("deploy:{}:{rights}", project.name()),
         Principal::Reader => "reader".into(),
+        Principal::Task(node, task) => format!("task:{node}:{}", task.0),
         Principal::Node(node) => format!("node:{node}"),
         Principal::Script { term, .. } => format!("script:{term}"),
     }

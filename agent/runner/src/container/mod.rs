@@ -29,6 +29,7 @@ pub(crate) mod link_rules;
 mod mounts;
 mod namespace;
 mod netlink;
+mod nfs;
 mod parts;
 mod plan;
 mod planned_mounts;

@@ -3,6 +3,7 @@
 use super::{
     copy::{self, Seen},
     cover::hide,
+    nfs,
     parts::{OpenMerge, OpenPart, Place},
     plan::{Places, Root},
     planned_mounts::{Attached, Content, Source},
@@ -11,7 +12,7 @@ use super::{
     volumes::{self, First, Unfilled},
 };
 use crate::{layers, record::HELD};
-use disco_model::{codec, container::CONTENT, task::HeldFiles};
+use disco_model::{codec, container::CONTENT, key_socket, task::HeldFiles};
 use disco_os::syscall::restrict_mounts;
 use rustix::{
     fs::{CWD, Mode, OFlags, ResolveFlags, openat2},
@@ -104,6 +105,8 @@ pub(super) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -> Result<Opene
                 (open.tree, open.hidden) = of_node(Path::new(path), &places.own).map(|(tree, hidden)| (Some(tree), hidden))?
             }
             Source::Layer(layer) => open.tree = Some(tree(&content_of(places, layer)?)?),
+            Source::Nfs(share) => open.tree = Some(nfs::open(share, places.runner_pid)?),
+            Source::KeySocket(task) => open.tree = Some(tree(&key_socket_of(places, *task).map_err(cannot("find its socket for keys"))?)?),
             Source::Volume { .. } | Source::Image => {}
         }
         Ok(open)
@@ -186,6 +189,12 @@ fn content_of(places: &Places, layer: &str) -> Result<OwnedFd, String> {
     let path = format!("{}/{}/{layer}/{CONTENT}", places.runner, layers::FOLDER);
     let opened = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
     opened.map_err(|_| format!("layer {layer} with its files is not on this node: start the task again"))
+}
+
+/// The daemon owns this folder, so a link there must not lead root elsewhere.
+fn key_socket_of(places: &Places, task: u64) -> io::Result<OwnedFd> {
+    let (path, flags) = (format!("{}/{task}", key_socket::FOLDER), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC);
+    Ok(openat2(File::open(&places.daemon)?, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?)
 }
 
 /// Returns a mount of the folder, and the paths in it that must be hidden.
@@ -290,7 +299,7 @@ fn may_all(who: &Who, rights: u32, path: &Path) -> io::Result<bool> {
 
 /// Attaches an open mount. Call it after `pivot_root`.
 pub(super) fn attach(open: Open<'_>) -> Result<(), String> {
-    let Attached { path, read_only, .. } = open.mount;
+    let Attached { path, read_only, source, .. } = open.mount;
     let Open { tree: Some(tree), hidden, .. } = open else {
         fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
         return mount_bind(&**path, &**path).map_err(cannot(format!("keep {path} writable")));
@@ -301,7 +310,12 @@ pub(super) fn attach(open: Open<'_>) -> Result<(), String> {
     restrict_mounts(&tree, *read_only, false).map_err(cannot(format!("protect {path}")))?;
     // Follow a symbolic link at the target path, as Docker does. For example, /var/run is a link in many images.
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
+    let is_empty = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
+    let covers_files = matches!(source, Source::Nfs(_)) && !is_empty();
     move_mount(&tree, "", CWD, &**path, flags).map_err(cannot(format!("attach {path}")))?;
+    if covers_files && is_empty() {
+        eprintln!("disco: the NFS share at {path} is empty, and does not get the files that the image has there");
+    }
     hidden.iter().try_for_each(|inside| hide(&Path::new(path).join(inside).to_string_lossy()))
 }
 
@@ -315,6 +329,9 @@ pub(crate) fn make_place(path: &Path, is_folder: bool) -> Result<(), String> {
         };
     }
     if path.is_symlink() {
+        if path.parent().is_some_and(nfs::holds) {
+            return Err(format!("{} is a link on an NFS share that leads nowhere: remove it, or choose another path", path.display()));
+        }
         fs::remove_file(path).map_err(cannot(format!("replace the link {}, which leads nowhere", path.display())))?;
     }
     let around = path.parent().unwrap_or(Path::new("/"));

@@ -116,6 +116,12 @@ pub(super) struct Places {
     /// The folder with this cluster's volumes.
     #[n(3)]
     pub volumes: String,
+    /// The daemon's data dir.
+    #[n(9)]
+    pub daemon: String,
+    /// A process in the node's network.
+    #[n(15)]
+    pub runner_pid: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -5,6 +5,8 @@ use disco_model::{
     builds::CACHE,
     container::{ContainerSpec, Filling, ImageConfig, Mount, MountSource, Part},
     image_volumes::uncovered,
+    key_socket,
+    nfs::NfsShare,
     service::single_of,
     task::TaskOrder,
 };
@@ -73,6 +75,11 @@ pub(super) enum Source {
     /// The file or folder in the layer with this name. The layer was packed from local files next to cluster.js.
     #[n(3)]
     Layer(#[n(0)] String),
+    #[n(250)]
+    Nfs(#[n(0)] NfsShare),
+    /// The folder with the socket for keys of the task with this number.
+    #[n(251)]
+    KeySocket(#[n(0)] u64),
 }
 
 /// The ended container whose files go into volumes of this one.
@@ -101,6 +108,10 @@ pub(super) fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &Tas
         let source = Source::Volume { project: "~builds".into(), name: "cache".into() };
         all.push(Attached { source, path: CACHE.into(), read_only: false, content: Content::Nothing, merges: Vec::new() });
     }
+    if order.spec.key_access().is_some() {
+        let (source, path) = (Source::KeySocket(order.number.0), key_socket::INSIDE.into());
+        all.push(Attached { source, path, read_only: true, content: Content::Nothing, merges: Vec::new() });
+    }
     all.sort_by_key(|one| one.path.split('/').count());
     Ok(all)
 }
@@ -114,6 +125,7 @@ fn attached(mount: &Mount, order: &TaskOrder) -> Result<Attached, String> {
         MountSource::Volume(full) => (own(full)?, Content::Image),
         MountSource::Node(path) if path.starts_with('/') => (Source::Node(path.clone()), Content::Nothing),
         MountSource::Node(path) => return Err(format!("`{path}` is not a path on the node: it must begin with `/`")),
+        MountSource::Nfs(share) => (Source::Nfs(share.clone()), Content::Nothing),
         MountSource::Local(files) => match (&files.volume, &files.part, files.packed.map(|packed| packed.layer.hex())) {
             (Some(full), Some(part), layer) => {
                 let overwrite = part.overwrite.filter(|agreed| number(full) <= Some(agreed.newest_volume));

@@ -34,7 +34,7 @@ use disco_os::{
     user_namespace,
     user_namespace::NEW_USER,
 };
-use futures_lite::AsyncWriteExt;
+use futures_lite::{AsyncWriteExt, FutureExt};
 use smol::Async;
 use std::{
     collections::BTreeSet,
@@ -42,6 +42,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 /// The namespaces that every container gets at the fork. The child creates the cgroup namespace itself.
@@ -80,9 +81,9 @@ impl Building {
     ///
     /// # Errors
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
-    pub(crate) async fn finish(mut self, opened: Receiver<()>) -> Result<(), String> {
+    pub(crate) async fn finish(mut self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), String> {
         let runs = match self.prepare_volumes().await {
-            Ok(()) => let_run(&self.task, &self.means.tasks.folder(self.task.number()), self.control, opened).await,
+            Ok(()) => let_run(&self.task, &self.means.tasks.folder(self.task.number()), self.control, opened, must_stop).await,
             failed => failed,
         };
         match runs {
@@ -142,9 +143,25 @@ fn tell(control: &UnixStream, errand: &Errand) -> Result<(), String> {
 }
 
 /// Lets the child execute the image's program as soon as the task's links are open.
-async fn let_run(task: &TaskFile, folder: &Path, control: UnixStream, opened: Receiver<()>) -> Result<(), String> {
+async fn let_run(
+    task: &TaskFile,
+    folder: &Path,
+    control: UnixStream,
+    opened: Receiver<()>,
+    must_stop: impl Fn() -> bool,
+) -> Result<(), String> {
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
-    channel::built(&control).await?;
+    // A server that falls silent after the mount would hold the child for ever.
+    let stopped = async {
+        while task.order.spec.container.as_ref().is_some_and(|container| container.has_nfs()) {
+            async_io::Timer::after(Duration::from_secs(1)).await;
+            if must_stop() {
+                return Err("it was stopped before its files were ready".into());
+            }
+        }
+        std::future::pending().await
+    };
+    channel::built(&control).or(stopped).await?;
     let _ = std::fs::remove_file(folder.join(TAKES_OVER));
     until_open(task, opened).await;
     // If the child has failed already, its answer says why.
@@ -203,6 +220,9 @@ pub(crate) fn start(
         &machine.nodename().to_string_lossy(),
     )?;
     plan.root.is_rootless = syscall::effective_uid() != 0;
+    if plan.root.is_rootless && container.has_nfs() {
+        return Err("an NFS share needs root on this node: mount it there, and name its folder in `volumes`".into());
+    }
     if plan.root.is_rootless && container.host_pids && means.cgroups.is_none() {
         return Err(
             "`pid: \"host\"` needs root on this node: without control groups, the node cannot end all of the container's processes".into(),
@@ -332,5 +352,12 @@ fn places(means: &Means, task: &Path, node: &NodeInfo) -> Places {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let runner = runner_of(task);
     let volumes = text(&volumes::folder_of(runner, node.cluster));
-    Places { runner: text(runner), task: text(task), own: means.own.iter().map(|path| text(path)).collect(), volumes }
+    Places {
+        runner: text(runner),
+        task: text(task),
+        own: means.own.iter().map(|path| text(path)).collect(),
+        volumes,
+        daemon: text(&means.daemon),
+        runner_pid: std::process::id(),
+    }
 }

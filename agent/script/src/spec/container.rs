@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::{
     build::Build,
     fields::{Fields, boolean, cut, inside, integer, map, one_of, plain_path, shown, text, texts},
-    network,
+    network, nfs,
     resources::size,
     surroundings,
 };
@@ -50,6 +50,7 @@ pub(super) const KNOWN: &[&str] = &[
     "groups",
     "no_new_privileges",
     "seccomp",
+    "keys",
     "image_volumes",
     "volumes_from",
     "compose",
@@ -167,7 +168,9 @@ fn beside(at: &str, value: &Value) -> Result<String, String> {
 }
 
 fn mounts(at: &str, value: &Value) -> Result<Vec<Mount>, String> {
-    let mounts = texts(at, value)?.iter().enumerate().map(|(i, text)| mount(&format!("{at}[{i}]"), text)).collect::<Result<Vec<_>, _>>()?;
+    let items = value.as_array().ok_or_else(|| format!("`{at}` must be a list of strings, not {}", shown(value)))?;
+    let one = |at: &str, item: &Value| if item.is_object() { nfs::read(at, item) } else { mount(at, &text(at, item)?) };
+    let mounts = items.iter().enumerate().map(|(i, item)| one(&format!("{at}[{i}]"), item)).collect::<Result<Vec<_>, _>>()?;
     if mounts.len() > MOUNTS_MAX {
         return Err(format!("`{at}` has {} entries, but at most {MOUNTS_MAX} are allowed", mounts.len()));
     }

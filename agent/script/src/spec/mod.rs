@@ -17,6 +17,7 @@ mod health;
 mod links;
 mod logs;
 pub(crate) mod network;
+mod nfs;
 mod placement;
 mod ports;
 mod process;

@@ -3,20 +3,23 @@
 use serde_json::Value;
 
 use super::{
-    fields::{Fields, boolean, cut, inside, integer, shown, texts},
+    fields::{Fields, boolean, cut, inside, integer, one_of, shown, texts},
     secrets::content,
 };
 use disco_model::{
     container::ContainerSpec,
+    key_socket::KeyAccess,
     network_options::NetworkOptions,
     surroundings::{FileRights, LIMITS, Limit, OPEN_FILES_MAX, Surroundings, Tmpfs, check_sysctl},
 };
 
 pub(super) fn read(fields: &Fields, network: NetworkOptions, container: &mut ContainerSpec) -> Result<(), String> {
     let flag = |name| Ok::<_, String>(fields.read(name, boolean)?.unwrap_or(false));
+    let keys = fields.read("keys", |at, value| one_of(at, value, &["read", "write"]))?;
     let mut around = Surroundings {
         compose: flag("compose")?,
         tty: flag("tty")?,
+        keys: keys.map(|word| if word == "read" { KeyAccess::Read } else { KeyAccess::Write }),
         stdin_open: flag("stdin_open")?,
         no_new_privileges: flag("no_new_privileges")?,
         unconfined: fields.read("seccomp", boolean)? == Some(false),

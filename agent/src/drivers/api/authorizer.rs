@@ -53,7 +53,7 @@ impl Authorizer {
             Principal::Admin | Principal::Deploy(..) | Principal::Reader => {
                 disco_pki::sha256(caller.certificate.as_deref()?).first_chunk().map(|first| u64::from_be_bytes(*first))
             }
-            Principal::Joiner | Principal::Script { .. } => None,
+            Principal::Joiner | Principal::Task(..) | Principal::Script { .. } => None,
         }
     }
 
@@ -85,7 +85,9 @@ impl Authorizer {
             Principal::Node(node) => Err(denied(format!("node {node} is a worker; only administrators and managers may {what}"))),
             Principal::Deploy(project, _) => Err(denied(only_deploys(&project))),
             Principal::Reader => Err(denied(ONLY_READS)),
-            Principal::Joiner | Principal::Script { .. } => Err(unknown_caller(format!("only administrators and managers may {what}"))),
+            Principal::Joiner | Principal::Task(..) | Principal::Script { .. } => {
+                Err(unknown_caller(format!("only administrators and managers may {what}")))
+            }
         }
     }
 
@@ -153,7 +155,9 @@ impl Authorizer {
         match self.check(request)?.principal {
             Principal::Node(node) => Ok(node),
             Principal::Admin | Principal::Deploy(..) | Principal::Reader => Err(denied("only nodes may do this, not administrators")),
-            Principal::Joiner | Principal::Script { .. } => Err(unknown_caller("only nodes of the cluster may do this")),
+            Principal::Joiner | Principal::Task(..) | Principal::Script { .. } => {
+                Err(unknown_caller("only nodes of the cluster may do this"))
+            }
         }
     }
 
@@ -176,7 +180,7 @@ impl Authorizer {
             Admitted { principal: Principal::Admin | Principal::Deploy(..) | Principal::Reader, .. } => {
                 Err(denied(format!("only managers may {what}, not administrators")))
             }
-            Admitted { principal: Principal::Joiner | Principal::Script { .. }, .. } => {
+            Admitted { principal: Principal::Joiner | Principal::Task(..) | Principal::Script { .. }, .. } => {
                 Err(unknown_caller(format!("only managers may {what}")))
             }
         }

@@ -21,7 +21,8 @@ mod throttle;
 pub mod volumes;
 mod watch;
 
-pub(crate) use services::unformed;
+pub(crate) use services::{health::NodeHealth, unformed};
+pub(crate) use tasks::key_sockets::KeySockets;
 
 use self::{
     activity::Activity,
@@ -59,6 +60,7 @@ pub struct Api {
     pub trust: Arc<Trust>,
     pub changes: Changes,
     pub activity: Activity,
+    pub(crate) last_orders: services::health::LastOrders,
     /// Logs of this node's tasks.
     pub logs: Arc<Logs>,
     runner: Arc<RunnerHandle>,
@@ -111,6 +113,7 @@ impl Api {
             trust,
             changes: Changes::default(),
             activity: Activity::default(),
+            last_orders: Default::default(),
             logs,
             runner,
             images,
@@ -128,7 +131,7 @@ impl Api {
         })
     }
 
-    /// The routes of the three gRPC services and of the program download. The TCP port and `control.sock` have the same routes.
+    /// The routes of the three gRPC services and of the program download. Both the TCP port and `control.sock` have them.
     pub fn routes(self: &Arc<Api>, limits: &ServerLimits) -> Routes {
         let api = self.clone();
         let doorman = self.clone();

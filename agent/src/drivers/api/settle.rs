@@ -63,7 +63,7 @@ impl Api {
         if leader == self.node {
             return Err(refusal::into_status(Answer::AskLeader { leader, address }));
         }
-        if !self.authorizer.is_manager(self.node) {
+        if !self.authorizer.is_manager(self.node) && !matches!(principal, Principal::Task(..)) {
             // A worker must not forward requests on behalf of other callers. Otherwise an attacker who controls one worker could act
             // as an administrator.
             return Err(refusal::refuse("not_a_manager", format!("this node is a worker; ask the leader, node {leader} at {address}")));

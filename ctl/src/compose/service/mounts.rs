@@ -3,7 +3,7 @@
 use super::{Service, fitting, full_name, plain_name};
 use crate::compose::sides::{NO_DOCKER, is_socket};
 use crate::compose::yaml::{Node, Place, Value};
-use disco_model::surroundings::Tmpfs;
+use disco_model::{nfs::NfsShare, surroundings::Tmpfs};
 use serde_json::{Map as Options, Value as Json, json};
 use std::{collections::BTreeMap, path::Path};
 
@@ -26,6 +26,7 @@ enum Named {
     Source(String),
     /// The options of a tmpfs.
     InMemory(String),
+    Nfs(NfsShare),
 }
 
 pub fn read(service: &mut Service) -> Result<(), String> {
@@ -58,6 +59,11 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             name => match volume(service, name, &item.place)? {
                 Named::Source(path) if path.starts_with(['.', '/']) => path,
                 Named::Source(name) => fitting(name),
+                Named::Nfs(share) => {
+                    volumes
+                        .push(json!({ "nfs": share.source, "at": mount.target, "options": share.options, "read_only": mount.read_only }));
+                    continue;
+                }
                 Named::InMemory(options) => {
                     tmpfs.push(in_memory(&mount.target, &options, &item.place)?);
                     continue;
@@ -73,7 +79,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             (false, true) => ":nocopy",
             (false, false) => "",
         };
-        volumes.push(format!("{source}:{}{options}", mount.target));
+        volumes.push(format!("{source}:{}{options}", mount.target).into());
     }
     for (place, text) in service.get("tmpfs").map_or(Ok(Vec::new()), Node::texts)? {
         let (path, options) = text.text.split_once(':').unwrap_or((&text.text, ""));
@@ -213,8 +219,26 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Named, String>
         // Unlike `tmpfs`, such a volume may hold programs.
         ("tmpfs", _) => Ok(Named::InMemory(format!("exec,{}", option("o")).trim_end_matches(',').to_owned())),
         ("none" | "", device) if option("o").contains("bind") => service.path(device, &node.place).map(Named::Source),
+        (kind @ ("nfs" | "nfs4"), device) => nfs(kind, device, option("o")).map(Named::Nfs).ok_or_else(|| {
+            node.place.error(format!("the volume `{name}` needs a server and a path, like `o: addr=10.0.0.9` and `device: \":/photos\"`"))
+        }),
         (kind, _) => Err(node
             .place
             .error(format!("the volume `{name}` is on `{kind}`, which is not supported: mount it on the node, and name its folder"))),
     }
+}
+
+/// Docker gives these to the kernel as they are. There, `addr` names the server, and the type decides the default version.
+fn nfs(kind: &str, device: &str, options: &str) -> Option<NfsShare> {
+    let (named, path) = device.split_once(":/")?;
+    let options = || options.split(',').map(str::trim).filter(|option| !option.is_empty());
+    let host = options().find_map(|option| option.strip_prefix("addr=")).unwrap_or(named).trim_matches(['[', ']']);
+    let source = if host.contains(':') { format!("[{host}]:/{path}") } else { format!("{host}:/{path}") };
+    let mut others: Vec<&str> = options().filter(|option| !option.starts_with("addr=")).collect();
+    let mut share = NfsShare { source, options: others.join(",") };
+    if !share.names_version() {
+        others.insert(0, if kind == "nfs4" { "vers=4" } else { "vers=3" });
+        share.options = others.join(",");
+    }
+    share.host().is_some().then_some(share)
 }

@@ -16,7 +16,8 @@ use crate::logic::{
 };
 use disco_model::{
     command::{Command, ProjectChange, Proposal},
-    ids::{MemberId, RequestId, Ticket},
+    ids::{MemberId, NodeId, RequestId, TaskNumber, Ticket},
+    key_socket::KeyAccess,
     limits::{COMMAND_BYTES_MAX, REQUEST_TIMEOUT_MS, REQUESTS_PENDING_MAX},
     node::Role,
     project::Project,
@@ -82,6 +83,7 @@ impl Writes {
 impl Replica {
     pub(super) fn handle_request(&mut self, ticket: Ticket, principal: &Principal, request: Request) {
         match (request, principal) {
+            (request, Principal::Task(node, task)) => self.handle_task_request(ticket, *node, *task, request),
             (request, Principal::Deploy(project, rights)) => self.handle_deploy(ticket, project, *rights, request),
             (Request::Read { stale, query: query @ (Query::Status | Query::Events { .. }) }, Principal::Reader) => {
                 self.handle_read(ticket, stale, query)
@@ -142,6 +144,31 @@ impl Replica {
             }
             Request::Plan { project, of } if project == *own => self.handle_plan(ticket, project, of, false, rights),
             _ => self.outbox.refuse(ticket, "denied", only_deploys(own)),
+        }
+    }
+
+    /// Any worker can ask in this way, so the leader's own state says where the task runs and what it may do.
+    fn handle_task_request(&mut self, ticket: Ticket, node: NodeId, task: TaskNumber, request: Request) {
+        if self.leading.is_none() {
+            let answer = self.redirect();
+            return self.outbox.reply(ticket, answer);
+        }
+        if !self.leads_settled() {
+            return self.ask_again(ticket);
+        }
+        let task = self.state.tasks.get(&task).filter(|task| task.node == node);
+        let Some((own, access)) = task.and_then(|task| Some((Project::of(&task.service), self.state.spec_of(task)?.key_access()?))) else {
+            return self.outbox.refuse(ticket, "denied", "the cluster has no such task with the option `keys` on this node".into());
+        };
+        let is_own =
+            |query: &Query| matches!(query, Query::ProjectKey { project, .. } | Query::ProjectKeys { project, .. } if *project == own);
+        match request {
+            Request::Read { query, .. } if is_own(&query) => self.handle_read(ticket, false, query),
+            Request::Write { id, op } if op.topic() == Topic::Keys(own.clone()) => match access {
+                KeyAccess::Write => self.handle_write(ticket, id, op, None, None),
+                KeyAccess::Read => self.outbox.refuse(ticket, "denied", "the service needs `keys: \"write\"` for this".into()),
+            },
+            _ => self.outbox.refuse(ticket, "denied", "a task may use only the keys of its own project".into()),
         }
     }
 

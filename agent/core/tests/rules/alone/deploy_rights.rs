@@ -8,6 +8,7 @@ use disco_model::{
     digest::Digest,
     ids::Ticket,
     io::Input,
+    nfs::NfsShare,
     project::Project,
     public::{Public, PublicName},
     query::{Answer, Op, Principal, Query, Request},
@@ -104,6 +105,7 @@ fn by_hook(world: &mut World, project: &Project, command: Command) -> String {
 
 #[test]
 fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_apply_and_a_hook() {
+    let share = MountSource::Nfs(NfsShare { source: "nas:/x".into(), options: String::new() });
     let folder = |path: &str, read_only| container(|c| c.mounts.push(Mount::new(MountSource::Node(path.into()), "/x".into(), read_only)));
     let around = |surroundings: Surroundings| container(|c| c.surroundings = Some(surroundings.into()));
     let external = |address: &str| ServiceSpec { external: Some(address.into()), replicas: Replicas::Count(0), ..ServiceSpec::default() };
@@ -126,6 +128,7 @@ fn each_way_beyond_an_ordinary_container_needs_its_permission_in_the_plan_the_ap
         (container(|c| c.host_network = true), "node"),
         (container(|c| c.host_pids = true), "node"),
         (folder("/etc", true), "node"),
+        (container(|c| c.mounts.push(Mount::new(share, "/x".into(), true))), "node"),
         (folder("/etc/localtime", false), "node"),
         (around(Surroundings { unconfined: true, ..Surroundings::default() }), "node"),
         (around(Surroundings { tmpfs: [("/t".into(), "dev".into())].into(), ..Surroundings::default() }), "node"),

@@ -12,6 +12,7 @@ mod rights;
 mod scripts;
 mod secrets;
 mod services;
+mod task_keys;
 mod time;
 mod tokens;
 mod upgrade;

@@ -32,6 +32,7 @@ pub fn full_spec() -> ServiceSpec {
         limits: [("core".into(), Limit { soft: Some(1), hard: Some(2) })].into(),
         tmpfs: texts("/run"),
         tty: true,
+        keys: Some(disco_model::key_socket::KeyAccess::Write),
         stdin_open: true,
         groups: vec!["video".into()],
         no_new_privileges: true,
@@ -45,6 +46,8 @@ pub fn full_spec() -> ServiceSpec {
         shares: Some(vec!["/mnt/tv".into()]),
         ..container()
     };
+    let share = disco_model::nfs::NfsShare { source: "nas:/photos".into(), options: "vers=3".into() };
+    container.mounts.push(Mount::new(MountSource::Nfs(share), "/photos".into(), true));
     for mount in &mut container.mounts {
         mount.filling = Some(if mount.read_only { Filling::Nothing } else { Filling::OfImage });
         if let MountSource::Local(files) = &mut mount.source {

@@ -2,6 +2,7 @@
 
 mod admins;
 pub(super) mod disco;
+pub(crate) mod health;
 pub(super) mod join;
 pub(super) mod peer;
 pub(crate) mod unformed;

@@ -228,9 +228,12 @@ impl Peer for PeerService {
     }
 
     async fn forward(&self, request: Request<v1::ForwardRequest>) -> Result<Response<v1::ForwardReply>, Status> {
-        self.0.authorizer.manager(&request, "forward requests").map_err(refusal::of_forwarding_node)?;
-        let request = request.into_inner();
-        let principal = from_proto::principal(&request.principal)?;
+        let principal = from_proto::principal(&request.get_ref().principal);
+        let is_own_task = matches!(principal, Ok(Principal::Task(node, _)) if self.0.authorizer.node(&request).ok() == Some(node));
+        if !is_own_task {
+            self.0.authorizer.manager(&request, "forward requests").map_err(refusal::of_forwarding_node)?;
+        }
+        let (request, principal) = (request.into_inner(), principal?);
         let wire = request.request.ok_or_else(|| refusal::refuse("invalid", "`request` is missing"))?;
         let reply = self.0.settle_here(&principal, &wire).await?;
         Ok(Response::new(v1::ForwardReply { reply: Some(reply) }))
