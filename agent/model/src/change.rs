@@ -81,6 +81,13 @@ pub enum ProjectChange {
         #[n(1)]
         rights: Rights,
     },
+    /// These three follow the order of `after` among the services.
+    #[n(260)]
+    ServicesStop(#[n(0)] Vec<String>),
+    #[n(261)]
+    ServicesStart(#[n(0)] Vec<String>),
+    #[n(262)]
+    ServicesRemove(#[n(0)] Vec<String>),
     #[n(20)]
     DeployReport(#[n(0)] DeployReport),
     #[n(21)]
@@ -105,6 +112,7 @@ impl ProjectChange {
             KvSet { .. } | KvDelete(_) => Topic::Keys(project),
             ModulesPut(_) | ModulesRollback | ReturnTo(_) => Topic::Modules(project),
             ServiceSet { .. } => Topic::Service(project),
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => Topic::Cluster,
             DeployReport(_) => Topic::Modules(project),
             // A git server also has commits that nobody has accepted, like those of forks.
             DeployWish(_) => Topic::Cluster,
@@ -121,6 +129,7 @@ impl ProjectChange {
             Declare { declaration, .. } => declaration.kind().max(6),
             ServiceSet { spec, .. } => spec.kind().max(6),
             KvSet { .. } | KvDelete(_) | ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove => 6,
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => 8,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
@@ -131,6 +140,7 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => false,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => false,
             KvDelete(_)
             | ModulesRollback

@@ -46,7 +46,7 @@ pub fn uncovered(declared: &[String], container: &ContainerSpec) -> Vec<String> 
 }
 
 /// The `VOLUME`s of the image that have no volume, so that an update loses their files.
-pub fn unkept(container: &ContainerSpec) -> Vec<String> {
+fn unkept(container: &ContainerSpec) -> Vec<String> {
     uncovered(container.volumes_of_image(), container)
 }
 
@@ -59,6 +59,21 @@ pub fn volume_name(service: &str, path: &str) -> String {
     // Another path could give the same letters.
     let digest = codec::fingerprint(format!("{service}:{path}").as_bytes()) as u32;
     format!("{}-{digest:08x}", &name[..name.len().min(NAME_BYTES_MAX - 9)])
+}
+
+impl ContainerSpec {
+    /// The paths that hold data, but are among the container's own files.
+    pub fn own_data(&self) -> Vec<String> {
+        unkept(self).into_iter().chain(self.own_copies()).collect()
+    }
+
+    /// The mounted files that it may write to, but that have no volume.
+    pub fn own_copies(&self) -> impl Iterator<Item = String> {
+        self.mounts.iter().filter(|mount| !mount.read_only).filter_map(|mount| match &mount.source {
+            MountSource::Local(files) if files.volume.is_none() && files.packed.is_some() => Some(mount.path.clone()),
+            _ => None,
+        })
+    }
 }
 
 /// Adds these mounts to the services of one declaration. Only a service with one permanent task gets volumes for its image. `roaming`:

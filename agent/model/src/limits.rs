@@ -1,5 +1,8 @@
 //! All limits in one place. They bound every size, queue length and duration that outside input could increase. Each name includes its
 //! unit: bytes, milliseconds, or the things that are counted.
+//! `scripts/references` makes docs/limits.md from this file, with a section for each `// # Title`.
+
+// # Nodes and their log
 
 /// The length of one Raft tick.
 pub const TICK_MS: u64 = 50;
@@ -47,6 +50,8 @@ pub const BACKUP_PIECE_BYTES: usize = 32 * 1024;
 /// Maximum size of one Raft message from a peer. A batch of messages may be about as large.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 448 * 1024;
 
+// # The cluster
+
 pub const NODES_MAX: usize = 250;
 pub const MANAGERS_MAX: usize = 7;
 pub const INSTANCES_MAX: usize = 2 * NODES_MAX;
@@ -80,6 +85,8 @@ pub const LABELS_MAX: usize = 16;
 pub const NAME_BYTES_MAX: usize = 64;
 pub const ADDRESS_BYTES_MAX: usize = 128;
 
+// # Keys and secrets
+
 pub const KEY_BYTES_MAX: usize = 256;
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
 pub const KEYS_MAX: usize = 4096;
@@ -91,6 +98,8 @@ pub const SECRET_BYTES_MAX: usize = 128 * 1024;
 /// Maximum size of all secrets together, encrypted. A node's orders may contain all of them, and must still fit into
 /// `LARGE_MESSAGE_BYTES_MAX` along with the node's tasks.
 pub const SECRETS_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+// # Requests and connections
 
 /// Maximum number of clients whose last answers are remembered. A further client gets Busy until another client's answers are old enough to
 /// be forgotten.
@@ -138,6 +147,8 @@ pub const STREAMS_PER_CONNECTION_MAX: u32 = 32;
 pub const WIRE_MESSAGE_BYTES_MAX: usize = 512 * 1024;
 pub const LARGE_MESSAGE_BYTES_MAX: usize = 12 * 1024 * 1024;
 
+// # Scripts
+
 /// Memory that a script may allocate in addition to what an empty executor needs.
 pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum size of all modules of one script together.
@@ -178,6 +189,9 @@ pub const FETCH_TIMEOUT_MS: u64 = 30_000;
 pub const EXTERNAL_COMMANDS_MAX: usize = 16;
 pub const EXTERNAL_COMMAND_OUTPUT_BYTES_MAX: usize = 1024 * 1024;
 pub const EXTERNAL_COMMAND_TIMEOUT_MS: u64 = 60_000;
+
+// # The daemon
+
 /// Maximum size of `disco.toml`.
 pub const CONFIG_BYTES_MAX: u64 = 64 * 1024;
 /// Maximum number of seeds, which are the addresses that a joining node contacts.
@@ -194,6 +208,8 @@ pub const SCRIPT_LOG_LINES_BURST: u64 = 200;
 pub const SCRIPT_LOG_LINES_PER_SECOND: u64 = 20;
 /// Maximum size of the daemon's own log file. Above this size, only the newest eighth is kept.
 pub const LOG_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+// # Projects and services
 
 /// Maximum number of projects of a cluster, including the first one. Each project whose hooks run for a long time needs a script executor
 /// of its own.
@@ -213,6 +229,9 @@ pub const COMMAND_ARGUMENTS_MAX: usize = 128;
 /// Maximum number of links of one service, and maximum number of TCP ports of one task that links can reach.
 pub const LINKS_PER_SERVICE_MAX: usize = 128;
 pub const LISTENING_PORTS_MAX: usize = 32;
+
+// # Public services
+
 /// Maximum number of certificates that the cluster keeps, including those of names that are not public any more.
 pub const CERTIFICATES_MAX: usize = 2 * PUBLIC_HOSTS_MAX;
 /// Maximum number of names whose DNS records the cluster sets, including names whose records it has yet to remove.
@@ -258,6 +277,9 @@ pub const REQUESTS_KEPT: usize = 1_000;
 pub const REQUEST_PATH_CHARS_MAX: usize = 200;
 /// Maximum number of client addresses for which a node counts failed logins.
 pub const WRONG_LOGINS_KEPT: usize = 1024;
+
+// # Volumes and copies
+
 /// Maximum number of mounts of one container (volumes and folders of the node), and how many of them may be volumes.
 pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
@@ -306,6 +328,9 @@ pub const COPY_MS_MAX: u64 = 30 * 24 * 3_600_000;
 pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
 /// How long the data of a new volume may take to arrive.
 pub(crate) const IMPORT_MS_MAX: u64 = 24 * 3_600_000;
+
+// # Declarations and tasks
+
 /// Maximum size of one service's declaration, encoded.
 pub const SERVICE_SPEC_BYTES_MAX: usize = 128 * 1024;
 /// Maximum size of everything that a script declares, encoded.
@@ -333,6 +358,8 @@ pub const EXECS_MAX: usize = 16;
 pub const TUNNELS_MAX: usize = 24;
 /// Maximum number of streams of task logs that one node serves at once.
 pub const LOG_STREAMS_MAX: usize = 16;
+
+// # Images
 
 /// Maximum number of layers of one image. With more layers, the options of its overlay mount would not fit into the single memory page that
 /// mount(2) accepts.

@@ -17,7 +17,7 @@ coded! {
         /// `changes` has a text for each of the `options`, like `replicas 2 -> 3`.
         ClusterChanged = "cluster_changed" { options: Vec<String>, changes: Vec<String> },
         ServiceAdded = "service_added" { service: String, replicas: String, program: String, notes: Vec<String> },
-        ServiceChanged = "service_changed" { service: String, options: Vec<String>, changes: Vec<String>, notes: Vec<String> },
+        ServiceChanged = "service_changed" { service: String, options: Vec<String>, changes: Vec<String>, notes: Vec<String>, lost: Option<String> },
         ServiceRemoved = "service_removed" { service: String, tasks: usize, lost: Option<String> },
         /// The tasks will run as another Unix user after a step other than `disco apply`.
         UserChanges = "user_changes" { service: String, when: String, cannot: Option<String> },

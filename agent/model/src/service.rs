@@ -535,6 +535,9 @@ pub struct ServiceRecord {
     /// The fingerprints of the specs that have needed a migration since the last one succeeded.
     #[n(16)]
     pub unmigrated: Option<Vec<u64>>,
+    /// Set from `disco stop` until the service runs again (kind 8).
+    #[n(31)]
+    pub halt: Option<super::halt::Halt>,
     /// See `ServiceSpec::deploy`.
     #[n(18)]
     pub deploy: Option<Box<DeployRecord>>,

@@ -7,7 +7,7 @@
 use super::{
     address,
     clock::Clock,
-    config::{Config, ConfigError, Invocation, ProviderConfig, help},
+    config::{Config, ConfigError, Invocation, ProviderConfig, help, manual},
     data_dir::{DataDir, DataDirError, Identity},
     detach::{Detached, detach},
     error_text,
@@ -161,6 +161,10 @@ pub fn main(build: Build) -> ExitCode {
         Ok(Invocation::Run(config)) => *config,
         Ok(Invocation::Help) => {
             print!("{}", help());
+            return ExitCode::from(STOPPED);
+        }
+        Ok(Invocation::Manual) => {
+            print!("{}", manual());
             return ExitCode::from(STOPPED);
         }
         Ok(Invocation::Version) => {

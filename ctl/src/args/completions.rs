@@ -35,7 +35,7 @@ pub const KINDS: [&str; 7] = ["services", "tasks", "nodes", "instances", "volume
 /// Returns the argument that makes `disco __names` list the possible values of this operand, or `None` if there is no such list.
 fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
     match (spec.words, operand) {
-        (_, "SERVICE" | "TARGET") => Some("services"),
+        (_, "SERVICE" | "SERVICE..." | "TARGET") => Some("services"),
         (_, "TASK") => Some("tasks"),
         (_, "NODE") => Some("nodes"),
         (_, "INSTANCE") => Some("instances"),
@@ -77,7 +77,7 @@ fn bash() -> String {
     for spec in table::commands() {
         let mut words: Vec<String> = operands(spec).iter().map(|w| (*w).to_owned()).collect();
         words.extend(spec.flags.iter().map(|f| format!("--{}", f.long)));
-        let _ = writeln!(text, "    '{}'*) next='{}';;", spec.words.join(" "), words.join(" "));
+        let _ = writeln!(text, "    '{0}'|'{0} '*) next='{1}';;", spec.words.join(" "), words.join(" "));
     }
     text.push_str("  esac\n  case $typed in\n");
     for spec in table::commands() {
@@ -158,6 +158,7 @@ mod tests {
             ("disco --dir x kv wa", "watch"),
             ("disco status --wa", "--watch"),
             ("disco token create --role ma", "manager"),
+            ("disco upgrade --fin", "--finish"),
             ("disco logs we", "web"),
             ("disco --dir x node drain n", "n1 n2"),
             ("disco node drain n1 n", ""),

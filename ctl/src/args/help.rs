@@ -1,11 +1,50 @@
-//! The text of `--help`, made from the command table.
+//! The text of `--help` and the manual page, made from the command table.
 
 use super::{
     spec::Flag,
     table::{self, Spec},
 };
-use disco_model::duration::TIME_HELP;
+use disco_model::{duration::TIME_HELP, roff::ManualPage};
 use std::fmt::Write as _;
+
+const PURPOSE: &str = "runs the services of a Compose file or a cluster.js, on one machine or many";
+const EXIT: &str = "Exit status: 0 done, 1 negative answer, 2 error.";
+
+/// Each group's title, and the first words of its commands. The last group also gets the commands that none names.
+const GROUPS: [(&str, &[&str]); 7] = [
+    ("Every day", &["up", "down", "ps", "logs", "exec", "restart", "stop", "start", "status", "ui"]),
+    ("Projects", &["init", "add", "plan", "apply", "pull", "history", "deploy", "connect", "project"]),
+    ("Services", &["run", "cp", "forward", "service", "link", "image"]),
+    ("Data", &["backup", "restore", "volume", "secret", "kv"]),
+    ("Watching", &["top", "events", "metrics", "doctor"]),
+    ("The cluster", &["bootstrap", "scale", "upgrade", "recover", "destroy", "node", "instance", "token", "ca"]),
+    ("Other", &[]),
+];
+
+fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Spec>)> {
+    GROUPS.into_iter().map(|(title, firsts)| {
+        let named = firsts.iter().flat_map(|first| table::commands().filter(move |spec| spec.words[0] == *first));
+        let rest = table::commands().filter(|spec| firsts.is_empty() && GROUPS.iter().all(|(_, firsts)| !firsts.contains(&spec.words[0])));
+        (title, named.chain(rest).collect())
+    })
+}
+
+/// The text of `disco man`.
+pub fn manual() -> String {
+    let mut page = ManualPage::new("disco", 1, PURPOSE);
+    page.section("Synopsis");
+    page.text(&format!("`disco COMMAND [flags]`\n\n{EXIT} {TIME_HELP}\n\nEvery command takes these flags:"));
+    table::GLOBAL.iter().for_each(|flag| page.item(&spelled(flag), flag.help));
+    for (title, specs) in groups() {
+        page.section(title);
+        for spec in specs {
+            page.subsection(&format!("disco {}", spec.words.join(" ")));
+            page.text(&format!("`{}`\n\n{}.\n{}", usage(spec), sentence(spec.summary), spec.about));
+            spec.flags.iter().for_each(|flag| page.item(&spelled(flag), &explained(flag)));
+        }
+    }
+    page.end()
+}
 
 /// The usage line of a command: `disco kv set KEY VALUE`.
 pub fn usage(spec: &Spec) -> String {
@@ -23,12 +62,13 @@ pub fn usage(spec: &Spec) -> String {
 pub fn text(words: &[String]) -> String {
     match table::find(words) {
         Some(spec) => of_command(spec),
-        None => of_group(words),
+        None if words.is_empty() => overview() + &footer(),
+        None => of_group(words) + &footer(),
     }
 }
 
 fn of_command(spec: &Spec) -> String {
-    let mut text = format!("{}\n\nusage: {}\n", sentence(spec.summary), usage(spec));
+    let mut text = format!("disco: {}\n\nusage: {}\n", sentence(spec.summary), usage(spec));
     if !spec.about.is_empty() {
         let _ = writeln!(text, "\n{}", spec.about);
     }
@@ -44,15 +84,21 @@ fn of_command(spec: &Spec) -> String {
     text
 }
 
-fn of_group(words: &[String]) -> String {
-    let mut text = String::new();
-    if words.is_empty() {
-        text.push_str(
-            "disco creates and runs a cluster from a folder with client.js and cluster.js.\n\nusage: disco COMMAND\n\ncommands:\n",
-        );
-    } else {
-        let _ = writeln!(text, "usage: disco {} COMMAND\n\ncommands:", words.join(" "));
+/// One line for each first word.
+fn overview() -> String {
+    let mut text = format!("disco {PURPOSE}.\n\nusage: disco COMMAND\n");
+    for (title, specs) in groups() {
+        let _ = writeln!(text, "\n{title}:");
+        for family in specs.chunk_by(|a, b| a.words[0] == b.words[0]) {
+            let parts: Vec<&str> = family.iter().map(|spec| spec.words.get(1).copied().unwrap_or(spec.summary)).collect();
+            let _ = writeln!(text, "  {:11}  {}", family[0].words[0], parts.join("|"));
+        }
     }
+    text
+}
+
+fn of_group(words: &[String]) -> String {
+    let mut text = format!("usage: disco {} COMMAND\n\ncommands:\n", words.join(" "));
     let of_group = |s: &&Spec| s.words.iter().zip(words).all(|(a, b)| a == b);
     let lines: Vec<(String, &str)> = table::commands()
         .filter(of_group)
@@ -66,16 +112,23 @@ fn of_group(words: &[String]) -> String {
     for (name, summary) in lines {
         let _ = writeln!(text, "  {name:width$}  {summary}");
     }
-    text.push_str("\nflags of every command:\n");
-    list(&mut text, table::GLOBAL);
-    text.push_str("\n`disco COMMAND --help` explains a command. Exit status: 0 done, 1 negative answer, 2 error.\n");
     text
+}
+
+fn footer() -> String {
+    let mut text = String::from("\nflags of every command:\n");
+    list(&mut text, table::GLOBAL);
+    format!("{text}\n`disco COMMAND --help` explains a command. {EXIT}\n")
+}
+
+fn explained(flag: &Flag) -> String {
+    if flag.choices.is_empty() { flag.help.into() } else { format!("{}; one of: {}", flag.help, flag.choices.join(", ")) }
 }
 
 fn list(text: &mut String, flags: &[Flag]) {
     let width = flags.iter().map(|f| spelled(f).len()).max().unwrap_or(0);
     for flag in flags {
-        let _ = writeln!(text, "  {:width$}  {}", spelled(flag), flag.help);
+        let _ = writeln!(text, "  {:width$}  {}", spelled(flag), explained(flag));
     }
 }
 
@@ -91,7 +144,7 @@ fn spelled(flag: &Flag) -> String {
 fn sentence(summary: &str) -> String {
     let mut letters = summary.chars();
     let first = letters.next().map(|c| c.to_uppercase().to_string()).unwrap_or_default();
-    format!("disco: {first}{}", letters.as_str())
+    format!("{first}{}", letters.as_str())
 }
 
 #[cfg(test)]
@@ -103,7 +156,8 @@ mod tests {
         let all = text(&[]);
         for spec in table::commands() {
             let words: Vec<String> = spec.words.iter().map(|w| (*w).to_owned()).collect();
-            assert!(all.contains(&format!("  {}", spec.words.join(" "))), "{words:?} is not listed");
+            let line = all.lines().find(|line| line.starts_with(&format!("  {} ", words[0])));
+            assert!(line.is_some_and(|line| words.iter().all(|word| line.contains(word))), "{words:?} is not listed");
             let own = text(&words);
             assert!(own.contains(&usage(spec)) && spec.flags.iter().all(|f| own.contains(f.help)), "{own}");
         }

@@ -4,6 +4,7 @@
 //! the shell completions all read this table, so they always agree.
 
 pub mod completions;
+mod habits;
 pub mod help;
 pub mod spec;
 pub mod table;
@@ -142,8 +143,11 @@ fn check_operands(spec: &Spec, words: &ParsedArguments) -> Result<(), Failure> {
     if let Some(missing) = spec.operands.iter().skip(count).find(|o| o.required) {
         return Err(Failure::error(format!("`disco {name}` needs {}", missing.name)).hint(format!("usage: {}", help::usage(spec))));
     }
-    if let Some(extra) = words.operands.get(spec.operands.len()).filter(|_| !spec.operands.iter().any(|o| o.takes_rest)) {
-        return Err(Failure::error(format!("`disco {name}` does not take `{extra}`")).hint(format!("usage: {}", help::usage(spec))));
+    if let Some(extra) =
+        words.operands.get(spec.operands.len()).filter(|_| !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("...")))
+    {
+        let hint = habits::hint(&format!("{name} SERVICE")).map_or_else(|| format!("usage: {}", help::usage(spec)), str::to_owned);
+        return Err(Failure::error(format!("`disco {name}` does not take `{extra}`")).hint(hint));
     }
     Ok(())
 }
@@ -155,6 +159,9 @@ fn usage(error: lexopt::Error) -> Failure {
 fn unknown_flag(shown: &str, spec: Option<&'static Spec>) -> Failure {
     let of = spec.map_or(String::from("disco"), |s| format!("disco {}", s.words.join(" ")));
     let failure = Failure::error(format!("`{of}` has no flag `{shown}`"));
+    if let Some(hint) = habits::hint(&[spec.map_or(&[][..], |s| s.words), &[shown]].concat().join(" ")) {
+        return failure.hint(hint);
+    }
     match nearest(shown, table::flags(spec).map(|f| format!("--{}", f.long))) {
         Some(near) => failure.hint(format!("did you mean `{near}`?")),
         None => failure.hint(format!("see `{of} --help`")),

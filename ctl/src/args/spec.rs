@@ -17,6 +17,7 @@ pub struct Spec<Command> {
 }
 
 pub struct Operand {
+    /// If it ends with `...`, the operand may be repeated.
     pub name: &'static str,
     pub required: bool,
     /// Whether this operand takes all remaining words, even those that look like flags.

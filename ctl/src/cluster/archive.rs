@@ -3,7 +3,7 @@
 use super::client::{Client, mismatched};
 use crate::{
     folder::tar,
-    terminal::{message::Failure, out::Out, progress::Meter, text::size},
+    terminal::{message::Failure, meter::Meter, out::Out, text::size},
 };
 use async_channel::Sender;
 use disco_model::{image::owner, local_files::is_image_name};
@@ -129,8 +129,9 @@ impl Archive {
         let (pieces, sent) = async_channel::bounded(AHEAD);
         let first = v1::ImagePiece { name: name.to_owned(), joins: self.joins.clone(), ..Default::default() };
         let mut replies = client.push_image(&first, sent).await.map_err(|error| error.failure(what.as_str()))?;
-        let (meter, done, total) = (Meter::new(out), Arc::new(AtomicU64::new(0)), self.bytes);
+        let (meter, done, total) = (Meter::default().unless(out.json), Arc::new(AtomicU64::new(0)), self.bytes);
         let (failed, failure) = async_channel::bounded(1);
+        let mut is_sent = false;
         let mut archive = Some((self, pieces, failed));
         loop {
             let reply = async { Some(replies.message().await) };
@@ -146,9 +147,10 @@ impl Archive {
                 None
             };
             match reply.or(broken).or(timeout).await {
+                None if is_sent => {}
                 None => {
-                    let (done, total) = (done.load(Ordering::Relaxed), total.map(|total| format!(" of {}", size(total))));
-                    meter.show(&format!("sending {name}: {}{}", size(done), total.unwrap_or_default()));
+                    let done = done.load(Ordering::Relaxed);
+                    meter.show(&format!("sending {name}: {}", size(done)), total.map(|total| (done, total)));
                 }
                 Some(Ok(Some(v1::PushProgress { progress: Some(progress) }))) => match progress {
                     Progress::Ready(_) => {
@@ -158,7 +160,10 @@ impl Archive {
                             std::thread::spawn(move || archive.read(pieces, &done, &failed));
                         }
                     }
-                    Progress::Copied(percent) => meter.show(&format!("the other managers are copying {name}: {percent} %")),
+                    Progress::Copied(percent) => {
+                        is_sent = true;
+                        meter.show(&format!("the other managers are copying {name}"), Some((percent.into(), 100)));
+                    }
                     Progress::Log(_) => return Err(mismatched().failure(what)),
                     Progress::Done(pushed) => return Ok(pushed),
                 },

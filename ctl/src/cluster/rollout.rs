@@ -9,6 +9,7 @@ use crate::{
     render::services::tasks_on,
     terminal::{
         message::Failure,
+        meter::Meter,
         text::{counted, plain},
     },
 };
@@ -87,6 +88,7 @@ pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) 
 /// A service does not run, because its update stopped, no node has room for its tasks, or there was no progress for two minutes.
 pub async fn until_rolled(client: &mut Client, names: &[String], mut tell: impl FnMut(&str)) -> Result<v1::Status, Failure> {
     let (mut watch, mut reported) = (StatusWatch::default(), Reported::default());
+    let meter = Meter::default();
     loop {
         let status = watch.next(client).await.map_err(unanswered)?;
         let seen = reported.compare(status, names, Instant::now());
@@ -102,6 +104,20 @@ pub async fn until_rolled(client: &mut Client, names: &[String], mut tell: impl 
         }
         if seen.settled {
             return Ok(status.clone());
+        }
+        show_bar(&meter, status, names);
+    }
+}
+
+/// Shows the slowest download, or else how many tasks run.
+fn show_bar(meter: &Meter, status: &v1::Status, names: &[String]) {
+    let services = || status.services.iter().filter(|service| names.contains(&service.name));
+    let downloads = services().flat_map(|service| service.tasks.iter().filter_map(|task| Some((task.fetched?, &service.image_name))));
+    match downloads.min() {
+        Some((percent, image)) => meter.show(&format!("fetching {image}"), Some((percent.into(), 100))),
+        None => {
+            let ready: u32 = services().map(|service| Progress::of(service, &status.nodes).new).sum();
+            meter.show(&format!("{ready} of {} tasks are ready", services().map(|service| service.desired).sum::<u32>()), None);
         }
     }
 }
@@ -389,12 +405,15 @@ impl Progress {
         // The load may ask for more tasks than have room.
         let least = service.replica_range.filter(|_| !service.scaled_by_hand).map_or(service.desired, |range| range.min);
         let runs = (least..=service.desired).contains(&self.new) && self.old == 0 && self.ending == 0;
-        service.roll == "done" && (runs || !service.schedule.is_empty())
+        service.stopped || service.roll == "done" && (runs || !service.schedule.is_empty())
     }
 
     /// Returns a line like `web 2/3 running, 1 of the previous version`. As in `disco status`, a task that has ended as intended does not
     /// count as running.
     fn line(&self, service: &v1::Service) -> String {
+        if service.stopped {
+            return format!("{} is stopped; `disco start` starts it", service.name);
+        }
         if !service.schedule.is_empty() {
             return format!("{} has a schedule: {}", service.name, service.schedule);
         }

@@ -61,8 +61,34 @@ pub fn run(global: &Global, out: Out, given: &ComposeFiles, eject: bool) -> Resu
 }
 
 pub fn init(global: &Global, out: Out, provider: &str, given: &ComposeFiles, eject: bool) -> Result<Exit, Failure> {
+    let (files, next) = init::files(global, provider)?;
+    write_with_stack(global, out, files, next, given, eject)
+}
+
+/// Whether cluster.js imports exactly these files.
+pub fn is_declared(context: &Context, given: &ComposeFiles) -> Result<bool, Failure> {
+    let text = fs::read_to_string(context.folder.join(ENTRY)).unwrap_or_default();
+    let wanted = reading(context, given)?;
+    let found = modules::reading_of(&text, &inside(context, &given.first)?);
+    Ok(found.is_some_and(|found| (found.merge, found.env_files) == (wanted.merge, wanted.env_files)))
+}
+
+fn reading(context: &Context, given: &ComposeFiles) -> Result<Reading, Failure> {
+    let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
+    let (merge, env_files) = (given.merge.as_deref().map(paths).transpose()?, paths(&given.env_files)?);
+    Ok(Reading { name: Naming::New, merge, env_files, traefik: true })
+}
+
+/// Writes the files of an example, with the services of the Compose file.
+pub fn write_with_stack(
+    global: &Global,
+    out: Out,
+    mut files: Vec<(&str, String)>,
+    next: &str,
+    given: &ComposeFiles,
+    eject: bool,
+) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
-    let (mut files, next) = init::files(global, provider)?;
     // Leave out the example's own service, because the Compose file replaces it.
     files.retain(|(name, _)| *name != "server.js");
     let addition = Addition::new(&context, out, given, eject, "")?;
@@ -86,9 +112,7 @@ impl Addition {
         if !eject && !is_compose(&file) {
             return Err(Failure::negative(format!("cannot use {}", plain(&file))).because("its name must end with .yaml or .yml"));
         }
-        let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
-        let (merge, env_files) = (given.merge.as_deref().map(paths).transpose()?, paths(&given.env_files)?);
-        let reading = Reading { name: Naming::New, merge, env_files, traefik: true };
+        let reading = reading(context, given)?;
         let stack = modules::stack(context, &file, &reading)?;
         if let Some((_, why)) = stack.unprotected.first() {
             return Err(Failure::negative(format!("cannot use {file}")).because(why.clone()).hint(modules::DO_WITHOUT));

@@ -18,7 +18,18 @@ use proto::v1::{self, project_write::Change};
 
 const CANNOT: &str = "cannot apply";
 
-pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: bool) -> Result<Exit, Failure> {
+pub async fn run(session: ClusterSession, yes: bool, wait: bool, overwrite: bool) -> Result<Exit, Failure> {
+    run_asking(session, |_| true, yes, wait, overwrite).await
+}
+
+/// `asks` says which changes need a question.
+pub async fn run_asking(
+    mut session: ClusterSession,
+    asks: fn(&v1::PlannedChange) -> bool,
+    yes: bool,
+    wait: bool,
+    overwrite: bool,
+) -> Result<Exit, Failure> {
     let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
     modules.warn(session.out);
     let mut planned = plan::ask(&mut session.client, &project, &modules).await?;
@@ -50,7 +61,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool, overwrite: 
     } else {
         session.out.say(difference::lines(&shown, Paint::stderr()).trim_end());
         let question = format!("Apply {}?", difference::summary(&shown));
-        if !ask(session.out, yes, &question).await? {
+        if shown.iter().any(asks) && !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was applied"));
         }
     }

@@ -8,6 +8,7 @@ use crate::{
     render::volumes::{self, ListedCopy, keeper_of},
     terminal::{
         message::{Exit, Failure},
+        meter::Meter,
         out::now_ms,
         progress::Progress,
         prompt::ask,
@@ -45,6 +46,7 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), false);
     let mut waits_for = None;
+    let meter = Meter::default();
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
         let volume = status.volumes.iter().find(|volume| volume.name == full);
@@ -64,6 +66,7 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
             if !std::mem::replace(&mut told, true) {
                 progress.line(format!("{full} is being copied to {}{}", keeper_of(due, status), pause.as_deref().unwrap_or_default()));
             }
+            meter.show(&format!("copying {full}"), None);
             continue;
         }
         // The copy may have finished before this process saw it in progress. In that case `waits_for` is `None`, so use the most recently
@@ -182,6 +185,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     let progress = Progress::new(session.out);
     progress.line(format!("{} gets the copy of {} from {}", node.name, volume.name, keeper_of(copies, status)));
     let mut watch = StatusWatch::default();
+    let meter = Meter::default();
     let (repository, newest_number) = (copies.repository, copies.repository.max(volume.number));
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
@@ -189,6 +193,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         // While its data arrives, the new volume is listed among the removed volumes, with a deletion time after its creation time. If the
         // transfer fails, the cluster deletes the data at once, and the condition below becomes false.
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
+            meter.show(&format!("restoring {name}"), None);
             continue;
         }
         let now = status.volumes.iter().chain(&status.left_copies).find(|now| now.name == volume.name).unwrap_or(volume);
@@ -208,6 +213,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
                 return Err(Failure::negative(format!("volume {name} has only a part of the copy")).because(why).hint(hint));
             }
             let (old, which) = (age(now_ms(), taken.at_ms), taken.describe());
+            drop(meter);
             return session.changed(&reply, format!("volume {name} is on {} now, with data that is {old} old ({which})", node.name));
         }
         // The last attempt may have been with another repository.

@@ -5,6 +5,7 @@
 
 use super::{exec::send_all, session::ClusterSession};
 use crate::terminal::message::{Exit, Failure};
+use crate::terminal::meter::Meter;
 use async_channel::Sender;
 use futures_lite::{AsyncWriteExt as _, future::zip};
 use proto::v1::{self, exec_input::Input, exec_output::Output};
@@ -55,22 +56,21 @@ impl Place {
 
 pub async fn run(mut session: ClusterSession, from: &str, to: &str) -> Result<Exit, Failure> {
     let cannot = format!("cannot copy `{from}` to `{to}`");
-    let project = session.project()?;
-    let start =
-        |task: &str, command: Vec<String>| Input::Start(v1::ExecStart { task: project.full_name(task), command, ..Default::default() });
+    let start = |task: String, command: Vec<String>| Input::Start(v1::ExecStart { task, command, ..Default::default() });
+    let (meter, label) = (Meter::default(), format!("copying {from}"));
     let failed = |why: String| Failure::negative(cannot.as_str()).because(why);
     match (Place::parse(from), Place::parse(to)) {
         (Place::Here(file), Place::Beside { task, path }) => {
             let (folder, name) = parts(&file).map_err(failed)?;
             let packed = pack(&folder, &name);
             let local = spawn("tar", &packed[1..], Stdio::null(), Stdio::piped()).map_err(failed)?;
-            let start = start(&task, unpack(&path, &name));
+            let start = start(session.service_name(&task).await?, unpack(&path, &name));
             let (input, inputs) = async_channel::bounded(AHEAD);
             let outputs = session.client.exec(start, inputs).await.map_err(|error| error.failure(cannot.as_str()))?;
             // The request stays open until `input` is dropped.
             let to = input.clone();
             let received = async {
-                let received = receive(outputs, None).await;
+                let received = meter.during(&label, receive(outputs, None)).await;
                 // After a failure, nothing takes the rest of the archive.
                 input.close();
                 received
@@ -84,10 +84,11 @@ pub async fn run(mut session: ClusterSession, from: &str, to: &str) -> Result<Ex
             let mut local = spawn(&unpacked[0], &unpacked[1..], Stdio::piped(), Stdio::null()).map_err(failed)?;
             // The request stays open until `_input` is dropped.
             let (_input, inputs) = async_channel::bounded(AHEAD);
-            let outputs = session.client.exec(start(&task, pack(&folder, &name)), inputs).await;
+            let start = start(session.service_name(&task).await?, pack(&folder, &name));
+            let outputs = session.client.exec(start, inputs).await;
             let outputs = outputs.map_err(|error| error.failure(cannot.as_str()))?;
             let archive = local.stdin.take().map(|input| Unblock::with_capacity(WAITING_BYTES, input));
-            let received = receive(outputs, archive).await;
+            let received = meter.during(&label, receive(outputs, archive)).await;
             received.and(end(&mut local)).map_err(failed)?;
         }
         (Place::Here(_), Place::Here(_)) => {

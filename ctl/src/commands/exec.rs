@@ -28,8 +28,14 @@ const READ_AGAIN: Duration = Duration::from_millis(10);
 /// If a signal ended a program, a shell exits with this number plus the number of the signal.
 const SIGNAL_CODE: i32 = 128;
 
-pub async fn run(session: ClusterSession, task: &str, command: Vec<String>, terminal: bool, user: Option<String>) -> Result<Exit, Failure> {
-    let task = session.project()?.full_name(task);
+pub async fn run(
+    mut session: ClusterSession,
+    task: &str,
+    command: Vec<String>,
+    terminal: bool,
+    user: Option<String>,
+) -> Result<Exit, Failure> {
+    let task = session.service_name(task).await?;
     let what = format!("cannot run a program in task `{task}`");
     let command = if command.is_empty() { vec!["/bin/sh".into()] } else { command };
     attach(session, task, command, terminal, user, &what).await

@@ -34,7 +34,7 @@ struct Forward {
 }
 
 pub async fn run(mut session: ClusterSession, spawner: &Spawner, service: &str, port: u16, local: u16) -> Result<Exit, Failure> {
-    let task = session.project()?.full_name(service);
+    let task = session.service_name(service).await?;
     let cannot = format!("cannot forward port {port} of `{}`", plain(&task));
     let status = session.client.status(false).await.map_err(|error| error.failure(cannot.as_str()))?;
     session.remember(&status).await;

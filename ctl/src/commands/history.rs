@@ -57,7 +57,7 @@ pub fn previous(versions: &[v1::Version]) -> Option<u32> {
     versions.iter().find(|version| version.is_current)?.previous
 }
 
-fn changes(version: &v1::Version) -> String {
+pub fn changes(version: &v1::Version) -> String {
     let images = version.images.iter().map(|name| format!("image {name}"));
     let secrets = version.secrets.iter().map(|name| format!("secret {name}"));
     let all: Vec<String> = version.files.iter().cloned().chain(images).chain(secrets).collect();

@@ -6,7 +6,7 @@
 use super::session::ClusterSession;
 use crate::render::volumes;
 use crate::terminal::message::{Exit, Failure};
-use crate::terminal::progress::Meter;
+use crate::terminal::meter::Meter;
 use crate::terminal::text::size;
 use async_channel::Sender;
 use futures_lite::FutureExt as _;
@@ -46,7 +46,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
         v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), ..Default::default() };
     let (pieces, sent) = async_channel::bounded(AHEAD);
     let mut replies = session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
-    let (meter, done) = (Meter::new(session.out), Arc::new(AtomicU64::new(0)));
+    let (meter, done) = (Meter::default(), Arc::new(AtomicU64::new(0)));
     let (mut packer, mut packing) = (Some((packer, pieces)), None);
     let data = loop {
         let reply = async { Some(replies.message().await) };
@@ -55,7 +55,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
             None
         };
         match reply.or(look).await {
-            None => meter.show(&format!("sending {from}: {}", size(done.load(Ordering::Relaxed)))),
+            None => meter.show(&format!("sending {from}: {}", size(done.load(Ordering::Relaxed))), None),
             Some(Ok(Some(v1::VolumeOutput { output: Some(Output::Ready(_)) }))) => {
                 if let Some((packer, pieces)) = packer.take() {
                     let done = done.clone();

@@ -63,6 +63,7 @@ pub async fn of_deploys(mut session: ClusterSession, wanted: Logs) -> Result<Exi
 
 pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Failure> {
     let mut request = logs_request(&session.project()?, &wanted, now_ms());
+    request.service = session.service_name(&wanted.service).await?;
     let status = session.client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     let unknown = service::find(&status.services, &request.service).err();
     request.removed = unknown.is_some() && !request.requests;

@@ -15,6 +15,7 @@ pub mod destroy;
 mod doctor;
 pub mod eval;
 pub mod events;
+mod everyday;
 pub mod exec;
 pub mod forward;
 mod health;
@@ -66,6 +67,10 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
     match command {
         Command::Help(words) => out.data(help::text(&words)).map(|()| Exit::Done),
         Command::Version => out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done),
+        Command::Manual => out.data(help::manual()).map(|()| Exit::Done),
+        Command::Up(wish) => everyday::up::run(&global, out, spawner, wish).await,
+        Command::Everyday(command) => everyday::run(session()?, command).await,
+        Command::LogsOfMany(services, wanted) => everyday::all_logs::run(session()?, spawner, &services, wanted).await,
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
         Command::Init { image: true, .. } => init::image(&global, out),
         Command::Init { compose: Some(files), provider, eject, .. } => add::init(&global, out, &provider, &files, eject),

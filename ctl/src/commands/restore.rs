@@ -20,6 +20,7 @@ use crate::{
     script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
+        meter::Meter,
         out::{Out, now_ms},
         progress::Progress,
         prompt::ask,
@@ -161,6 +162,7 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
         doubt(volume).into_iter().for_each(|warning| progress.line(warning));
     }
     let mut watch = StatusWatch::default();
+    let meter = Meter::default();
     loop {
         let status = watch.next(client).await.map_err(|e| e.failure(CANNOT))?;
         if arriving(status).next().is_none() {
@@ -171,6 +173,7 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
             }
             return Ok(status.clone());
         }
+        meter.show(&format!("restoring {}", arriving(status).map(|volume| volume.name.as_str()).collect::<Vec<_>>().join(", ")), None);
         if let Some(problem) = stuck_disk(status) {
             return Err(Failure::negative(CANNOT).because(plain(problem)));
         }

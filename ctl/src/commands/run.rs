@@ -9,6 +9,7 @@ use crate::{
     cluster::status_watch::StatusWatch,
     terminal::{
         message::{Exit, Failure},
+        meter::Meter,
         progress::Progress,
         text::plain,
     },
@@ -17,7 +18,7 @@ use disco_model::service::single_name;
 use proto::v1::{self, write_request::Op};
 
 pub async fn run(mut session: ClusterSession, service: &str, command: Vec<String>, terminal: bool) -> Result<Exit, Failure> {
-    let service = session.project()?.full_name(service);
+    let service = session.service_name(service).await?;
     let cannot = format!("cannot run a program with service `{service}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(cannot.as_str()))?;
     session.remember(&status).await;
@@ -36,6 +37,7 @@ pub async fn run(mut session: ClusterSession, service: &str, command: Vec<String
 async fn until_started(session: &mut ClusterSession, name: &str, cannot: &str) -> Result<(), Failure> {
     let (progress, mut told) = (Progress::new(session.out), String::new());
     let mut watch = StatusWatch::default();
+    let meter = Meter::default();
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(cannot))?;
         let Some(service) = status.services.iter().find(|service| service.name == name) else {
@@ -56,6 +58,9 @@ async fn until_started(session: &mut ClusterSession, name: &str, cannot: &str) -
         if !news.is_empty() && news != told {
             progress.line(&news);
             told = news;
+        }
+        if let Some(percent) = task.and_then(|task| task.fetched) {
+            meter.show(&format!("fetching {}", service.image_name), Some((percent.into(), 100)));
         }
     }
 }

@@ -40,7 +40,7 @@ async fn list(mut session: ClusterSession, all: bool, stale: bool) -> Result<Exi
 }
 
 async fn inspect(mut session: ClusterSession, name: &str, stale: bool) -> Result<Exit, Failure> {
-    let name = session.project()?.full_name(name);
+    let name = session.service_name(name).await?;
     let status = session.client.status(stale).await.map_err(|e| e.failure(format!("cannot show service `{name}`")))?;
     let service = find(&status.services, &name)?;
     if session.out.json {
@@ -51,15 +51,15 @@ async fn inspect(mut session: ClusterSession, name: &str, stale: bool) -> Result
     Ok(Exit::Done)
 }
 
-async fn scale(session: ClusterSession, name: String, replicas: u32, wait: bool) -> Result<Exit, Failure> {
-    let name = session.project()?.full_name(&name);
+async fn scale(mut session: ClusterSession, name: String, replicas: u32, wait: bool) -> Result<Exit, Failure> {
+    let name = session.service_name(&name).await?;
     let op = write_request::Op::ServiceScale(v1::ServiceScale { name: name.clone(), replicas });
     change(session, name.clone(), op, wait, &format!("cannot scale service `{name}`"), &format!("service {name} is scaled to {replicas}"))
         .await
 }
 
-async fn restart(session: ClusterSession, name: String, wait: bool) -> Result<Exit, Failure> {
-    let name = session.project()?.full_name(&name);
+async fn restart(mut session: ClusterSession, name: String, wait: bool) -> Result<Exit, Failure> {
+    let name = session.service_name(&name).await?;
     let op = write_request::Op::ServiceRestart(v1::ServiceName { name: name.clone() });
     change(session, name.clone(), op, wait, &format!("cannot restart service `{name}`"), &format!("service {name} is restarted")).await
 }
@@ -71,7 +71,7 @@ async fn update(mut session: ClusterSession, name: Option<String>, wait: bool) -
     session.remember(&status).await;
     let names = match name {
         Some(name) => {
-            let service = find(&status.services, &project.full_name(&name))?;
+            let service = find(&status.services, &session.service_name(&name).await?)?;
             if service.image_name.is_empty() {
                 let failure = Failure::negative(format!("service `{}` has no image", service.name));
                 return Err(failure.because("its program is on the nodes").hint("`disco service restart` starts the program again"));
@@ -86,8 +86,8 @@ async fn update(mut session: ClusterSession, name: Option<String>, wait: bool) -
     update::run(session, names, wait).await
 }
 
-async fn rollback(session: ClusterSession, name: String, wait: bool) -> Result<Exit, Failure> {
-    let name = session.project()?.full_name(&name);
+async fn rollback(mut session: ClusterSession, name: String, wait: bool) -> Result<Exit, Failure> {
+    let name = session.service_name(&name).await?;
     let op = write_request::Op::ServiceRollback(v1::ServiceName { name: name.clone() });
     change(
         session,

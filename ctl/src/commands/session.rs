@@ -35,6 +35,34 @@ impl ClusterSession {
         modules::project(&self.context)
     }
 
+    /// What this folder declares for the command's project. Empty if that cannot be read: most commands must work while a file is broken.
+    pub fn declared(&self) -> Modules {
+        let is_own = modules::project(&Context { project: None, ..self.context.clone() }) == self.project();
+        Modules::collect(&self.context).ok().filter(|_| is_own).unwrap_or_default()
+    }
+
+    /// The full name of a service or task. `web` also means the `web` of a Compose file, like `blog-web`, unless a service has that name.
+    ///
+    /// # Errors
+    /// Several stacks have such a service, or no node answers.
+    pub async fn service_name(&mut self, typed: &str) -> Result<String, Failure> {
+        let (project, declared) = (self.project()?, self.declared());
+        let service = typed.rsplit_once('.').filter(|(_, number)| number.parse::<u64>().is_ok()).map_or(typed, |(service, _)| service);
+        let meant = declared.stack_services.iter().filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
+        let meant: Vec<&str> = meant.map(|(name, _)| name.as_str()).collect();
+        if meant.is_empty() || typed.contains('/') {
+            return Ok(project.full_name(typed));
+        }
+        let status = self.client.status(true).await.map_err(|e| e.failure(format!("cannot find service `{service}`")))?;
+        match meant[..] {
+            _ if status.services.iter().any(|known| known.name == project.full_name(service)) => Ok(project.full_name(typed)),
+            [only] => Ok(project.full_name(only) + &typed[service.len()..]),
+            _ => {
+                Err(Failure::negative(format!("several stacks have a service `{service}`")).hint(format!("name one: {}", meant.join(", "))))
+            }
+        }
+    }
+
     /// Returns the cluster's status, and how much memory and processor time the nodes use. Users need the status most when there is no
     /// leader. So if the normal read fails, this function asks a node for its local copy of the status, which may be out of date.
     ///

@@ -44,7 +44,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, watch: bool, st
 
 /// The addresses of the public services. If the nodes do not report the addresses, the result is empty, and the command still shows the
 /// rest of the status.
-async fn public(session: &mut ClusterSession, status: &v1::Status) -> Public {
+pub async fn public(session: &mut ClusterSession, status: &v1::Status) -> Public {
     if !Public::is_needed(status) {
         return Public::default();
     }

@@ -12,6 +12,7 @@ use crate::{
     render::{json, services::name_of, volumes as screen},
     terminal::{
         message::{Exit, Failure},
+        meter::Meter,
         out::now_ms,
         progress::Progress,
         prompt::ask,
@@ -321,6 +322,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
     let op = write_request::Op::VolumeMove(v1::VolumeMove { name: name.clone(), node: to.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), String::new());
+    let meter = Meter::default().unless(session.out.json);
     loop {
         let status = watch.next(&mut session.client).await;
         let status =
@@ -344,6 +346,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
         if std::mem::replace(&mut told, step.clone()) != step {
             progress.line(format!("{name} {step}"));
         }
+        meter.show(&format!("moving {name}"), None);
     }
 }
 

@@ -27,6 +27,7 @@ mod yaml;
 mod tests;
 
 pub use load::DEFAULTS;
+pub use service::full_name;
 
 use budget::{Budget, VALUE_BYTES};
 use disco_model::limits::{NAME_BYTES_MAX, SERVICES_MAX};
@@ -37,7 +38,7 @@ use notes::Notes;
 use reading::Reading;
 use secrets::Secrets;
 use serde_json::{Map as Options, Value as Json};
-use service::{Service, Shared, full_name};
+use service::{Service, Shared};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -54,6 +55,8 @@ pub struct Stack {
     pub file: String,
     /// Each service's name in the project, and its declaration in the form that `cluster.service` expects.
     pub services: Vec<(String, Options<String, Json>)>,
+    /// The volumes of the section `volumes` that no other stack can mean: those without `external` and `name`.
+    pub private_volumes: Vec<String>,
     /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
     pub secrets: BTreeMap<String, String>,
     /// The private values that builds need, by the names that `{ env: NAME }` has in the declarations. They stay on this machine.
@@ -77,6 +80,13 @@ impl Stack {
         let sources = mounts.filter_map(|mount| mount.as_str()?.split(':').next());
         sources.filter(|source| source.strip_prefix(&*self.name).is_some_and(|rest| rest.starts_with('-')))
     }
+}
+
+fn private_volumes(top: &Map, stack: &str) -> Vec<String> {
+    let Some(Value::Map(volumes)) = top.get("volumes").map(|node| &node.value) else { return Vec::new() };
+    let is_shared =
+        |entry: &Entry| matches!(&entry.value.value, Value::Map(fields) if fields.get("external").or(fields.get("name")).is_some());
+    volumes.0.iter().filter(|entry| !is_shared(entry)).map(|entry| full_name(stack, &entry.name)).collect()
 }
 
 /// Whether a module with this name is a Compose file.
@@ -143,7 +153,20 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
     let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
     let (file, secrets, warnings) = (file.to_owned(), secrets.into_values(), notes.into_texts());
-    let mut stack = Stack { name, file, services, secrets, build_values, mounts, warnings, unprotected, shell_variables, outside_files };
+    let private_volumes = private_volumes(&top, &name);
+    let mut stack = Stack {
+        name,
+        file,
+        services,
+        private_volumes,
+        secrets,
+        build_values,
+        mounts,
+        warnings,
+        unprotected,
+        shell_variables,
+        outside_files,
+    };
     stack.drop_unused_secrets();
     Ok(stack)
 }

@@ -48,6 +48,17 @@ pub fn service(change: &v1::PlannedChange) -> Option<String> {
     }
 }
 
+/// Whether `disco up` must ask before this change. Earlier releases send no codes, so it asks before each of theirs.
+pub fn is_weighty(change: &v1::PlannedChange) -> bool {
+    use PlannedChange::*;
+    match change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into())) {
+        Some(ServiceChanged { lost, .. }) => lost.is_some(),
+        Some(SecretsChanged { by_hand, .. }) => !by_hand.is_empty(),
+        Some(ServiceAdded { .. } | SourceChanged { .. } | KeyAdded { .. } | FilesHeld { .. }) => false,
+        _ => true,
+    }
+}
+
 /// The volume whose size this line changes.
 pub fn resized_volume(change: &v1::PlannedChange) -> Option<String> {
     let Some(coded) = &change.coded else { return compat::resized_volume(change).map(str::to_owned) };

@@ -52,6 +52,11 @@ impl Public {
         Public { addresses: services.iter().map(shown).collect(), nodes }
     }
 
+    pub fn only(mut self, services: &[String]) -> Public {
+        self.addresses.retain(|(service, ..)| services.contains(service));
+        self
+    }
+
     /// `traffic` has the traffic of each service. It is `None` if traffic was not measured.
     pub fn screen(&self, traffic: Option<&BTreeMap<String, Traffic>>, paint: Paint) -> String {
         let mut text = String::new();

@@ -45,6 +45,7 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
         }
         let name = if group.is_first() { service.name.clone() } else { format!("  {}", group.short_name(&service.name)) };
         let running = match service.desired {
+            _ if service.stopped => "stopped".to_owned(),
             0 if !service.schedule.is_empty() => "scheduled".to_owned(),
             _ if is_done(service) => "done".to_owned(),
             desired if desired > 0 && service.asleep == desired => "asleep".to_owned(),
@@ -71,6 +72,7 @@ fn result(run: &v1::Run) -> String {
 
 fn next_run(service: &v1::Service) -> String {
     match service.next_run_ms {
+        _ if service.stopped => "after `disco start`".to_owned(),
         _ if service.scaled_by_hand => format!("paused, `disco service scale {} 1` resumes it", service.name),
         0 => "not known yet".to_owned(),
         at => units::utc(at),
@@ -145,7 +147,13 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
         field("command", plain(&service.command.join(" ")));
     }
     let by_hand = if service.scaled_by_hand { " (scaled by hand)" } else { "" };
-    let done = if is_done(service) { ", done" } else { "" };
+    let done = if service.stopped {
+        ", stopped"
+    } else if is_done(service) {
+        ", done"
+    } else {
+        ""
+    };
     field("running", format!("{} of {}{done}{by_hand}", service.running, service.desired));
     if service.sleep_ms > 0 {
         field("sleep", format!("after {} without a connection; {} asleep", units::duration(service.sleep_ms), service.asleep));
@@ -194,6 +202,34 @@ fn tasks(tasks: &[v1::Task], nodes: &[v1::Node], paint: Paint) -> String {
             &task.restarts.to_string(),
             &trouble(task),
         ]);
+    }
+    table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
+}
+
+/// `disco ps`: a line for each task, and for each service that has none or cannot place one.
+pub fn task_list(services: &[v1::Service], nodes: &[v1::Node], project: &Project, paint: Paint) -> String {
+    let mut table = Table::new(&["TASK", "IMAGE", "STATE", "NODE", "RESTARTS", "PORTS", "NOTE"]);
+    for service in services {
+        for task in &service.tasks {
+            let (state, note) = match task.state.as_str() {
+                "held" | "asleep" if service.stopped => ("stopped", String::new()),
+                "running" if !is_healthy(task, nodes) => ("unknown", "its node is lost".to_owned()),
+                state => (state, trouble(task)),
+            };
+            let image = if task.version == service.version { &service.image_name } else { "(earlier version)" };
+            table.row(&[
+                &project.short_name(&task.id),
+                image,
+                state,
+                name_of(&task.node, nodes),
+                &task.restarts.to_string(),
+                &ports(task),
+                &note,
+            ]);
+        }
+        if service.tasks.is_empty() || !service.unplaced.is_empty() {
+            table.row(&[&project.short_name(&service.name), &service.image_name, "-", "-", "-", "", &note(service)]);
+        }
     }
     table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
 }

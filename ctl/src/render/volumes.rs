@@ -90,7 +90,12 @@ pub struct ListedCopy<'a> {
 impl ListedCopy<'_> {
     /// `the copy 4f1c09aa of 2026-12-21 03:12:40.518`
     pub fn describe(&self) -> String {
-        format!("the copy {} of {}", short(self.snapshot), local_time::written(self.at_ms, local_time::zone(self.at_ms)))
+        let time = local_time::written(self.at_ms, local_time::zone(self.at_ms));
+        match self.snapshot {
+            // A restored cluster knows only the copies from before its backup.
+            disco_model::copies::LATEST => format!("a copy of {time} or later"),
+            id => format!("the copy {} of {time}", short(id)),
+        }
     }
 }
 
@@ -188,7 +193,7 @@ pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
 }
 
 /// Why the last attempt to copy the volume failed.
-fn problem(volume: &v1::Volume) -> Option<&str> {
+pub fn problem(volume: &v1::Volume) -> Option<&str> {
     // The problem of a repository that a later one has followed is that of a restore.
     let newest_ms = newest(volume).map_or(0, |copies| copies.at_ms);
     let last = volume

@@ -52,7 +52,7 @@ fn fit(blocks: Vec<String>, expendable: &[Expendable], rows: usize, columns: usi
 }
 
 /// Truncates a line to `columns` characters. Colour codes do not count towards the width.
-fn cut(line: &str, columns: usize) -> String {
+pub(super) fn cut(line: &str, columns: usize) -> String {
     let (mut text, mut width, mut in_code, mut has_colour) = (String::new(), 0, false, false);
     // Where the last visible character begins.
     let mut last = 0;

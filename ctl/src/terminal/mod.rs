@@ -3,6 +3,7 @@
 pub mod live;
 pub mod local_time;
 pub mod message;
+pub mod meter;
 pub mod out;
 pub mod progress;
 pub mod prompt;

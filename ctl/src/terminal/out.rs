@@ -47,6 +47,7 @@ impl Out {
 
     /// Writes a human-readable message to stderr, without escape sequences other than our colours. Write errors are ignored.
     pub fn say(&self, words: impl AsRef<str>) {
+        super::meter::erase();
         let _ = writeln!(io::stderr().lock(), "{}", harmless(words.as_ref(), Paint::stderr()));
     }
 

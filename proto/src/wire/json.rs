@@ -171,6 +171,7 @@ pub fn service(service: &v1::Service) -> Value {
         "roll": service.roll,
         "roll_problem": some(&service.roll_problem),
         "unplaced": service.unplaced,
+        "stopped": service.stopped,
         "scaled_by_hand": service.scaled_by_hand,
         "public": service.public,
         "schedule": some(&service.schedule),

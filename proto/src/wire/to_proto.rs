@@ -347,6 +347,11 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         roll: roll.into(),
         roll_problem,
         unplaced,
+        stopped: record.halt.is_some_and(|halt| halt != disco_model::halt::Halt::Starting),
+        own_data: match &record.spec().container {
+            Some(container) if container.image_volumes.is_none() => vec!["a VOLUME of its image".into()],
+            container => container.iter().flat_map(|container| container.own_data()).collect(),
+        },
         scaled_by_hand: record.replicas_by_hand.is_some() && single_of(&record.name).is_none(),
         replica_range: record.spec().replica_range().map(|range| v1::Bounds { min: range.min, max: range.max }),
         command: record.spec().command.clone(),

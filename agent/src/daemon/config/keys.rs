@@ -2,7 +2,7 @@
 //! also take the allowed values from it.
 
 use super::super::telemetry::FILTER_ALLOWED;
-use disco_model::duration::TIME_HELP;
+use disco_model::{duration::TIME_HELP, roff::ManualPage};
 use std::fmt::Write;
 
 pub(super) struct Key {
@@ -106,30 +106,49 @@ impl Key {
     }
 }
 
+const USAGE: &str = "discod --data-dir DIR [--config FILE] [flags]";
+const SOURCES: &str = "Every flag is also a key of FILE (--heartbeat-interval: heartbeat_interval; --provider-kind: kind in
+[provider]) and a variable (DISCO_HEARTBEAT_INTERVAL). A flag wins over a variable, a variable over FILE.
+Paths in FILE are relative to its folder.";
+const SIGNALS: &str =
+    "SIGTERM transfers leadership and ends discod (for its tasks, see on_stop). SIGHUP (systemctl reload disco) reads `log`
+again and, if this node is the leader, runs cluster.js again; other keys take effect at the next start.";
+const OTHER_FLAGS: [(&str, &str); 6] = [
+    ("--config FILE", "the file to read (DISCO_CONFIG)"),
+    ("--check", "print the version and the log commands that this program knows"),
+    ("--detach", "continue in the background and print the pid"),
+    ("--man", "print the manual page, as roff"),
+    ("-h, --help", "list the flags"),
+    ("-V, --version", "the version"),
+];
+
 /// Returns the text of `discod --help`.
 pub fn help() -> String {
-    let mut text = String::from(
-        "discod: one node of a Disco cluster\n\n\
-         usage: discod --data-dir DIR [--config FILE] [flags]\n\n\
-         Every flag is also a key of FILE (--heartbeat-interval: heartbeat_interval; --provider-kind: kind in\n\
-         [provider]) and a variable (DISCO_HEARTBEAT_INTERVAL). A flag wins over a variable, a variable over FILE.\n\
-         Paths in FILE are relative to its folder.\n",
-    );
-    let _ = writeln!(text, "{TIME_HELP}\n");
+    let mut text = format!("discod: one node of a Disco cluster\n\nusage: {USAGE}\n\n{SOURCES}\n{TIME_HELP}\n\n");
     let mut line = |flag: &str, help: &str| {
         let _ = writeln!(text, "  {flag:<34}{help}");
     };
     for key in KEYS {
         line(format!("--{} {}", key.flag(), key.value).trim_end(), key.help);
     }
-    line("--config FILE", "the file to read (DISCO_CONFIG)");
-    line("--check", "print the version and the log commands that this program knows");
-    line("--detach", "continue in the background and print the pid");
-    line("-h, --help", "this text");
-    line("-V, --version", "the version");
-    text.push_str(
-        "\nSIGTERM transfers leadership and ends discod (for its tasks, see on_stop). SIGHUP (systemctl reload disco) reads `log`\n\
-         again and, if this node is the leader, runs cluster.js again; other keys take effect at the next start.\n",
-    );
-    text
+    OTHER_FLAGS.iter().for_each(|(flag, help)| line(flag, help));
+    format!("{text}\n{SIGNALS}\n")
+}
+
+/// Returns the text of `discod --man`.
+pub(crate) fn manual() -> String {
+    let mut page = ManualPage::new("discod", 8, "one node of a Disco cluster");
+    page.section("Synopsis");
+    page.text(&format!(
+        "`{USAGE}`\n\nOn a machine that `disco` has installed, FILE is `/etc/disco/disco.toml`.\n\n{SOURCES}\n\n{TIME_HELP}"
+    ));
+    page.section("Settings");
+    for key in KEYS {
+        page.item(key.name, &format!("{}. Value: {}", key.help, key.allowed));
+    }
+    page.section("Other flags");
+    OTHER_FLAGS.iter().for_each(|(flag, help)| page.item(flag, help));
+    page.section("Signals");
+    page.text(SIGNALS);
+    page.end()
 }

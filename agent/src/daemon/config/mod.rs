@@ -11,6 +11,7 @@ mod values;
 
 pub use error::ConfigError;
 pub use keys::help;
+pub(crate) use keys::manual;
 pub(crate) use values::seed_address;
 
 use super::telemetry::Filter;
@@ -36,6 +37,7 @@ const COMMANDS_MAX: u32 = limits::EXTERNAL_COMMANDS_MAX as u32;
 pub enum Invocation {
     Run(Box<Config>),
     Help,
+    Manual,
     Version,
     /// Print the program's version and the kinds of log commands that it understands. During an upgrade, a node tests the new program by
     /// running it with `--check`.
@@ -134,6 +136,9 @@ impl Config {
         let Some(mut line) = flags(arguments, &mut settings)? else { return Ok(Invocation::Help) };
         if line.version {
             return Ok(Invocation::Version);
+        }
+        if line.manual {
+            return Ok(Invocation::Manual);
         }
         if line.check {
             return Ok(Invocation::Check);
@@ -236,6 +241,7 @@ struct Line {
     detach: bool,
     await_record: bool,
     version: bool,
+    manual: bool,
     check: bool,
 }
 
@@ -253,6 +259,10 @@ fn flags(
             Arg::Short('h') | Arg::Long("help") => return Ok(None),
             Arg::Short('V') | Arg::Long("version") => {
                 line.version = true;
+                continue;
+            }
+            Arg::Long("man") => {
+                line.manual = true;
                 continue;
             }
             Arg::Long("check") => {
@@ -276,7 +286,7 @@ fn flags(
             Arg::Value(value) => return Err(ConfigError::Arguments { why: format!("unexpected argument `{}`", value.to_string_lossy()) }),
         };
         let Some(key) = KEYS.iter().find(|key| key.flag() == name) else {
-            let known = KEYS.iter().map(Key::flag).chain(["check", "config", "detach", "help", "version"].map(String::from));
+            let known = KEYS.iter().map(Key::flag).chain(["check", "config", "detach", "help", "man", "version"].map(String::from));
             return Err(ConfigError::UnknownFlag { flag: format!("--{name}"), nearest: nearest(&name, known).map(|n| format!("--{n}")) });
         };
         let origin = Origin::Flag(format!("--{name}"));

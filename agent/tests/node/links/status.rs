@@ -74,6 +74,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         update_copies: None,
         migration: None,
         failed_migration: None,
+        halt: None,
         unmigrated: None,
         deploy: None,
     };

@@ -21,7 +21,7 @@ const TAKE_OVER: Flag = Flag {
     help: "take over a cluster that runs on your machines but has lost its project folder",
 };
 const EJECT: Flag = switch("eject", "write the services of the Compose file as JavaScript, which you can change");
-const FILE: Flag = Flag {
+pub(super) const FILE: Flag = Flag {
     long: "file",
     short: Some('f'),
     value: Some("FILE..."),
@@ -29,7 +29,7 @@ const FILE: Flag = Flag {
     required: false,
     help: "a Compose file; later ones are merged into the first, and no override file is read",
 };
-const ENV_FILE: Flag = Flag {
+pub(super) const ENV_FILE: Flag = Flag {
     long: "env-file",
     short: None,
     value: Some("FILE..."),
@@ -157,10 +157,6 @@ service has failed or the script fails; a failed script changes nothing. If you 
         about: "A version has the modules, files, images and Compose secrets of one apply. `disco apply --rollback VERSION` brings it back.",
         parse: |w| Ok(Command::History { stale: w.switch("stale") }),
     },
-];
-
-/// These commands are in a separate list so that `--help` can show them after the more frequently used commands.
-pub const LAST: &[Spec] = &[
     Spec {
         words: &["backup"],
         operands: &[needs("FILE")],
@@ -192,13 +188,18 @@ has no cluster. Run it again to continue after an interruption. The exit status 
 ];
 
 fn compose_files(words: &ParsedArguments) -> Result<Option<ComposeFiles>, Failure> {
+    match typed_files(words) {
+        files if !files.first.is_empty() => Ok(Some(files)),
+        files if files.env_files.is_empty() => Ok(None),
+        _ => Err(Failure::error("--env-file needs a Compose file")),
+    }
+}
+
+/// `first` is empty if no Compose file is named.
+pub(super) fn typed_files(words: &ParsedArguments) -> ComposeFiles {
     let (flagged, env_files) = (words.values("file"), words.values("env-file").to_vec());
     let mut all = words.operand(0).map(str::to_owned).into_iter().chain(flagged.iter().cloned());
-    match all.next() {
-        Some(first) => Ok(Some(ComposeFiles { first, merge: (!flagged.is_empty()).then(|| all.collect()), env_files })),
-        None if env_files.is_empty() => Ok(None),
-        None => Err(Failure::error("--env-file needs a Compose file")),
-    }
+    ComposeFiles { first: all.next().unwrap_or_default(), merge: (!flagged.is_empty()).then(|| all.collect()), env_files }
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("NAME"), may_have("FILE")],
         flags: &[],
         summary: "push an image to the cluster, without a registry",
-        about: "docker save app | disco image push app
+        about: "`docker save app | disco image push app`
 
 cluster.js then uses it as `image: \"app\"`. Services get a newer image of the same name at the next `disco apply`.
 FILE is an archive from `docker save` or `podman save`, or an OCI layout. Without FILE, the image is read from standard input.",

@@ -131,6 +131,8 @@ pub const SPECS: &[Spec] = &[
             let text = w.required(0);
             match text.parse::<u32>() {
                 Ok(n) if (1..=limits::NODES_MAX as u32).contains(&n) => Ok(Command::Scale { nodes: n, yes: w.switch("yes") }),
+                _ if text.contains('=') => Err(Failure::error("`disco scale` sets the number of nodes")
+                    .hint(format!("for a service: `disco service scale {}`", text.replace('=', " ")))),
                 _ => Err(Failure::error(format!("`{text}` is not a number of nodes"))
                     .hint(format!("give a whole number from 1 to {}", limits::NODES_MAX))),
             }

@@ -1,9 +1,10 @@
 //! The table of all commands. Add a command to the table only after it is implemented and works.
 //!
 //! Each file in this folder covers one topic. It has the table rows for that topic's commands, the types that the parser returns for them,
-//! and tests. `mod.rs` itself defines the order of the commands in `--help`, the flags that several commands share, and the functions that
+//! and tests. `mod.rs` itself defines the flags that several commands share, and the functions that
 //! find a command.
 
+mod everyday;
 mod folder;
 mod images;
 mod links;
@@ -14,6 +15,7 @@ mod services;
 mod values;
 mod volumes;
 
+pub use everyday::{EverydayCommand, Up};
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, Upgrade};
@@ -37,6 +39,9 @@ pub enum Command {
     /// The words typed before `--help`. Empty: help for all commands.
     Help(Vec<String>),
     Version,
+    Manual,
+    Up(Up),
+    Everyday(EverydayCommand),
     /// `image`: write the files for a machine image instead of a project folder. `provider`: the kind of provider. `compose`: a Compose
     /// file with the services.
     Init {
@@ -109,6 +114,8 @@ pub enum Command {
     Project(ProjectCommand),
     Service(ServiceCommand),
     Logs(Logs),
+    /// The logs of these services, or else of all in the project. `service` is empty.
+    LogsOfMany(Vec<String>, Logs),
     /// `service` is empty.
     BuildLogs(Logs),
     Deploy {
@@ -196,18 +203,26 @@ pub(super) const fn takes_rest(name: &'static str) -> Operand {
 
 pub(super) const STALE: Flag = switch("stale", "use the answering node's own copy of the state, even without a leader");
 pub(super) const ALL: Flag = switch("all", "show all projects");
-pub(super) const YES: Flag = switch("yes", "answer yes to every question");
+pub(super) const YES: Flag = Flag { short: Some('y'), ..switch("yes", "answer yes to every question") };
 pub(super) const FOLLOW: Flag =
     Flag { long: "follow", short: Some('f'), value: None, choices: &[], required: false, help: "keep printing new entries" };
 const OTHERS: &[Spec] = &[
+    Spec {
+        words: &["man"],
+        operands: &[],
+        flags: &[],
+        summary: "print the manual page, as roff",
+        about: "`disco man | man -l -` shows it.",
+        parse: |_| Ok(Command::Manual),
+    },
     Spec {
         words: &["completions"],
         operands: &[needs("SHELL")],
         flags: &[],
         summary: "print the completion script for bash, zsh or fish",
-        about: "bash: disco completions bash > ~/.local/share/bash-completion/completions/disco
-zsh:  disco completions zsh > DIR/_disco, where DIR is a folder in $fpath
-fish: disco completions fish > ~/.config/fish/completions/disco.fish",
+        about: "bash: `disco completions bash > ~/.local/share/bash-completion/completions/disco`.
+zsh: `disco completions zsh > DIR/_disco`, where DIR is a folder in `$fpath`.
+fish: `disco completions fish > ~/.config/fish/completions/disco.fish`.",
         parse: |w| match w.required(0).as_str() {
             "bash" => Ok(Command::Completions(Shell::Bash)),
             "zsh" => Ok(Command::Completions(Shell::Zsh)),
@@ -242,9 +257,10 @@ pub const GLOBAL: &[Flag] = &[
     switch("json", "print JSON (docs/json.md)"),
 ];
 
-/// All commands, in the order in which `--help` lists them.
+/// All commands. `help.rs` puts them into groups.
 pub fn commands() -> impl Iterator<Item = &'static Spec> {
     [
+        everyday::SPECS,
         folder::SPECS,
         services::SPECS,
         links::SPECS,
@@ -254,7 +270,6 @@ pub fn commands() -> impl Iterator<Item = &'static Spec> {
         volumes::SPECS,
         images::SPECS,
         values::SPECS,
-        folder::LAST,
         OTHERS,
     ]
     .into_iter()
@@ -297,6 +312,9 @@ pub fn flag(spec: Option<&'static Spec>, is: impl Fn(&Flag) -> bool) -> Option<&
 pub fn unknown_command(typed: &[String]) -> Failure {
     let all = typed.join(" ");
     let failure = Failure::error(format!("there is no command `{all}`"));
+    if let Some(hint) = super::habits::hint(&all) {
+        return failure.hint(hint);
+    }
     match nearest(&all, commands().map(|s| s.words.join(" "))) {
         Some(near) => failure.hint(format!("did you mean `disco {near}`?")),
         None => failure.hint("see `disco --help`"),

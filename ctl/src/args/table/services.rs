@@ -62,6 +62,8 @@ pub struct Logs {
 }
 
 const NO_TERMINAL: Flag = Flag { short: Some('T'), ..switch("no-terminal", "give the program pipes, even if `disco` runs in a terminal") };
+const INTERACTIVE: Flag = Flag { short: Some('i'), ..switch("interactive", "accepted: the program always gets your input") };
+const TTY: Flag = Flag { short: Some('t'), ..switch("tty", "accepted: the program gets a terminal if `disco` runs in one") };
 
 pub const SPECS: &[Spec] = &[
     Spec {
@@ -124,18 +126,20 @@ image has a newer version, and changes nothing else. `disco apply` does the same
     },
     Spec {
         words: &["logs"],
-        operands: &[may_have("SERVICE")],
+        operands: &[super::everyday::SERVICES],
         flags: &[
             FOLLOW,
             valued("since", "TIME", "only lines since TIME: 5m (5 minutes ago), 14:30 or '2026-12-22 14:30'"),
             valued("task", "ID", "only this task: web.3, or 3"),
             Flag { short: Some('n'), ..valued("tail", "N", "only the newest N lines of each task") },
-            switch("times", "begin each line with its time"),
+            Flag { short: Some('t'), ..switch("times", "begin each line with its time") },
+            switch("timestamps", "the same as --times"),
             switch("requests", "show the latest requests to a public service instead"),
             switch("build", "show how the project's commits were built and deployed instead"),
         ],
-        summary: "print the output of a service's tasks on all nodes, in order of time",
-        about: "Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if a part of the logs
+        summary: "print the output of services, from all nodes",
+        about: "Without SERVICE, shows all services of the project. The lines of each service are in order of time.
+Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if a part of the logs
 could not be read. With -f, the command ends when the service is removed. With --requests, a line has the method, the path
 without its query, the status, and the time until the answer began.",
         parse: logs,
@@ -143,7 +147,14 @@ without its query, the status, and the time until the answer began.",
     Spec {
         words: &["exec"],
         operands: &[needs("TASK"), takes_rest("COMMAND…")],
-        flags: &[NO_TERMINAL, Flag { short: Some('u'), ..valued("user", "USER[:GROUP]", "run it as this user, by name or number") }],
+        flags: &[
+            INTERACTIVE,
+            TTY,
+            NO_TERMINAL,
+            Flag { short: Some('e'), ..valued("env", "NAME=VALUE...", "set a variable; needs /bin/sh in the task") },
+            Flag { short: Some('w'), ..valued("workdir", "DIR", "run it in this folder; needs /bin/sh in the task") },
+            Flag { short: Some('u'), ..valued("user", "USER[:GROUP]", "run it as this user, by name or number") },
+        ],
         summary: "run a program in the environment of a task (default: a shell)",
         about: "TASK is web.3, or web for any of its tasks. The program runs on the task's node, with the task's user, folder and
 environment. If `disco` runs in a terminal, the program gets a terminal too. `disco` ends with the program's exit code.
@@ -172,7 +183,7 @@ On that side, files are read and written as the task's user. Both machines need 
     Spec {
         words: &["run"],
         operands: &[needs("SERVICE"), takes_rest("COMMAND…")],
-        flags: &[NO_TERMINAL],
+        flags: &[INTERACTIVE, TTY, NO_TERMINAL, switch("rm", "accepted: the task is always removed")],
         summary: "run a program in a new task of a service, and remove the task",
         about: "The task has the image, environment, secrets, volumes and links of SERVICE, but none of its public ports. COMMAND
 takes the place of the service's command; the entrypoint, if any, is kept. `disco` ends with the program's exit code.
@@ -225,30 +236,44 @@ fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
     if let Some(wrong) = user.as_ref().filter(|user| user.split(':').count() > 2 || user.split(':').any(str::is_empty)) {
         return Err(Failure::error(format!("`{wrong}` is not a user")).hint("write USER or USER:GROUP, like `www-data` or `33:33`"));
     }
-    Ok(Command::Exec { task: words.required(0), command: words.rest(1), terminal: !words.switch("no-terminal"), user })
+    Ok(Command::Exec { task: words.required(0), command: program(words)?, terminal: !words.switch("no-terminal"), user })
+}
+
+/// The program of `exec`, inside a shell that sets its folder and variables if there are any.
+fn program(words: &ParsedArguments) -> Result<Vec<String>, Failure> {
+    const SCRIPT: &str = r#"cd -- "$1" || exit; shift; while [ "$1" != -- ]; do export "$1"; shift; done; shift; exec "${@:-/bin/sh}""#;
+    if words.value("workdir").is_none() && words.values("env").is_empty() {
+        return Ok(words.rest(1));
+    }
+    if let Some(wrong) = words.values("env").iter().find(|pair| !pair.contains('=')) {
+        return Err(Failure::error(format!("the variable `{wrong}` has no value")).hint(format!("write `-e {wrong}=VALUE`")));
+    }
+    let shell = ["/bin/sh", "-c", SCRIPT, "sh", words.value("workdir").unwrap_or(".")].map(str::to_owned);
+    Ok([&shell[..], words.values("env"), &["--".to_owned()], &words.rest(1)].concat())
 }
 
 fn logs(words: &ParsedArguments) -> Result<Command, Failure> {
     let since = words.value("since").map(units::since).transpose()?;
-    let tail = words.value("tail").map(|text| {
+    let tail = words.value("tail").filter(|text| *text != "all").map(|text| {
         let lines = text.parse::<u32>().ok().filter(|n| *n > 0);
         lines.ok_or_else(|| Failure::error(format!("`{text}` is not a number of lines")).hint("give a whole number, 1 or more"))
     });
-    let command = match (words.operand(0), words.switch("build")) {
-        (Some(_), false) => Command::Logs,
-        (None, true) => Command::BuildLogs,
-        (None, false) => return Err(Failure::error("`disco logs` needs SERVICE").hint("`disco service ls` lists the services")),
-        (Some(_), true) => return Err(Failure::error("`--build` takes no service").hint("name the project with `--project`")),
-    };
-    Ok(command(Logs {
-        service: words.operand(0).unwrap_or_default().to_owned(),
+    let wanted = Logs {
+        service: String::new(),
         task: words.value("task").map(str::to_owned),
         follow: words.switch("follow"),
         since,
         tail: tail.transpose()?,
-        times: words.switch("times"),
+        times: words.switch("times") || words.switch("timestamps"),
         requests: words.switch("requests"),
-    }))
+    };
+    match (&words.operands[..], words.switch("build")) {
+        ([], true) => Ok(Command::BuildLogs(wanted)),
+        (_, true) => Err(Failure::error("`--build` takes no service").hint("name the project with `--project`")),
+        ([service], _) => Ok(Command::Logs(Logs { service: service.clone(), ..wanted })),
+        _ if wanted.task.is_some() || wanted.requests => Err(Failure::error("--task and --requests need exactly one SERVICE")),
+        (services, _) => Ok(Command::LogsOfMany(services.to_vec(), wanted)),
+    }
 }
 
 #[cfg(test)]

@@ -221,7 +221,7 @@ impl Client {
         let shown = context.folder.display();
         let Some(cluster) = context.cluster()? else {
             return Err(Failure::negative(format!("there is no cluster in {shown}")).coded(ErrorCode::own("no_cluster")).hint(
-                "`disco init` writes the files of a new project, and `disco bootstrap` creates its cluster; use `--dir` for another folder",
+                "`disco up` creates one for a Compose file; otherwise run `disco init`, then `disco bootstrap`; use `--dir` for another folder",
             ));
         };
         let (Some(identity), addresses) = (context.identity()?, context.addresses()?) else {

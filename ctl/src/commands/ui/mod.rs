@@ -7,20 +7,22 @@
 mod browser;
 mod history;
 
-use super::{link, session::ClusterSession};
+use super::{history as versions, link, session::ClusterSession};
 use crate::cluster::client::{Client, random};
 use crate::folder::context::Context;
-use crate::render::json;
+use crate::render::{json, public::Public, volumes};
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
 use crate::web::{self, Answer, Handler, answer, text};
 use browser::Redirect;
+use disco_model::project::Project;
 use history::History;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Bytes, Frame};
 use hyper::http::{HeaderValue, StatusCode, header};
 use proto::{Spawner, v1, wire::usage};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -62,6 +64,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, open
     }
     let looking = async {
         loop {
+            site.read_versions(&mut session).await;
             async_io::Timer::after(EVERY).await;
             site.look(&mut session).await;
         }
@@ -78,6 +81,8 @@ struct Cluster {
     /// The processor times of the previous measurement and of the current measurement (`usage`).
     times: Option<(usage::Times, usage::Times)>,
     history: History,
+    /// For each project, what the status said when its versions were read, and these versions.
+    versions: BTreeMap<String, (v1::Project, Vec<v1::Version>)>,
     /// The error, if the last request to the cluster failed.
     error: Option<String>,
 }
@@ -96,11 +101,27 @@ impl Cluster {
     fn to_json(&self, since_ms: u64) -> Value {
         let usage = self.times.as_ref().map(|(before, now)| usage::to_json(&self.usage, now, before));
         let links = self.usage.nodes.iter().flat_map(|node| node.links.iter().map(move |one| link::to_json(node, one)));
+        let copied: BTreeMap<_, _> = self.status.volumes.iter().map(|volume| (&volume.name, newest_copy(volume, &self.status))).collect();
+        let versions = self.versions.iter().flat_map(|(project, (_, all))| all.iter().map(move |one| version(project, one)));
         json!({
             "now_ms": now_ms(), "error": self.error, "status": json::status(&self.status), "usage": usage,
             "links": links.collect::<Vec<_>>(), "points": self.history.after(since_ms),
+            "public": Public::new(&self.status, &self.usage).to_json(), "copied": copied, "versions": versions.collect::<Vec<_>>(),
         })
     }
+}
+
+fn newest_copy(volume: &v1::Volume, status: &v1::Status) -> Value {
+    let newest = volumes::newest(volume);
+    let damaged = newest.filter(|copies| copies.damaged).map(|_| "its copies are damaged");
+    let problem = volumes::problem(volume).or(damaged).map(str::to_owned).or(volumes::doubt(volume));
+    let place = newest.map(|copies| volumes::keeper_of(copies, status));
+    json!({ "at_ms": newest.map(|copies| copies.at_ms), "place": place, "problem": problem, "off": volume.left_out })
+}
+
+fn version(project: &str, version: &v1::Version) -> Value {
+    let (v1::Version { number, applied_ms, state, commit, .. }, changes) = (version, versions::changes(version));
+    json!({ "project": project, "number": number, "at_ms": applied_ms, "state": state, "commit": commit, "changes": changes })
 }
 
 struct Ui {
@@ -122,6 +143,19 @@ impl Ui {
         match answered {
             Ok((status, usage)) => cluster.learn(status, usage, now_ms()),
             Err(error) => cluster.error = Some(error.failure(CANNOT).in_one_line()),
+        }
+    }
+
+    /// Reads the versions of the projects that have changed. Earlier releases and some certificates give none.
+    async fn read_versions(&self, session: &mut ClusterSession) {
+        let cluster = || self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let projects = cluster().status.projects.clone();
+        cluster().versions.retain(|name, _| projects.iter().any(|project| project.name == *name));
+        for now in projects {
+            let is_known = cluster().versions.get(&now.name).is_some_and(|(then, _)| *then == now);
+            let Some(project) = Project::parse(&now.name).filter(|_| !is_known) else { continue };
+            let Ok(all) = versions::read(&mut session.client, &project, true).await else { return };
+            cluster().versions.insert(now.name.clone(), (now, all));
         }
     }
 

@@ -63,6 +63,10 @@ pub struct Modules {
     unprotected: Vec<(String, String)>,
     /// Whether a Compose file is among the modules.
     pub has_stacks: bool,
+    /// Maps the name of each service of the Compose files to the name of its stack.
+    pub stack_services: BTreeMap<String, String>,
+    /// See `Stack::private_volumes`.
+    pub private_volumes: Vec<String>,
 }
 
 impl Modules {
@@ -141,6 +145,8 @@ impl Modules {
         self.warnings.extend(stack.warnings);
         self.unprotected.extend(stack.unprotected);
         self.has_stacks = true;
+        self.stack_services.extend(stack.services.into_iter().map(|(service, _)| (service, stack.name.clone())));
+        self.private_volumes.extend(stack.private_volumes);
         text
     }
 
@@ -260,8 +266,17 @@ pub fn stack(context: &Context, name: &str, reading: &Reading) -> Result<Stack, 
 
 /// Whether the text of cluster.js imports this file of the project folder.
 pub fn is_imported(text: &str, name: &str) -> bool {
+    import_of(text, name).is_some()
+}
+
+/// How the text of cluster.js reads this Compose file, if it does.
+pub fn reading_of(text: &str, name: &str) -> Option<Reading> {
+    Reading::of_attributes(&import_of(text, name)?.attributes).ok()
+}
+
+fn import_of(text: &str, name: &str) -> Option<imports::Import> {
     let is_it = |import: &imports::Import| resolve(&import.specifier, Some(Path::new(ENTRY))).is_ok_and(|found| found == name);
-    imports::imports(text).is_ok_and(|all| all.iter().any(is_it))
+    imports::imports(text).ok()?.into_iter().find(is_it)
 }
 
 /// Returns the project that a command applies to. This is the value of `--project` if given, and otherwise the project of this folder's

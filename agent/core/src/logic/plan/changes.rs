@@ -59,7 +59,7 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
         let relinked = relinked(state, name, spec);
         let migrates = (!is_return && state.needs_migration(name, spec)).then(|| "`update.before` runs first".to_owned());
         let (service, notes) = (short(name), || {
-            gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name)).chain(relinked).chain(migrates).collect()
+            gained().into_iter().chain(waits).chain(empty).chain(kept.notes(name).0).chain(relinked).chain(migrates).collect()
         });
         let Some(known) = state.services.get(name) else {
             changes.push(PlannedChange::ServiceAdded {
@@ -75,7 +75,7 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
             let held = known.held_files.iter().flatten();
             changes.extend(held.map(|held| PlannedChange::FilesHeld { path: held.path.clone(), files: held.list() }));
         } else {
-            changes.push(PlannedChange::ServiceChanged { service, options, changes: texts, notes: notes() });
+            changes.push(PlannedChange::ServiceChanged { service, options, changes: texts, notes: notes(), lost: kept.notes(name).1 });
         }
     }
     let own = state.services.keys().filter(|name| project.owns(name) && single_of(name).is_none());
@@ -234,6 +234,7 @@ fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {
     if before != after {
         found.push(("replicas".into(), format!("replicas {before} -> {after}")));
     }
+    found.extend(known.halt.map(|_| ("stopped".into(), "starts again".into())));
     compare(&old.options(), &new.options(), &mut found);
     // Sizes are rounded, so two different specs may have the same text.
     if found.is_empty() && old.without_image_volumes() != new.without_image_volumes() {

@@ -30,10 +30,11 @@ impl<'a> KeptData<'a> {
         KeptData { state, project, declaration, merges, nodes: state.check_together(project, declaration).unwrap_or_default() }
     }
 
-    /// The notes for one new or changed service of the declaration.
-    pub(super) fn notes(&self, name: &str) -> Vec<String> {
+    /// The notes for one new or changed service of the declaration, and the folders whose files it loses.
+    pub(super) fn notes(&self, name: &str) -> (Vec<String>, Option<String>) {
+        let mut loss = None;
         let spec = &self.declaration.services[name];
-        let Some(container) = &spec.container else { return Vec::new() };
+        let Some(container) = &spec.container else { return (Vec::new(), None) };
         let before = self.state.services.get(name).and_then(|service| service.spec().container.as_deref());
         let mut notes = self.new_volumes(container, before);
         let donor = self.state.donor(name, spec).map(|(task, mut mounts)| {
@@ -50,18 +51,19 @@ impl<'a> KeptData<'a> {
         } else if !notes.is_empty() {
             notes.push("so the service stays on its node".into());
         }
-        let unkept = unkept(container);
+        let unkept = container.own_data();
         if !unkept.is_empty() {
             let (each, loss) = if spec.schedule.is_some() { ("run", "its end") } else { ("task", "an update") };
             notes.push(format!("each {each} has its own {}, which {loss} loses", unkept.join(" and ")));
         }
         if let Some(before) = before {
-            let had = image_volumes::uncovered(container.volumes_of_image(), before).into_iter().chain(own_copies(before));
+            let had = image_volumes::uncovered(container.volumes_of_image(), before).into_iter().chain(before.own_copies());
             let is_lost = |path: &String| !unkept.contains(path) && !moved.iter().any(|mount| contains(&mount.path, path));
             // A file that is only read from now on has not been written, as far as the user knows.
             let is_read = |path: &String| container.mounts.iter().any(|mount| mount.path == *path && mount.read_only);
             let lost: Vec<String> = had.filter(|path| is_lost(path) && !is_read(path)).collect();
             if !lost.is_empty() && self.state.tasks_of(name).any(|task| task.wanted && task.has_run()) {
+                loss = Some(lost.join(" and "));
                 notes.push(format!("what the running task has written to {} is LOST; `disco cp` can save it", lost.join(" and ")));
             }
             notes.extend(before.mounts.iter().filter_map(|old| self.left_behind(old, container)));
@@ -72,7 +74,7 @@ impl<'a> KeptData<'a> {
         }
         let prospects = self.state.prospects(name, spec, self.declaration.backups.as_deref());
         notes.extend(prospects.into_iter().map(|(volume, prospect)| self.copy_first(volume, prospect)));
-        notes
+        (notes, loss)
     }
 
     /// Says whether the volume is copied before the new image starts on it.
@@ -98,7 +100,7 @@ impl<'a> KeptData<'a> {
     pub(crate) fn lost_with(&self, name: &str) -> Option<String> {
         let container = self.state.services.get(name)?.spec().container.as_ref()?;
         self.state.tasks_of(name).find(|task| task.wanted && task.has_run())?;
-        match unkept(container) {
+        match container.own_data() {
             _ if container.image_volumes.is_none() && self.state.allows(kinds::LOCAL_VOLUMES) => Some("a VOLUME of its image".into()),
             paths if paths.is_empty() => None,
             paths => Some(paths.join(" and ")),
@@ -139,16 +141,4 @@ impl<'a> KeptData<'a> {
         same.filter(|mount| is_file(mount) != is_file(old))?;
         Some(format!("{path} changes between file and folder, so it no longer sees what it has there in the volume `{short}`"))
     }
-}
-
-/// The paths that hold data, but are among the container's own files.
-fn unkept(container: &ContainerSpec) -> Vec<String> {
-    image_volumes::unkept(container).into_iter().chain(own_copies(container)).collect()
-}
-
-fn own_copies(container: &ContainerSpec) -> impl Iterator<Item = String> {
-    container.mounts.iter().filter(|mount| !mount.read_only).filter_map(|mount| match &mount.source {
-        MountSource::Local(files) if files.volume.is_none() && files.packed.is_some() => Some(mount.path.clone()),
-        _ => None,
-    })
 }

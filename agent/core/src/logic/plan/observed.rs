@@ -492,8 +492,13 @@ impl Observed {
     }
 
     fn watch_rollouts(&mut self, state: &State, now: u64) {
-        let rolls =
-            |name: &String| state.services.get(name).filter(|service| service.roll == Rollout::InProgress).map(|service| service.version);
+        let rolls = |name: &String| {
+            state
+                .services
+                .get(name)
+                .filter(|service| service.roll == Rollout::InProgress && service.halt.is_none())
+                .map(|service| service.version)
+        };
         self.rolling.retain(|name, rolling| rolls(name) == Some(rolling.version));
         // The search for the members of a quorum takes a look at all services.
         let is_any_out = state.services.values().any(|service| service.roll == Rollout::InProgress && state.is_out(service));

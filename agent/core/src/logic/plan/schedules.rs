@@ -36,7 +36,7 @@ pub(super) fn plan<'a>(
     let next_ms = runs.next_after(now, schedule)?;
     let going = state.tasks_of(name).filter(|task| goes_on(input, task)).count();
     let is_full = going >= if schedule.overlap { RUNS_AT_ONCE_MAX } else { 1 };
-    let is_left_out = due_ms.is_none() || service.replicas_by_hand == Some(0) || is_full;
+    let is_left_out = due_ms.is_none() || service.replicas_by_hand == Some(0) || service.halt.is_some() || is_full;
     let node = if is_left_out {
         None
     } else if state.hold().is_some() {

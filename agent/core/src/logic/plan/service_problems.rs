@@ -39,6 +39,8 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
             let why = service.copies().awaited().or(why.map(str::to_owned)).or(job_waits).or(migrates);
             let is_final = wanted().any(|task| task.seen.state == TaskState::Failed && is_over(input.state, task));
             problems.push(Problem::TasksMissing { service: name.clone(), up, desired, why, is_final });
+        } else if let why @ Some(_) = input.state.waits_to_start(service) {
+            problems.push(Problem::TasksMissing { service: name.clone(), up: 0, desired, why, is_final: false });
         } else if let Some(why) = input.state.waits_for_others(service).or(job_waits) {
             problems.push(Problem::UpdateWaits { service: name.clone(), version, why });
         }

@@ -25,7 +25,7 @@ use disco_model::{
     migration::migrated_by,
     node::{NodeRecord, NodeState},
     service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
-    task::TaskRecord,
+    task::{TaskRecord, TaskState},
     task_note::TaskNote,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,7 +106,11 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
             (None, Replicas::Count(_) | Replicas::Range(_)) => look.plan_count(&mut room),
             (None, Replicas::EveryNode) => look.plan_every_node(&mut room),
         }
-        look.check_rollout();
+        look.unplaced.extend(input.state.waits_to_start(service).filter(|_| service.roll == Rollout::Done));
+        // Tasks without processes say nothing about their version.
+        if service.halt.is_none() && (input.state.hold().is_some() || !look.stays.iter().any(|task| task.seen.state == TaskState::Held)) {
+            look.check_rollout();
+        }
         taken_out.extend(look.commands.iter().any(|command| matches!(command, Command::TaskStop(_))).then_some(service.name.as_str()));
         decisions.extend(look.commands.into_iter().map(Decision::Propose));
         if !look.unplaced.is_empty() {

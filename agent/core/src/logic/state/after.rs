@@ -26,6 +26,11 @@ impl State {
         if service.roll == Rollout::Done {
             return None;
         }
+        self.unreached(service)
+    }
+
+    /// The first milestone of another service that this one needs, and that is not reached.
+    pub(super) fn unreached(&self, service: &ServiceRecord) -> Option<String> {
         let after = service.spec().after.iter().flatten().map(|(name, milestone)| (name.as_str(), *milestone));
         let owner = service.spec().network_owner().filter(|_| single_of(&service.name).is_none()).map(|owner| (owner, Milestone::Started));
         let (name, milestone) = after.chain(owner).find(|(name, milestone)| !self.has_reached(name, *milestone))?;

@@ -24,6 +24,7 @@ mod filled;
 mod fingerprint;
 mod from_copy;
 mod given_up;
+mod halts;
 mod hand_over;
 mod history;
 mod images;

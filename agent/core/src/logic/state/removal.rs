@@ -39,7 +39,7 @@ impl State {
     }
 
     /// Those of `among` that start after this service, directly or through others of them.
-    fn dependents<'a>(&self, name: &'a str, among: &'a [String]) -> BTreeSet<&'a str> {
+    pub(super) fn dependents<'a>(&self, name: &'a str, among: &'a [String]) -> BTreeSet<&'a str> {
         let (mut found, mut open) = (BTreeSet::new(), vec![name]);
         while let Some(name) = open.pop() {
             let waits =

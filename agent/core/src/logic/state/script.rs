@@ -68,6 +68,9 @@ impl State {
             }
             if is_return { self.return_to_spec(name, spec) } else { self.set_spec(name, spec) }
         }
+        if new_modules {
+            self.start_services(&self.services.keys().filter(|name| project.owns(name)).cloned().collect::<Vec<_>>());
+        }
         self.check_update_copies();
         self.set_stack_secrets(project, secrets);
         set.rights.into_iter().for_each(|rights| self.forget_versions_beyond(project, rights));

@@ -125,6 +125,7 @@ impl State {
                     update_copies,
                     migration,
                     failed_migration: None,
+                    halt: None,
                     unmigrated: None,
                     deploy: None,
                 };
@@ -191,7 +192,7 @@ impl State {
             return;
         }
         let asks = |other: &&ServiceRecord| other.spec().restart_with.iter().flatten().any(|with| with == name) && has(other, true);
-        let is_permanent = |other: &&ServiceRecord| other.spec().schedule.is_none() && other.name != name;
+        let is_permanent = |other: &&ServiceRecord| other.spec().schedule.is_none() && other.halt.is_none() && other.name != name;
         let others: Vec<String> = self.services.values().filter(is_permanent).filter(asks).map(|other| other.name.clone()).collect();
         for other in others {
             self.replace_tasks(&other, &format!("it restarts with {name}"), Cause::Restart);
@@ -255,6 +256,9 @@ impl State {
     pub(super) fn service_restart(&mut self, name: &str) -> Outcome {
         match self.services.get(name) {
             None => return no_service(name),
+            Some(service) if service.halt.is_some() => {
+                return self.with_services(&Project::of(name), &[name.into()], State::start_services);
+            }
             Some(service) if service.spec().schedule.is_some() => return self.run_now(name),
             Some(_) => {}
         }
@@ -396,6 +400,7 @@ impl State {
 
     /// `only`: the one service that has changed. Earlier releases look at all services anyway.
     pub(super) fn update_health_of(&mut self, only: Option<&str>) {
+        self.advance_halts();
         let only = only.filter(|_| self.allows(kinds::CAPACITY));
         let services = self.services.values().filter(|service| only.is_none_or(|name| service.name == name));
         let mut changed = Vec::new();

@@ -20,7 +20,7 @@ impl State {
             let wanted = task.wanted && spec.is_some();
             let (service, spec) = (task.service.clone(), spec.cloned().unwrap_or_default().without_range());
             let (user, volumes, link_ports) = (self.user_of(&service), self.volume_numbers(&spec), self.link_ports(&spec));
-            let (number, version, hold, drains) = (task.number, task.version, self.hold(), self.drains(task));
+            let (number, version, hold, drains) = (task.number, task.version, self.hold_of(task), self.drains(task));
             let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
             let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
             let (lingers, follows, host, merges) = (self.lingers(task), self.line_of(task), task.host, self.filled_merges_of(task));

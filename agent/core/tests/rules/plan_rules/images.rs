@@ -57,6 +57,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         update_copies: None,
         migration: None,
         failed_migration: None,
+        halt: None,
         unmigrated: None,
         deploy: None,
     };

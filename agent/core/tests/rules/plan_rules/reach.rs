@@ -100,6 +100,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         update_copies: None,
         migration: None,
         failed_migration: None,
+        halt: None,
         unmigrated: None,
         deploy: None,
     };

@@ -1,0 +1,77 @@
+//! `disco stop`, `disco start` and `disco restart`. The cluster keeps the order among the services.
+
+use super::chosen;
+use crate::{
+    cluster::rollout,
+    commands::session::ClusterSession,
+    terminal::{
+        message::{Exit, Failure},
+        progress::Progress,
+    },
+};
+use proto::v1::{self, project_write::Change, write_request::Op};
+
+pub async fn stop(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+    let before = chosen::status(&mut session, typed, false).await?;
+    let names = chosen::names(&before);
+    let reply = chosen::change(&mut session, &names, Change::ServicesStop).await?;
+    if names.is_empty() {
+        return session.changed(&reply, "the project has no services");
+    }
+    let left = |status: &v1::Status| {
+        let tasks =
+            status.services.iter().filter(|service| service.stopped && names.contains(&service.name)).flat_map(|service| &service.tasks);
+        tasks.filter(|task| chosen::may_run(task) && !chosen::is_cut_off(task, status)).count()
+    };
+    if wait {
+        chosen::until_ended(&mut session, &before, left).await?;
+    }
+    session.changed(&reply, format!("{} {}", if wait { "stopped" } else { "stopping" }, names.join(", ")))
+}
+
+pub async fn start(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+    let names = chosen::names(&chosen::status(&mut session, typed, false).await?);
+    let before = chosen::status(&mut session, &[], false).await?;
+    let reply = chosen::change(&mut session, &names, Change::ServicesStart).await?;
+    finish(session, &before, names, &reply, wait, "start").await
+}
+
+pub async fn restart(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+    let mut status = chosen::status(&mut session, typed, false).await?;
+    status.services.retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
+    let (before, mut reply) = (chosen::status(&mut session, &[], false).await?, v1::WriteReply::default());
+    // In one change, or else a service that another one has started would be restarted.
+    let stopped: Vec<String> = status.services.iter().filter(|service| service.stopped).map(|service| service.name.clone()).collect();
+    for v1::Service { name, .. } in status.services.iter().filter(|service| !service.stopped) {
+        let written = session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await;
+        reply = written.map_err(|e| e.failure(format!("cannot restart service `{name}`")))?;
+    }
+    if !stopped.is_empty() {
+        reply = chosen::change(&mut session, &stopped, Change::ServicesStart).await?;
+    }
+    finish(session, &before, chosen::names(&status), &reply, wait, "restart").await
+}
+
+/// Waits for these services, and for those that start or restart with them.
+async fn finish(
+    mut session: ClusterSession,
+    before: &v1::Status,
+    mut names: Vec<String>,
+    reply: &v1::WriteReply,
+    wait: bool,
+    verb: &str,
+) -> Result<Exit, Failure> {
+    if names.is_empty() {
+        return Err(chosen::none());
+    }
+    let (status, progress) = (chosen::status(&mut session, &[], false).await?, Progress::new(session.out));
+    let was_stopped = |name: &String| before.services.iter().any(|service| service.name == *name && service.stopped);
+    names.extend(status.services.iter().filter(|service| !service.stopped).map(|service| service.name.clone()).filter(was_stopped));
+    names.extend(rollout::restarted_with(&status, &names));
+    names.sort();
+    names.dedup();
+    if wait {
+        rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await?;
+    }
+    session.changed(reply, format!("{verb}{} {}", if wait { "ed" } else { "ing" }, names.join(", ")))
+}

@@ -1,0 +1,86 @@
+//! A progress bar in the last line of the terminal. If standard error is no terminal, nothing is shown.
+
+use super::{live::cut, text::plain};
+use std::{
+    io::{IsTerminal as _, Write as _, stderr},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+const CELLS: u64 = 20;
+/// The length of the block that moves if the amount of work is unknown.
+const BLOCK: u64 = 4;
+const STEP_MS: u64 = 250;
+
+/// Whether the last line has a bar, which any message must erase first.
+static IS_DRAWN: AtomicBool = AtomicBool::new(false);
+
+/// Dropping it erases the bar.
+pub struct Meter {
+    started: Instant,
+    is_on: bool,
+}
+
+impl Default for Meter {
+    fn default() -> Meter {
+        Meter { started: Instant::now(), is_on: stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|kind| kind != "dumb") }
+    }
+}
+
+impl Meter {
+    pub fn unless(mut self, is_off: bool) -> Meter {
+        self.is_on &= !is_off;
+        self
+    }
+
+    /// `part`: how much of how much is done, if that is known.
+    pub fn show(&self, words: &str, part: Option<(u64, u64)>) {
+        if self.is_on {
+            let columns = rustix::termios::tcgetwinsize(stderr()).ok().map(|size| size.ws_col).filter(|columns| *columns > 1).unwrap_or(80);
+            let line = format!("{} {}", bar(part, self.started.elapsed().as_millis() as u64), plain(words));
+            // A line that wraps cannot be drawn again.
+            draw(&cut(&line, usize::from(columns) - 1));
+        }
+    }
+
+    /// Shows a moving bar until the work is done.
+    pub async fn during<T>(&self, words: &str, work: impl Future<Output = T>) -> T {
+        let moving = async {
+            loop {
+                async_io::Timer::after(Duration::from_millis(STEP_MS)).await;
+                self.show(words, None);
+            }
+        };
+        futures_lite::future::or(work, moving).await
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        erase();
+    }
+}
+
+pub(super) fn erase() {
+    if IS_DRAWN.load(Relaxed) {
+        draw("");
+    }
+}
+
+fn draw(line: &str) {
+    IS_DRAWN.store(!line.is_empty(), Relaxed);
+    // ECMA-48: erases the rest of the line.
+    let _ = stderr().write_all(format!("\r{line}\x1b[K").as_bytes());
+}
+
+fn bar(part: Option<(u64, u64)>, elapsed_ms: u64) -> String {
+    let (filled, figure) = match part.filter(|(_, all)| *all > 0).map(|(done, all)| done.min(all) * 100 / all) {
+        Some(percent) => (0..percent * CELLS / 100, format!("{percent:3} %")),
+        None => {
+            let way = CELLS - BLOCK;
+            let at = way - (elapsed_ms / STEP_MS % (2 * way)).abs_diff(way);
+            (at..at + BLOCK, format!("{:3} s", elapsed_ms / 1000))
+        }
+    };
+    format!("[{}] {figure}", (0..CELLS).map(|cell| if filled.contains(&cell) { '=' } else { ' ' }).collect::<String>())
+}
