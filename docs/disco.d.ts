@@ -491,8 +491,11 @@ interface ServiceSpec {
    * The task also gets the variables DB_HOST and DB_PORT. A task without an image cannot use the host name, and must use these variables.
    */
   links?: string[] | Record<string, string>;
-  /** instead of a program or an image: an address outside the cluster that other services can link to, like "10.0.0.9:5432" */
-  external?: string;
+  /**
+   * Instead of a program or an image: something outside the cluster that other services can link to. That is an address like
+   * "10.0.0.9:5432", or the name of a container in a node's Docker (docs/beside-docker.md).
+   */
+  external?: string | { docker: string; node?: string };
   /**
    * The domain names at which visitors from outside reach the first of `ports`: "example.org", or only one path: "example.org/api".
    * "*.example.org" matches every direct subdomain. In a list of names, the other names redirect to the first. With `true`, the service has

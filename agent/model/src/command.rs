@@ -11,6 +11,7 @@ use super::{
     certificate::CertificateChange,
     container::Image,
     digest::Digest,
+    docker::DockerSeen,
     ids::{NodeId, OperationId, RequestId},
     ingress::VisitorTrouble,
     instance::{EndReason, InstanceDesired, InstanceState},
@@ -424,6 +425,14 @@ pub enum Command {
     /// Tasks or nodes follow the load (kind 8).
     #[n(230)]
     Load(#[n(0)] super::load::LoadChange),
+    /// What a node sees of its Docker (kind 8).
+    #[n(220)]
+    NodeDocker {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        docker: Option<Box<DockerSeen>>,
+    },
     /// Only adds an event (kind 8).
     #[n(136)]
     NodeVisitors {
@@ -490,7 +499,7 @@ impl Command {
             ServiceImage { service: name, .. } | ServiceRun(name) => Topic::Copies(owner(name)),
             Scale(_) => Topic::Size,
             BuildStart(_) => Topic::Cluster,
-            NodeArchitecture { .. } | NodeOffer { .. } | Load(_) => Topic::Leader,
+            NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | Load(_) => Topic::Leader,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
             InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
@@ -512,7 +521,7 @@ impl Command {
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
             Configure(change) => change.launch.is_some(),
-            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | Load(_) => false,
+            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | Load(_) => false,
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
@@ -533,7 +542,7 @@ impl Command {
         use self::Command::*;
         match self {
             Configure(change) => change.kind(),
-            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | ImageSet { architectures: Some(_), .. } => 8,
+            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | ImageSet { architectures: Some(_), .. } => 8,
             Launch { parameters, .. } if !parameters.is_empty() => 4,
             AdminIssue { scope: Some(_), .. } => super::admin::Scope::KIND,
             TokenCreate { labels: Some(_), .. } | TokenCreate { key: Some(_), .. } | AdminIssue { .. } => 6,

@@ -13,6 +13,7 @@ use super::{
     disk::{DiskAnswer, DiskCall, DiskOrder},
     dns::DnsCall,
     drain_order::DrainOrders,
+    docker::DockerSeen,
     ids::{MemberId, NodeId, OperationId, Ticket},
     ingress::{IngressTable, VisitorTrouble},
     instance::{Attached, InstanceSeen},
@@ -223,6 +224,8 @@ pub enum Input {
         service: String,
         troubles: Vec<DrainTrouble>,
     },
+    /// What this node sees of its Docker.
+    Docker(Box<DockerSeen>),
     /// Which tasks of this node must sleep or wake.
     Demand(Demand),
     /// The answer to a report said that this node was permanently removed from the cluster.

@@ -29,6 +29,7 @@ pub mod digest;
 pub mod disk;
 pub mod dns;
 pub mod drain_order;
+pub mod docker;
 pub mod duration;
 pub mod event;
 mod exit;

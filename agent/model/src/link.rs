@@ -4,6 +4,7 @@
 //! never has to ask a manager, so links also work while the cluster has no leader.
 
 use super::{
+    docker::ContainerAddress,
     ids::{NodeId, TaskNumber},
     network::{Address, NetworkTable},
     service::PortSpec,
@@ -61,6 +62,10 @@ pub struct LinkTable {
     #[n(10)]
     #[cbor(default)]
     pub port_addresses: Vec<String>,
+    /// The containers that this node must look for in its Docker. The node itself fills in their addresses.
+    #[n(15)]
+    #[cbor(default)]
+    pub containers: BTreeMap<String, Option<ContainerAddress>>,
 }
 
 /// A node that relays traffic between two other nodes, each of which can open connections but cannot accept them.
@@ -133,6 +138,9 @@ pub struct Target {
     #[n(3)]
     #[cbor(default)]
     pub is_starting: bool,
+    /// The only endpoint is this container of Docker.
+    #[n(6)]
+    pub container: Option<String>,
 }
 
 /// A task that takes connections.

@@ -76,6 +76,9 @@ pub struct NodeRecord {
     /// allowed.
     #[n(20)]
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
+    /// Set if the node watches a Docker (kind 8).
+    #[n(24)]
+    pub docker: Option<Box<super::docker::DockerSeen>>,
     /// Its processor, as Rust names it (kind 8).
     #[n(21)]
     pub architecture: Option<String>,

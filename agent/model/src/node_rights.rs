@@ -4,6 +4,7 @@
 
 use super::{
     container::{ContainerSpec, MountSource},
+    docker::{DockerTarget, is_socket},
     service::ServiceSpec,
     surroundings::Tmpfs,
 };
@@ -60,6 +61,9 @@ pub enum NodeRight {
     Priority(String),
     /// `external`: the node itself connects to this address, so it reaches what containers do not, like its own loopback addresses.
     Address(String),
+    /// A read-only mount of a socket allows every request.
+    DockerSocket(String),
+    DockerContainer(DockerTarget),
 }
 
 impl fmt::Display for NodeRight {
@@ -81,6 +85,8 @@ impl fmt::Display for NodeRight {
             NodeRight::DeviceFiles(path) => write!(f, "may use device files in {path}"),
             NodeRight::Priority(limit) => write!(f, "may raise its priority on the node (`limits.{limit}`)"),
             NodeRight::Address(address) => write!(f, "makes the node connect to {address}"),
+            NodeRight::DockerSocket(path) => write!(f, "controls the node's Docker through {path}, which makes it root there"),
+            NodeRight::DockerContainer(target) => write!(f, "leads to {target}"),
         }
     }
 }
@@ -89,13 +95,14 @@ impl ServiceSpec {
     /// What the service gets of its node, sorted. Empty for an ordinary container.
     pub fn node_rights(&self) -> Vec<NodeRight> {
         let mut rights = Vec::new();
-        match (&self.container, &self.external) {
+        match (&self.container, self.is_external()) {
             (Some(container), _) => of_container(container, &mut rights),
-            (None, None) => rights.push(NodeRight::NoContainer { user: self.user.clone() }),
-            (None, Some(_)) => {}
+            (None, false) => rights.push(NodeRight::NoContainer { user: self.user.clone() }),
+            (None, true) => {}
         }
         rights.extend(self.external.clone().map(NodeRight::Address));
         rights.extend(self.logs.as_ref().map(|_| NodeRight::SendsLogs));
+        rights.extend(self.docker.as_deref().cloned().map(NodeRight::DockerContainer));
         rights.sort();
         rights.dedup();
         rights
@@ -141,7 +148,10 @@ fn of_container(container: &ContainerSpec, rights: &mut Vec<NodeRight>) {
             rights.push(NodeRight::Nfs(share.source.clone()));
         }
         if let MountSource::Node(path) = &mount.source {
-            rights.push(NodeRight::Folder { path: path.clone(), writable: !mount.read_only });
+            rights.push(match is_socket(path) {
+                true => NodeRight::DockerSocket(path.clone()),
+                false => NodeRight::Folder { path: path.clone(), writable: !mount.read_only },
+            });
         }
     }
     let Some(surroundings) = surroundings else { return };

@@ -27,6 +27,8 @@ coded! {
         NodeShareFull = "node_share_full" { node: String, disk: u64 },
         NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 },
         NodeNetworkFails = "node_network_fails" { node: String, why: String },
+        DockerSilent = "docker_silent" { node: String, socket: String, why: String },
+        DockerContainerUnreachable = "docker_container_unreachable" { service: String, container: String, why: String },
         ConnectionTableFull = "connection_table_full" { node: String, max: u64 },
         ProxyFull = "proxy_full" { node: String, max: u64 },
         /// Without `service`, the callers are visitors.
@@ -135,6 +137,8 @@ impl Problem {
             NodeShareFull { node, .. } => format!("share of {node}"),
             NodeDiskSlow { node, .. } => format!("slow disk of {node}"),
             NodeNetworkFails { node, .. } => format!("network of {node}"),
+            DockerSilent { node, .. } => format!("Docker of {node}"),
+            DockerContainerUnreachable { service, .. } => format!("container of {service}"),
             ConnectionTableFull { node, .. } => format!("connections of {node}"),
             ProxyFull { node, .. } => format!("proxy of {node}"),
             LogsNotSent { node, service, .. } => format!("logs of {service} on {node}"),
@@ -255,6 +259,10 @@ impl fmt::Display for Problem {
                 write!(f, "the disk of node {node} takes {took:.1} s for a write; elections need less than {max:.1} s")
             }
             NodeNetworkFails { node, why } => write!(f, "node {node} cannot set up the network of its containers: {why}"),
+            DockerSilent { node, socket, why } => write!(f, "node {node} gets no list of containers from Docker at {socket}: {why}"),
+            DockerContainerUnreachable { service, container, why } => {
+                write!(f, "service {service} does not reach Docker's container {container}: {why}")
+            }
             ConnectionTableFull { node, max } => write!(
                 f,
                 "node {node} drops new connections, because its kernel tracks at most {max}: raise the sysctl \

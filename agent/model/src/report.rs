@@ -4,6 +4,7 @@
 use super::{
     authority::CertificateStatus,
     comparison::{LogPosition, StateFacts},
+    docker::DockerSeen,
     ids::{MemberId, NodeId},
     network::NetworkLimit,
     node::TaskUsers,
@@ -56,6 +57,8 @@ pub struct Report {
     pub offer: Box<Offer>,
     pub old_processes: Vec<OldProcess>,
     pub network_limits: Vec<NetworkLimit>,
+    /// `None`: the node does not know yet.
+    pub docker: Option<Box<DockerSeen>>,
     /// Only members have a state.
     pub state: Option<Box<StateFacts>>,
 }

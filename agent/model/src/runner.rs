@@ -7,6 +7,7 @@
 use crate::{
     container::ImageConfig,
     digest::Digest,
+    docker::DockerQuery,
     ids::{ClusterId, NodeId},
     limits::LARGE_MESSAGE_BYTES_MAX,
     network::Address,
@@ -170,6 +171,14 @@ pub enum Request {
     /// The first and only request on a connection of its own. Sent by the process `discod links`. [`LinkAnswer`] follows.
     #[n(6)]
     Link(#[n(0)] LinkRequest),
+    /// The first and only request on a connection of its own. `Done` or `Refused` of [`LinkAnswer`] follows, and then Docker's bytes.
+    #[n(220)]
+    Docker {
+        #[n(0)]
+        socket: String,
+        #[n(1)]
+        query: DockerQuery,
+    },
     /// Unpack a layer of an image. This is the first and only request on a connection of its own. The daemon then sends the layer in the
     /// form in which the registry stores it, and the runner answers with [`LayerAnswer`].
     #[n(10)]

@@ -4,6 +4,7 @@ use super::{
     codec,
     container::{ContainerSpec, Content, MountSource},
     deploy_record::{DeployRecord, Source},
+    docker::DockerTarget,
     health::{Check, Health, Milestone},
     ids::{NodeId, TaskNumber},
     key_socket::KeyAccess,
@@ -131,6 +132,9 @@ pub struct ServiceSpec {
     /// If set, the service has no tasks, and links to the service lead to this address outside the cluster, like `10.0.0.9:5432`.
     #[n(21)]
     pub external: Option<String>,
+    /// Like `external`, but links lead to a container of a node's Docker.
+    #[n(39)]
+    pub docker: Option<Box<DockerTarget>>,
     /// Arguments whose values are secrets. Maps an index in `command` to the secret's name. `command` has an empty string at that index.
     #[n(22)]
     pub command_secrets: Option<BTreeMap<u32, String>>,
@@ -187,6 +191,7 @@ impl Default for ServiceSpec {
             after: None,
             links: None,
             external: None,
+            docker: None,
             command_secrets: None,
             schedule: None,
             deploy: None,
@@ -221,6 +226,7 @@ impl ServiceSpec {
         if matches!(self.replicas, Replicas::Range(_))
             || self.logs.is_some()
             || self.spread_zones.is_some()
+            || self.docker.is_some()
             || self.schedule.as_deref().is_some_and(Schedule::is_of_kind_8)
         {
             return 8;
@@ -377,6 +383,7 @@ impl ServiceSpec {
             after,
             links,
             external,
+            docker,
             command_secrets,
             schedule,
             public,
@@ -397,7 +404,7 @@ impl ServiceSpec {
             option("command", command),
             option("cwd", cwd.clone()),
             option("user", user.clone()),
-            option("external", external.clone()),
+            option("external", external.clone().or(docker.as_ref().map(ToString::to_string))),
             option("memory", memory.map(units::size)),
             option("cpus", cpus_milli.map(|milli| units::cores(milli.into()))),
             option("reserve.memory", reserve.and_then(|reserve| reserve.memory).map(units::size)),

@@ -91,7 +91,7 @@ impl ServiceSpec {
             None => return Ok(()),
             Some(..1_000) => "`sleep` must be at least \"1s\"; leave it out to keep the service awake",
             _ if self.schedule.is_some() => "a service with a `schedule` ends by itself: remove `sleep`",
-            _ if self.external.is_some() => "an `external` service has no task that could sleep: remove `sleep`",
+            _ if self.is_external() => "an `external` service has no task that could sleep: remove `sleep`",
             _ if self.ports.iter().any(|port| port.udp) => "UDP cannot wake a service: remove `sleep`, or the UDP port",
             _ if self.has_public_port() => {
                 "a public port cannot wake a service: remove `sleep`, or give the service a name with `public` in place of that port"

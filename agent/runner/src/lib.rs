@@ -19,6 +19,7 @@ mod compat;
 pub mod container;
 pub mod copies;
 pub mod copying;
+pub mod docker;
 mod exec;
 pub mod layers;
 pub mod lease;
@@ -332,6 +333,7 @@ async fn serve(
             disco_os::frame::send(&mut &*stream, &missing.await).await
         }
         Ok(Some(Request::Link(request))) => links::serve(&stream, request, daemon, &switch, &messages).await,
+        Ok(Some(Request::Docker { socket, query })) => Box::pin(docker::serve(&stream, Path::new(&socket), query)).await,
         Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
             let _ = messages.send(Message::Unpacking).await;
             let runner = layers.parent().unwrap_or(&layers);

@@ -196,7 +196,10 @@ impl Pump {
             }
             Effect::Links(table) => {
                 self.runtime.set_has_network(table.network.is_some());
-                self.links.set(table);
+                match &self.api.docker {
+                    Some(docker) => docker.set_links(table),
+                    None => self.links.set(table),
+                }
             }
             Effect::Supply(supply) if supply.tasks.is_empty() => self.sleep = None,
             Effect::Supply(supply) => {

@@ -31,6 +31,7 @@ use super::{
 };
 use crate::drivers::{
     api::{Api, KeySockets},
+    docker::DockerWatch,
     images,
     images::Images,
     inbox,
@@ -337,6 +338,11 @@ fn begin(
     };
     let links = Links::new(place, &spawner);
     let ingress = Ingress::new(links.clone(), &spawner);
+    let docker = config.docker.clone().map(|socket| DockerWatch::new(socket, config.runner.clone(), links.clone(), handle.clone()));
+    match &docker {
+        Some(docker) => spawner.0.spawn(docker.clone().run()).detach(),
+        None => handle.report(Input::Docker(Box::default())),
+    }
     let api = Api::new(
         identity.node,
         handle.clone(),
@@ -344,6 +350,7 @@ fn begin(
         keys.trust.clone(),
         callers,
         crate::drivers::api::Drivers {
+            docker,
             logs: runtime.logs.clone(),
             runner: runtime.runner.clone(),
             images: images.clone(),

@@ -9,6 +9,7 @@ pub(crate) mod compat;
 pub mod copies;
 pub mod dns;
 pub(crate) mod drains;
+pub mod docker;
 pub(crate) mod file_access;
 pub mod images;
 pub mod inbox;

@@ -27,6 +27,7 @@ Disco/Logs       | unauthenticated | tls     | removed | denied | denied  | yes 
 Disco/IssueAdmin | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/KeepProgram | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/Usage      | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
+Disco/Machine    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | yes    | yes
 Disco/Exec       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/NewestImage | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | denied | denied | yes
 Disco/PushImage  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes    | denied | yes
@@ -46,6 +47,7 @@ Peer/Renew       | unauthenticated | tls     | removed | yes    | yes     | yes 
 Peer/TaskLogs    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/KeepProgram | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/NodeUsage   | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
+Peer/NodeMachine | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/NodeVolume  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/TaskExec    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
 Peer/TaskTunnel  | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | denied | revoked | unlisted | denied | denied | denied
@@ -105,6 +107,7 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Disco/IssueAdmin" => disco.issue_admin(v1::IssueAdminRequest::default()).await.map(drop),
         "Disco/KeepProgram" => disco.keep_program(stream::empty()).await.map(drop),
         "Disco/Usage" => disco.usage(v1::Done {}).await.map(drop),
+        "Disco/Machine" => disco.machine(v1::MachineRequest::default()).await.map(drop),
         "Disco/Exec" => disco.exec(stream::empty()).await.map(drop),
         "Disco/PushImage" => disco.push_image(stream::empty()).await.map(drop),
         "Disco/NewestImage" => disco.newest_image(v1::ServiceName { name: "none".into() }).await.map(drop),
@@ -124,6 +127,7 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Peer/TaskLogs" => peer.task_logs(logs()).await.map(drop),
         "Peer/KeepProgram" => peer.keep_program(stream::empty()).await.map(drop),
         "Peer/NodeUsage" => peer.node_usage(v1::Done {}).await.map(drop),
+        "Peer/NodeMachine" => peer.node_machine(v1::MachineRequest::default()).await.map(drop),
         "Peer/NodeVolume" => peer.node_volume(stream::empty()).await.map(drop),
         "Peer/TaskExec" => peer.task_exec(stream::empty()).await.map(drop),
         "Peer/TaskTunnel" => peer.task_tunnel(stream::empty()).await.map(drop),

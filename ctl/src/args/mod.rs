@@ -49,7 +49,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
     let mut version = false;
     while let Some(argument) = parser.next().map_err(usage)? {
         // `disco link -t …` is short for `disco link add -t …`.
-        if typed == ["link"] && matches!(argument, Short('t') | Long("to")) {
+        if typed == ["link"] && matches!(argument, Short('t' | 'i' | 'n') | Long("to" | "image" | "name")) {
             typed.push("add".into());
             spec = table::find(&typed);
         }

@@ -8,6 +8,7 @@ mod builder;
 mod builder_image;
 pub mod certificate;
 pub mod client;
+pub mod docker;
 pub mod identity;
 pub mod local_files;
 pub mod local_images;

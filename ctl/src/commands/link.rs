@@ -20,6 +20,7 @@ pub async fn run(mut session: ClusterSession, command: LinkCommand) -> Result<Ex
         LinkCommand::Ls => list(&mut session).await,
         LinkCommand::Why { service, target } => why(&mut session, &service, &target).await,
         LinkCommand::Change { service, links, wait } => change(&mut session, &service, links, wait).await,
+        LinkCommand::Start { name, image, links, wait } => super::link_start::run(&mut session, &name, &image, &links, wait).await,
     }
 }
 

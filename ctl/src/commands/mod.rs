@@ -27,6 +27,8 @@ pub mod init;
 pub mod instance;
 pub mod kv;
 pub mod link;
+mod link_start;
+mod list;
 mod logs;
 pub mod metrics;
 pub mod names;
@@ -98,6 +100,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Deploy { wish, wait } => deploy::command::run(session()?, wish, wait).await,
         Command::DeployTask => deploy::task::run(out, spawner).await,
         Command::Link(command) => link::run(session()?, command).await,
+        Command::List { name, stale } => list::run(session()?, name.as_deref(), stale).await,
+        Command::NodeId(name) => node::id(&global, out, spawner, name.as_deref()).await,
         Command::Top => top::run(session()?).await,
         Command::Metrics { listen, health } => metrics::run(session()?, spawner, listen, health).await,
         Command::Ui { port, open } => ui::run(session()?, spawner, port, open).await,

@@ -2,18 +2,25 @@
 
 use super::{session::ClusterSession, volume::give_up};
 use crate::{
-    args::table::NodeCommand,
+    args::{Global, table::NodeCommand},
     cluster::rollout,
     render::{json, status as screen, volumes},
     terminal::{
         message::{Exit, Failure},
-        out::now_ms,
+        out::{Out, now_ms},
         progress::Progress,
         prompt::ask,
+        text::plain,
     },
 };
 use disco_model::{node::Role, refusal::Reason};
-use proto::v1::{self, write_request};
+use disco_provider::unit::DATA_DIR;
+use proto::{
+    Spawner,
+    v1::{self, write_request},
+};
+use serde_json::{Value, json};
+use std::path::Path;
 
 pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, Failure> {
     match command {
@@ -39,12 +46,41 @@ async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure>
 async fn inspect(mut session: ClusterSession, wanted: &str, stale: bool) -> Result<Exit, Failure> {
     let status = session.client.status(stale).await.map_err(|e| e.failure(format!("cannot show node `{wanted}`")))?;
     let node = find(&status.nodes, wanted)?;
+    // A node that is down, or of an earlier release, does not say.
+    let machine = if node.state == "lost" { None } else { session.client.machine(&node.id, None).await.ok() };
+    let addresses = machine.filter(|machine| !machine.node.is_empty()).map(|machine| machine.addresses);
     if session.out.json {
-        session.out.document(&json::node(node))?;
+        let mut object = json::node(node);
+        let address = |one: v1::InterfaceAddress| json!({ "interface": one.interface, "ip": one.ip });
+        object["addresses"] = addresses.map(|all| Value::from_iter(all.into_iter().map(address))).into();
+        object["docker"] = node.docker.clone().into();
+        session.out.document(&object)?;
     } else {
         session.out.data(screen::node(&status, node, now_ms(), session.out.paint))?;
+        for one in addresses.iter().flatten() {
+            session.out.data(format!("{} {} {}\n", session.out.paint.dim("interface"), plain(&one.interface), plain(&one.ip)))?;
+        }
     }
     Ok(Exit::Done)
+}
+
+/// `disco node-id`.
+pub async fn id(global: &Global, out: Out, spawner: &Spawner, wanted: Option<&str>) -> Result<Exit, Failure> {
+    let (what, mut global) = ("cannot ask for the node's id", global.clone());
+    if wanted.is_none() && global.socket.is_none() {
+        if !Path::new(DATA_DIR).exists() {
+            return Err(
+                Failure::negative("no node is installed on this machine").hint("name one, like `disco node-id n1`, or use --socket")
+            );
+        }
+        global.socket = Some(Path::new(DATA_DIR).join("control.sock"));
+    }
+    let mut client = ClusterSession::open(&global, out, spawner)?.client;
+    let id = match wanted {
+        Some(wanted) => find(&client.status(true).await.map_err(|e| e.failure(what))?.nodes, wanted)?.id.clone(),
+        None => client.machine("", None).await.map_err(|e| e.failure(what))?.node,
+    };
+    if out.json { out.document(&json!({ "id": id })) } else { out.data(plain(&id) + "\n") }.map(|()| Exit::Done)
 }
 
 /// Moves the node's tasks to other nodes; with `off`, lets the node take tasks again.

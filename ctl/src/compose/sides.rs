@@ -1,6 +1,6 @@
 //! Leaves out the side services whose work Disco does itself.
 //!
-//! A service that mounts Docker's socket cannot run here. Many stacks have one that only routes, updates or shows logs, and the others work
+//! A service that mounts Docker's socket sees no task there. Many stacks have one that only routes, updates or shows logs, and the others work
 //! without it.
 
 use super::{
@@ -8,6 +8,7 @@ use super::{
     notes::Notes,
     yaml::{Entry, Node, Value},
 };
+use disco_model::docker::is_socket;
 
 pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";
 
@@ -49,10 +50,6 @@ pub fn split<'a>(services: &[&'a Entry], budget: &Budget, notes: &Notes) -> Resu
         notes.warn(&side.place, format!("`{}` is left out, because it needs Docker's socket; instead, {instead}", side.name));
     }
     Ok((kept, left_out))
-}
-
-pub fn is_socket(path: &str) -> bool {
-    path.ends_with("/docker.sock") || path.ends_with("/podman.sock")
 }
 
 pub fn is_traefik(service: &Entry) -> bool {

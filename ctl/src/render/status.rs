@@ -146,6 +146,9 @@ pub fn node(status: &v1::Status, node: &v1::Node, now_ms: u64, paint: Paint) -> 
     if let Some(instance) = &node.instance {
         field("instance", plain(instance));
     }
+    if let Some(socket) = &node.docker {
+        field("docker", plain(socket));
+    }
     field("tasks", plain(&services::tasks_on(status, &node.id).join(" ")));
     let users = match TaskUsers::parse(&node.task_users) {
         TaskUsers::Own => "one for each service",

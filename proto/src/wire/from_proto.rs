@@ -166,6 +166,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         state: records("state", &request.state)?,
         old_processes: request.old_processes.iter().take(OLD_PROCESSES_MAX).filter_map(old_process).collect(),
         network_limits: request.network_limits.iter().take(NETWORK_LIMITS_MAX).filter_map(|bytes| network_limit(bytes)).collect(),
+        docker: codec::decode(&request.docker).ok(),
     })
 }
 

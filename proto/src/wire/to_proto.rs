@@ -121,6 +121,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         state: report.state.as_ref().map(codec::encode).unwrap_or_default(),
         old_processes: old_processes(&report.old_processes),
         network_limits: report.network_limits.iter().map(codec::encode).collect(),
+        docker: report.docker.as_ref().map(codec::encode).unwrap_or_default(),
         tasks: codec::encode(&report.tasks),
         round_trip_ms: report.round_trip_ms,
         believes: report.certificate_status.newest_trusted_ca,
@@ -320,9 +321,16 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
     };
     let image = record.spec().container.as_ref().map(|container| &container.image);
     let runs = record.runs.as_deref();
+    let ports = record.spec().ports.iter().map(|port| v1::ContainerPort {
+        port: port.port.into(),
+        published: port.public.map(u32::from),
+        protocol: if port.udp { "udp" } else { "tcp" }.into(),
+    });
     v1::Service {
         schedule: record.spec().schedule.as_deref().map(Schedule::to_string).unwrap_or_default(),
         next_run_ms: runs.and_then(|runs| runs.next_ms).unwrap_or_default(),
+        ports: ports.collect(),
+        docker: record.spec().docker.clone().map(|target| v1::DockerTarget { container: target.container, node: target.node }),
         public: record
             .spec()
             .public
@@ -477,6 +485,7 @@ fn node(
         since_ms: record.since_ms,
         reason: record.reason,
         cannot_be_called: false,
+        docker: record.docker.map(|docker| docker.socket),
         preference: record.preference.map(|role| role.as_str().into()).unwrap_or_default(),
     }
 }
@@ -537,6 +546,7 @@ mod tests {
             certificate_status: Default::default(),
             label_limits: None,
             offer: None,
+            docker: None,
             architecture: None,
         };
         assert_eq!(node(record.clone(), None, &[], &[], &BTreeMap::new()).role, "worker");

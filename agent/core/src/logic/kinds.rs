@@ -75,5 +75,7 @@ pub const NETWORK: u32 = 8;
 pub(crate) const DEPLOY_EVENTS: u32 = 8;
 /// What costs a node visitors is an event.
 pub(crate) const VISITOR_EVENTS: u32 = 8;
+/// The state records which nodes watch a Docker, and the containers there that services name.
+pub(crate) const DOCKER: u32 = 8;
 /// Nodes build images, and the state has the architectures of nodes and of pushed images.
 pub(crate) const BUILDS: u32 = 8;

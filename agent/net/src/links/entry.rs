@@ -133,7 +133,7 @@ pub(super) async fn connect_upstream<'a>(
     let failed = |why: &str, is_last| shared.facts.borrow_mut().failed(service, target, why, is_last);
     loop {
         let setting = shared.setting();
-        let Target { endpoints, external, .. } = setting.table.targets.get(target).cloned().unwrap_or_default();
+        let Target { endpoints, external, container, .. } = setting.table.targets.get(target).cloned().unwrap_or_default();
         if let Some(address) = external {
             return dial(&address)
                 .await
@@ -156,7 +156,10 @@ pub(super) async fn connect_upstream<'a>(
             match upstream {
                 Ok((upstream, place)) => return Ok((Some(endpoint.task), upstream, place)),
                 Err(error) => {
-                    failed(&format!("task {target}.{}: {error}", endpoint.task.0), false);
+                    match &container {
+                        Some(name) => failed(&format!("container {name}: {error}"), false),
+                        None => failed(&format!("task {target}.{}: {error}", endpoint.task.0), false),
+                    }
                     if last.kind() != ErrorKind::QuotaExceeded {
                         last = error;
                     }

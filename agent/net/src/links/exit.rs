@@ -13,6 +13,7 @@ use super::{
 use crate::life::runner;
 use disco_model::{
     codec,
+    docker::ContainerAddress,
     ids::NodeId,
     link::LinkTable,
     network::{Address, NetworkTable},
@@ -181,7 +182,15 @@ async fn connect_now(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
     if let Some(address) = endpoint.routed {
         return dial_in_switch(shared, address, port, open.for_ingress).await;
     }
-    let port = if endpoint.own_network {
+    let port = if let Some(name) = setting.table.targets.get(&open.target).and_then(|target| target.container.as_ref()) {
+        match setting.table.containers.get(name).and_then(Option::as_ref) {
+            Some(ContainerAddress::Node) => port,
+            Some(ContainerAddress::Ip(ip)) => {
+                return within(CONNECT, dial_container(SocketAddr::new(ip.parse().map_err(io::Error::other)?, port))).await;
+            }
+            None => return Err(io::Error::new(ErrorKind::ConnectionRefused, "Docker lists no address for it")),
+        }
+    } else if endpoint.own_network {
         let find = || runner::ask(&shared.runner, LinkRequest::Find { task: open.task });
         match once_more_if_dropped(find).await? {
             (LinkAnswer::Address(address), _) => {

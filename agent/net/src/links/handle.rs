@@ -139,7 +139,7 @@ pub(crate) async fn give_table(place: &Place, to: &Async<UnixStream>, table: Lin
 /// The table for a predecessor. It counts as empty, so the process closes its ports and exits after its last connection. But a connection that
 /// was just accepted still finds its task. Another node is refused on a kept carrier, and tries again with a new one.
 pub(crate) fn without_duties(table: &LinkTable) -> LinkTable {
-    LinkTable { targets: table.targets.clone(), relay: table.relay.clone(), ..LinkTable::default() }
+    LinkTable { targets: table.targets.clone(), relay: table.relay.clone(), containers: table.containers.clone(), ..LinkTable::default() }
 }
 
 /// Opens a connection on which the process `discod ingress` can request connections to tasks.

@@ -201,6 +201,10 @@ fn key_socket_of(places: &Places, task: u64) -> io::Result<OwnedFd> {
 fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), String> {
     let shown = path.display();
     if !path.exists() {
+        // A folder in its place would keep Docker from starting.
+        if path.to_str().is_some_and(disco_model::docker::is_socket) {
+            return Err(format!("this node has no {shown}: start Docker, or set `docker` in the disco.toml of the nodes that have it"));
+        }
         // The missing folder will be created. First check that it would not be inside one of Disco's own folders.
         let above = path.ancestors().find(|above| above.exists()).and_then(|above| above.canonicalize().ok());
         refuse_own(&above.unwrap_or_default(), own, path)?;

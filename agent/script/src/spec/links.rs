@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::fields::{Fields, cut, map, text, texts};
 use disco_model::{
+    docker::{DockerTarget, is_container_name},
     limits::{ADDRESS_BYTES_MAX, LINKS_PER_SERVICE_MAX},
     link::is_link_name,
     project::Project,
@@ -17,8 +18,17 @@ const OF_TASKS: [&str; 5] = ["command", "image", "build", "replicas", "links"];
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.links = fields.read("links", links)?.filter(|links| !links.is_empty());
-    spec.external = fields.read("external", address)?;
-    if spec.external.is_some() {
+    match fields.get("external") {
+        Some(Value::Object(_)) => spec.docker = fields.read("external", container)?.map(Box::new),
+        _ => spec.external = fields.read("external", address)?,
+    }
+    if spec.docker.is_some() && spec.ports.iter().any(|port| port.udp) {
+        return Err("links to a container of Docker carry only TCP, so leave the UDP ports out of `ports`".into());
+    }
+    if spec.docker.is_some() && fields.get("place").is_some() {
+        return Err("`place` does not move a container of Docker: name its node in `external.node`".into());
+    }
+    if spec.is_external() {
         if let Some(field) = OF_TASKS.iter().find(|field| fields.get(field).is_some()) {
             return Err(format!("`external` names something outside the cluster, so leave out `{field}`"));
         }
@@ -57,6 +67,16 @@ pub(super) fn is_in_project(name: &str, is_short: fn(&str) -> bool) -> bool {
         Some((project, short)) => Project::parse(project).is_some() && is_short(short),
         None => is_short(name),
     }
+}
+
+fn container(at: &str, value: &Value) -> Result<DockerTarget, String> {
+    let fields = Fields::of(value, &format!("{at}."), &["docker", "node"], &[])?;
+    let name = |at: &str, value: &Value| match text(at, value)? {
+        name if is_container_name(&name) => Ok(name),
+        name => Err(format!("`{at}` must be a name as `disco list` shows it, not \"{}\"", cut(&name))),
+    };
+    let container = fields.read("docker", name)?.ok_or_else(|| format!("`{at}` needs a container, like {{ docker: \"postgres\" }}"))?;
+    Ok(DockerTarget { container, node: fields.read("node", name)? })
 }
 
 fn address(at: &str, value: &Value) -> Result<String, String> {

@@ -58,6 +58,7 @@ pub(crate) const KEYS: &[Key] = &[
     row("memory", "SIZE", "the memory for all tasks together (default: all)", "a size like \"2GiB\", at least 16MiB"),
     row("cpus", "NUMBER", "the processors for all tasks together (default: all)", "a number like 0.5 or 2, at least 0.01"),
     row("disk", "SIZE", "the disk space for this node's files (default: all)", "a size like \"20GiB\", at least 16MiB"),
+    row("docker", "SOCKET", "list the containers of this Docker, and let services link to them", "a path, like /var/run/docker.sock"),
     row(
         "volumes_device",
         "DEVICE",

@@ -82,6 +82,8 @@ pub struct Config {
     pub on_stop_end_tasks: bool,
     /// The absolute path of the runner's socket, if the service manager starts the runner. `None`: the daemon starts the runner itself.
     pub runner: Option<PathBuf>,
+    /// The absolute path of the socket of the Docker to watch.
+    pub docker: Option<PathBuf>,
     /// The absolute path of the block device for all volumes of this node.
     pub volumes_device: Option<PathBuf>,
     pub share: Share,
@@ -408,6 +410,8 @@ impl Sources {
             alone_after_ms: self.take("alone_after", |raw| raw.duration_ms(1_000, 3_600_000))?.unwrap_or(limits::ALONE_AFTER_MS),
             on_stop_end_tasks: self.take("on_stop", Raw::ends_on_stop)?.unwrap_or(false),
             runner: self.take_path("runner")?,
+            // DOCKER_HOST has a URL, which would pass for a relative path.
+            docker: self.take("docker", |raw| raw.text().filter(|path| !path.contains("://")).map(drop))?.and(self.take_path("docker")?),
             volumes_device: self.take_path("volumes_device")?,
             share: Share {
                 memory: self.take("memory", Raw::size)?,

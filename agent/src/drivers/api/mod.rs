@@ -11,6 +11,7 @@ mod build;
 pub mod changes;
 pub mod copies;
 mod images;
+mod machine;
 mod newest;
 mod programs;
 mod push;
@@ -33,6 +34,7 @@ use self::{
 };
 use crate::drivers::{
     artifacts::Artifacts,
+    docker::DockerWatch,
     images::Images,
     inbox::ReplicaHandle,
     peers::Peers,
@@ -67,6 +69,7 @@ pub struct Api {
     images: Arc<Images>,
     links: Links,
     ingress: Ingress,
+    pub(crate) docker: Option<Arc<DockerWatch>>,
     pub renewals: Arc<Renewals>,
     /// Limits the number of `disco forward` connections.
     tunnels: Arc<smol::lock::Semaphore>,
@@ -90,6 +93,7 @@ pub struct Drivers {
     pub images: Arc<Images>,
     pub links: Links,
     pub ingress: Ingress,
+    pub docker: Option<Arc<DockerWatch>>,
     pub programs: ProgramStore,
     /// The folder of the copies that this node keeps.
     pub copies: PathBuf,
@@ -104,7 +108,7 @@ impl Api {
         callers: CallerVerifier,
         drivers: Drivers,
     ) -> Arc<Api> {
-        let Drivers { logs, runner, images, links, ingress, programs, copies } = drivers;
+        let Drivers { logs, runner, images, links, ingress, docker, programs, copies } = drivers;
         Arc::new(Api {
             node,
             replica,
@@ -120,6 +124,7 @@ impl Api {
             renewals: Arc::new(Renewals::new(Residents::new(links.clone(), ingress.clone()))),
             links,
             ingress,
+            docker,
             tunnels: Arc::new(smol::lock::Semaphore::new(TUNNELS_MAX)),
             image_files: Arc::new(smol::lock::Semaphore::new(IMAGE_FILES_SENT_MAX)),
             snapshots: Mutex::new(()),

@@ -235,6 +235,10 @@ impl Peers {
         Ok(keeping(channel, lines))
     }
 
+    pub(crate) async fn machine(&self, node: NodeId, address: &str, asked: v1::MachineRequest) -> Result<v1::MachineReply, Status> {
+        Ok(self.request_client(node, address).node_machine(asked).await?.into_inner())
+    }
+
     /// Asks another node for its resource usage and that of its tasks.
     ///
     /// # Errors

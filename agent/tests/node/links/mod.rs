@@ -107,6 +107,7 @@ impl End {
             self.trust.clone(),
             callers,
             agent::drivers::api::Drivers {
+                docker: None,
                 logs,
                 runner,
                 images,
@@ -281,6 +282,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         tables: None,
         old_processes: Vec::new(),
         network_limits: Vec::new(),
+        docker: None,
         time_zone: String::new(),
         architecture: String::new(),
         name: String::new(),

@@ -33,6 +33,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         certificate_status: Default::default(),
         label_limits: None,
         offer: None,
+        docker: None,
         architecture: None,
     };
     let task = |(at, (node, _)): (usize, &(NodeId, String))| {

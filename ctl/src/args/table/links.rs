@@ -1,6 +1,6 @@
 //! The commands for links between services.
 
-use super::{Command, Spec, folder::NO_WAIT, needs};
+use super::{Command, STALE, Spec, folder::NO_WAIT, may_have, needs, valued};
 use crate::args::spec::{Flag, ParsedArguments};
 use crate::terminal::message::Failure;
 use proto::v1::LinkChange;
@@ -10,6 +10,7 @@ pub enum LinkCommand {
     Ls,
     Why { service: String, target: String },
     Change { service: String, links: Vec<LinkChange>, wait: bool },
+    Start { name: String, image: String, links: Vec<LinkChange>, wait: bool },
 }
 
 const TO: Flag = Flag {
@@ -21,7 +22,19 @@ const TO: Flag = Flag {
     help: "[NAME=]TARGET[:PORT], like db=postgres:5432; may be repeated",
 };
 
+const IMAGE: Flag = Flag { short: Some('i'), ..valued("image", "IMAGE", "start a new service from this image") };
+const NAME: Flag = Flag { short: Some('n'), ..valued("name", "NAME", "the name of the new service") };
+
 pub const SPECS: &[Spec] = &[
+    Spec {
+        words: &["list"],
+        operands: &[may_have("NAME")],
+        flags: &[STALE],
+        summary: "list all tasks and Docker's containers, with ports and links",
+        about: "Shows the containers of the nodes that have `docker` in their disco.toml. NAME is a service, a task or a container.
+Exits with 1 if such a node or its Docker does not answer.",
+        parse: |w| Ok(Command::List { name: w.operand(0).map(str::to_owned), stale: w.switch("stale") }),
+    },
     Spec {
         words: &["link", "ls"],
         operands: &[],
@@ -32,10 +45,11 @@ pub const SPECS: &[Spec] = &[
     },
     Spec {
         words: &["link", "add"],
-        operands: &[needs("SERVICE")],
-        flags: &[TO, NO_WAIT],
+        operands: &[may_have("SERVICE")],
+        flags: &[TO, IMAGE, NAME, NO_WAIT],
         summary: "let a service call other services, until the next `disco apply`",
         about: "Replaces the tasks of SERVICE. The new ones reach TARGET as NAME, and have the variables NAME_HOST and NAME_PORT.
+With -i and -n instead of SERVICE, starts a new service; TARGET may then also be a container of a node's Docker.
 The word `add` may be left out. To keep a link, declare it in cluster.js with `links`.",
         parse: |w| change(w, w.values("to").iter().map(|text| link(text)).collect::<Result<_, _>>()?),
     },
@@ -71,7 +85,13 @@ fn change(words: &ParsedArguments, links: Vec<LinkChange>) -> Result<Command, Fa
     if links.is_empty() {
         return Err(Failure::error("`disco link add` needs a link").hint("for example: disco link -t db=postgres:5432 web"));
     }
-    Ok(Command::Link(LinkCommand::Change { service: words.required(0), links, wait: !words.switch("no-wait") }))
+    let wait = !words.switch("no-wait");
+    match (words.operand(0), words.value("image"), words.value("name")) {
+        (Some(service), None, None) => Ok(Command::Link(LinkCommand::Change { service: service.into(), links, wait })),
+        (None, Some(image), Some(name)) => Ok(Command::Link(LinkCommand::Start { name: name.into(), image: image.into(), links, wait })),
+        _ => Err(Failure::error("`disco link add` needs either SERVICE, or both -i and -n")
+            .hint("for example: disco link -t db=postgres:5432 -i adminer -n admin")),
+    }
 }
 
 fn link(text: &str) -> Result<LinkChange, Failure> {

@@ -139,6 +139,14 @@ pub const SPECS: &[Spec] = &[
         },
     },
     Spec {
+        words: &["node-id"],
+        operands: &[super::may_have("NODE")],
+        flags: &[],
+        summary: "print the id of a node",
+        about: "Without NODE, asks the node that is installed on this machine, or the one at --socket.",
+        parse: |w| Ok(Command::NodeId(w.operand(0).map(str::to_owned))),
+    },
+    Spec {
         words: &["node", "ls"],
         operands: &[],
         flags: &[STALE],

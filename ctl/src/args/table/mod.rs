@@ -125,6 +125,12 @@ pub enum Command {
     DeployTask,
     Top,
     Link(LinkCommand),
+    List {
+        name: Option<String>,
+        stale: bool,
+    },
+    /// `None`: the node on this machine.
+    NodeId(Option<String>),
     /// `listen`: serve the metrics at this address.
     Metrics {
         listen: Option<SocketAddr>,

@@ -128,6 +128,12 @@ impl Client {
         .await
     }
 
+    /// `node`: an id, or empty for the node that answers.
+    pub async fn machine(&mut self, node: &str, containers_after: Option<String>) -> Result<v1::MachineReply, CallError> {
+        let asked = &v1::MachineRequest { node: node.to_owned(), containers_after };
+        self.call(|mut grpc| async move { grpc.machine(asked.clone()).await }).await
+    }
+
     /// How much memory and processor time nodes and tasks use.
     pub async fn usage(&mut self) -> Result<v1::UsageReply, CallError> {
         self.call(|mut grpc| async move { grpc.usage(v1::Done {}).await }).await

@@ -104,6 +104,9 @@ impl Disco for FalseNode {
     async fn newest_image(&self, _: Request<v1::ServiceName>) -> Result<Response<v1::NewestImageReply>, Status> {
         Err(Status::unimplemented("not here"))
     }
+    async fn machine(&self, _: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
     async fn usage(&self, _: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {
         Err(Status::unimplemented("not here"))
     }

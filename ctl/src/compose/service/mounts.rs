@@ -1,9 +1,8 @@
 //! What a service mounts into its container: volumes, folders, files, and folders in memory.
 
 use super::{Service, fitting, full_name, plain_name};
-use crate::compose::sides::{NO_DOCKER, is_socket};
 use crate::compose::yaml::{Node, Place, Value};
-use disco_model::{nfs::NfsShare, surroundings::Tmpfs};
+use disco_model::{docker::is_socket, nfs::NfsShare, surroundings::Tmpfs};
 use serde_json::{Map as Options, Value as Json, json};
 use std::{collections::BTreeMap, path::Path};
 
@@ -51,8 +50,12 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         let is_path = mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
         let source = match &*mount.source {
-            path if is_socket(path) => {
-                return Err(item.place.error(format!("`{}` cannot mount {path}: {NO_DOCKER}", service.name)));
+            path if is_socket(path) && path.starts_with('/') => {
+                let why = "so it needs a node with `docker` in its disco.toml, and sees only Docker's containers";
+                service.shared.notes.warn(&item.place, format!("`{}` mounts {path}, {why}", service.name));
+                // A socket works alike if it is read-only, and then does not count as data that binds the service to its node.
+                volumes.push(format!("{path}:{}:ro", mount.target));
+                continue;
             }
             path if is_path => service.path(path, &item.place)?,
             "" => fitting(full_name(service.shared.stack, service.name) + &plain_name(&mount.target)),

@@ -11,7 +11,7 @@ use super::{
     spare::{candidates, open_machines, spare_nodes, tasks_on},
     standing::is_over,
 };
-use crate::logic::state::{State, has_labels};
+use crate::logic::state::State;
 use disco_model::{
     command::Command,
     instance::{InstanceDesired, InstanceRecord},
@@ -139,7 +139,7 @@ fn homeless(state: &State, service: &ServiceRecord) -> usize {
     let missing = if spec.schedule.is_some() { 1 } else { (state.desired(service) as usize).saturating_sub(placed) };
     let is_tied = || spec.network_owner().is_some() || spec.builds_on.is_some() || spec.data().any(|name| state.volume(name).is_some());
     let waits = || state.is_held_back(service) || state.missing_secret(&service.name, spec).is_some();
-    let suits = || spec.replicas != Replicas::EveryNode && open_machines(state).all(|node| has_labels(node, spec));
+    let suits = || spec.replicas != Replicas::EveryNode && open_machines(state).all(|node| state.is_eligible(node, spec));
     if missing > 0 && suits() && !is_tied() && !waits() { missing } else { 0 }
 }
 

@@ -282,6 +282,10 @@ impl<'a> FreeCapacity<'a> {
             let labels: Vec<String> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             return Err(format!("no node has the labels {}", labels.join(", ")));
         }
+        fit.retain(|s| self.state.is_eligible(s.node, spec));
+        if fit.is_empty() {
+            return Err("it mounts Docker's socket, and no suitable node has `docker` in its disco.toml".into());
+        }
         fit.retain(|s| self.state.suits(s.node, spec));
         if fit.is_empty() {
             let offered = spec.container.iter().filter_map(|container| self.state.architectures_of(&container.image)).flatten();

@@ -17,7 +17,7 @@ use super::{
     schedules, single,
     standing::{bound, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
 };
-use crate::logic::state::{State, bounded, has_labels};
+use crate::logic::state::{State, bounded};
 use disco_model::{
     command::Command,
     ids::NodeId,
@@ -413,7 +413,7 @@ impl<'a> ServicePlan<'a> {
     /// Plans a service that runs one copy on each eligible node.
     fn plan_every_node(&mut self, room: &mut FreeCapacity<'a>) {
         let (state, service) = (self.input.state, self.service);
-        let open: Vec<&NodeRecord> = state.nodes.values().filter(|n| state.takes_tasks(n) && has_labels(n, self.service.spec())).collect();
+        let open: Vec<&NodeRecord> = state.nodes.values().filter(|n| state.takes_tasks(n) && state.is_eligible(n, self.service.spec())).collect();
         let (mut stays, mut leaves) = (self.stays.clone(), self.leaves.clone());
         // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception, because they may return with their tasks.
         let keeps = |t: &&TaskRecord| {

@@ -14,6 +14,7 @@ use super::{
 use crate::logic::{raft::Membership, state::State};
 use disco_model::{
     authority::Authorities,
+    docker::DockerSeen,
     ids::{MemberId, NodeId, Now},
     io::Effect,
     limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
@@ -66,6 +67,7 @@ pub(super) struct Contact {
     answered_by: Option<NodeId>,
     pub(super) old_processes: ToldList<OldProcess>,
     pub(super) network_limits: ToldList<NetworkLimit>,
+    pub(super) docker: Option<Box<DockerSeen>>,
 }
 
 /// A node counts as unreachable for this long after a failure to reach it.
@@ -307,6 +309,7 @@ impl Replica {
                     || self.contact.network_limits.is_news(consensus.term())
                     || self.state.architecture_change(self.config.node, &self.config.architecture).is_some()
                     || self.state.offer_change(self.config.node, &self.config.offer).is_some()
+                    || self.state.docker_change(self.config.node, self.contact.docker.as_deref()).is_some()
                     || own_update(&self.state, &self.config).is_some()
                     || own_description(&self.state, &self.config) != Description::default()
                     || self.trust.certificate_status_update(&self.state, &self.config).is_some();
@@ -351,6 +354,7 @@ impl Replica {
             doubled: false,
             state: self.state_facts().map(Box::new),
             network_limits: self.contact.network_limits.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            docker: self.contact.docker.clone(),
             old_processes: self.contact.old_processes.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
         };
         let try_in_order = if report.leads {

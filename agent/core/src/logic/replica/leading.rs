@@ -297,6 +297,7 @@ impl Replica {
                 .chain(own_update(&self.state, &self.config))
                 .chain(own_description(&self.state, &self.config).command)
                 .chain(self.state.architecture_change(self.config.node, &self.config.architecture))
+                .chain(self.state.docker_change(self.config.node, self.contact.docker.as_deref()))
                 .chain(self.state.zone_change(self.config.node, &self.config.time_zone))
                 .chain(self.trust.certificate_status_update(&self.state, &self.config))
                 .chain(forget_clients(&self.state, &self.config, &self.time, self.now.mono))

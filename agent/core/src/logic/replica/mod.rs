@@ -305,6 +305,12 @@ impl Replica {
             Input::NetworkLimits(list) => self.handle_network_limits(list),
             Input::DrainTroubles { service, troubles } => self.handle_drain_troubles(&service, troubles),
             Input::VisitorTroubles(list) => self.handle_visitor_troubles(list),
+            Input::Docker(seen) => {
+                if self.state.docker_change(self.config.node, Some(&seen)).is_some() {
+                    self.plan_soon();
+                }
+                self.contact.docker = Some(seen);
+            }
             Input::Demand(demand) => self.tasks.handle_demand(demand),
             Input::Removed => self.tasks.handle_removed(self.now.mono),
             Input::Shutdown => self.handle_shutdown(),

@@ -53,6 +53,7 @@ impl Allowances {
             | Command::NodeCertificateStatus { node, .. }
             | Command::NodeDescribe { node, .. }
             | Command::NodeOffer { node, .. }
+            | Command::NodeDocker { node, .. }
             | Command::NodeArchitecture { node, .. } => (*node, false),
             Command::Volume(VolumeChange::Zone { node, .. }) | Command::NodeDiffered { node, .. } | Command::NodeVisitors { node, .. } => {
                 (*node, false)
@@ -222,6 +223,9 @@ impl Replica {
         }
         self.handle_reported_certificate_status(report.node, report.certificate_status);
         self.handle_reported_description(&report);
+        if let Some(command) = self.state.docker_change(report.node, report.docker.as_deref()) {
+            self.propose_soon(command);
+        }
         if let Some(command) = self.state.zone_change(report.node, &report.time_zone) {
             self.propose_soon(command);
         }

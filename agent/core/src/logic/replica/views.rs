@@ -93,6 +93,7 @@ impl Replica {
         problems.extend(self.state.share_problems());
         problems.extend(self.state.deploy_problems());
         problems.extend(self.network_problems());
+        problems.extend(self.state.docker_problems());
         problems.extend(self.monitors.disks.full_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono));
         if let Some(leading) = &self.leading {
             problems.extend(leading.uploads.problem(&self.state));

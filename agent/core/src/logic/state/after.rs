@@ -2,6 +2,7 @@
 
 use super::State;
 use disco_model::{
+    docker::Presence,
     health::Milestone,
     project::Project,
     service::{RestartPolicy, Rollout, ServiceRecord, ServiceSpec, single_of},
@@ -33,7 +34,9 @@ impl State {
     pub(super) fn unreached(&self, service: &ServiceRecord) -> Option<String> {
         let after = service.spec().after.iter().flatten().map(|(name, milestone)| (name.as_str(), *milestone));
         let owner = service.spec().network_owner().filter(|_| single_of(&service.name).is_none()).map(|owner| (owner, Milestone::Started));
-        let (name, milestone) = after.chain(owner).find(|(name, milestone)| !self.has_reached(name, *milestone))?;
+        // A task gets NAME_PORT only at its start.
+        let sought = service.spec().linked().filter(|name| self.is_container_sought(name)).map(|name| (name, Milestone::Started));
+        let (name, milestone) = after.chain(owner).chain(sought).find(|(name, milestone)| !self.has_reached(name, *milestone))?;
         let name = Project::of(&service.name).short_name(name).into_owned();
         Some(match milestone {
             Milestone::Started => format!("it waits for {name} to start"),
@@ -46,6 +49,10 @@ impl State {
     /// may lack what the waiting service needs.
     fn has_reached(&self, name: &str, milestone: Milestone) -> bool {
         let Some(service) = self.services.get(name) else { return false };
+        if service.spec().docker.is_some() {
+            return milestone != Milestone::Done
+                && self.docker_container(service.spec()).is_some_and(|(_, seen)| seen.presence == Presence::Running);
+        }
         // An external service is only an address outside the cluster. Its state is unknown, so do not wait for it.
         if service.spec().external.is_some() {
             return true;

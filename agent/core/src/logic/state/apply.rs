@@ -175,6 +175,7 @@ impl State {
             Command::BuildStart(order) => self.build_start(index, &order),
             Command::NodeOffer { node, offer } => self.node_offer(node, offer),
             Command::NodeArchitecture { node, architecture } => self.node_architecture(node, architecture),
+            Command::NodeDocker { node, docker } => self.node_docker(node, docker),
             Command::ImageRemove(name) => self.image_remove(&name),
             Command::StateCheck => Outcome::Done,
             Command::NodeVisitors { node, trouble } => self.node_visitors(node, trouble),

@@ -1,6 +1,6 @@
 //! Which processors the nodes have, and which of them can run a pushed image.
 
-use super::{State, apply::Outcome, services::has_labels};
+use super::{State, apply::Outcome};
 use crate::logic::kinds;
 use disco_model::{
     builds::Architectures,
@@ -34,6 +34,6 @@ impl State {
     /// Whether the node has the labels and the processor for a task. In doubt it has the processor: the task will say what is wrong.
     pub(crate) fn suits(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
         let offered = spec.container.as_ref().and_then(|container| self.architectures_of(&container.image));
-        has_labels(node, spec) && offered.zip(node.architecture.as_ref()).is_none_or(|(offered, own)| offered.contains(own))
+        self.is_eligible(node, spec) && offered.zip(node.architecture.as_ref()).is_none_or(|(offered, own)| offered.contains(own))
     }
 }

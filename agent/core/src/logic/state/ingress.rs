@@ -3,6 +3,7 @@
 use super::{State, apply::Outcome};
 use disco_model::{
     dns::DnsProvider,
+    docker::NO_TASK,
     ids::NodeId,
     ingress::{INGRESS_LABEL, IngressTable, Route, VisitorTrouble},
     project::Project,
@@ -63,7 +64,10 @@ impl State {
     /// The healthy tasks that take connections at this port.
     fn listening(&self, service: &str, port: u16) -> Vec<TaskNumber> {
         let endpoints = self.target(service).endpoints.into_iter().filter(|endpoint| endpoint.ports.contains_key(&port));
-        endpoints.map(|endpoint| endpoint.task).filter(|task| self.tasks[task].seen.state == TaskState::Running).collect()
+        endpoints
+            .map(|endpoint| endpoint.task)
+            .filter(|task| *task == NO_TASK || self.tasks[task].seen.state == TaskState::Running)
+            .collect()
     }
 
     fn auth_port(&self, auth: &ForwardAuth) -> Option<u16> {

@@ -41,6 +41,7 @@ pub(super) fn record(joiner: Joiner, admitted: Role, stamp_ms: u64) -> NodeRecor
         leaving: false,
         label_limits: None,
         offer: None,
+        docker: None,
         architecture: None,
     }
 }

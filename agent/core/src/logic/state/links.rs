@@ -19,7 +19,12 @@ impl State {
         let serving = || self.tasks.on(node).filter(|task| self.serves(task));
         let here: BTreeSet<&str> = serving().map(|task| task.service.as_str()).collect();
         // Between tasks that have an attachment, `network` says it all.
-        let fixed: BTreeSet<&str> = serving().filter(|task| task.seen.attachment.is_none()).map(|task| task.service.as_str()).collect();
+        let mut fixed: BTreeSet<&str> = serving().filter(|task| task.seen.attachment.is_none()).map(|task| task.service.as_str()).collect();
+        let is_in_docker = |spec: &ServiceSpec| self.docker_container(spec).is_some_and(|(host, _)| host.id == node);
+        if let Some(node) = self.nodes.get(&node).filter(|node| node.docker.is_some()) {
+            table.containers = self.containers_sought(node).into_iter().map(|name| (name.clone(), None)).collect();
+            fixed.extend(self.services.values().filter(|service| is_in_docker(service.spec())).map(|service| service.name.as_str()));
+        }
         let mut callers: BTreeMap<(&str, &str), BTreeSet<NodeId>> = BTreeMap::new();
         // A task that is told to stop keeps its links, because it may save its work in another service.
         for task in self.tasks.values().filter(|task| task.wanted || self.is_alive(task)) {
@@ -48,6 +53,9 @@ impl State {
             let is_visited = spec.public.is_some() || auth_ports.contains_key(name.as_str());
             if is_visited && self.serves_public_names(node) {
                 table.ingress.push(name.clone());
+            }
+            if is_in_docker(spec) && (is_visited || spec.has_public_port()) {
+                callers.entry(("", name)).or_default();
             }
             if here.contains(name.as_str()) {
                 // The other nodes forward traffic to the tasks here: visitors' requests, and connections to the service's public ports.
@@ -99,9 +107,11 @@ impl State {
         let spec = self.services.get(service).map(ServiceRecord::spec);
         let public = spec.into_iter().flat_map(|spec| self.public_ports(spec));
         let answering = self.answering(service);
+        let in_docker = spec.and_then(|spec| self.docker_endpoint(spec));
         Target {
             is_starting: answering.iter().any(|task| task.seen.state == TaskState::Starting),
-            endpoints: answering.into_iter().filter_map(|task| self.endpoint(task)).collect(),
+            endpoints: answering.into_iter().filter_map(|task| self.endpoint(task)).chain(in_docker).collect(),
+            container: spec.and_then(|spec| Some(spec.docker.as_ref()?.container.clone())),
             external: spec.and_then(|spec| spec.external.clone()),
             public_ports: public.filter(|port| !port.udp).map(|port| port.number).collect(),
         }
@@ -168,9 +178,10 @@ impl State {
         spec.links.iter().flatten().filter_map(|(name, service)| Some((name.clone(), port(service)?))).collect()
     }
 
-    /// The first TCP port that the service declares. For an external service, the port in its address.
+    /// The first TCP port that the service declares. For an external service, the port in its address, or the lowest of its container.
     pub(super) fn first_port(&self, spec: &ServiceSpec) -> Option<u16> {
         let outside = spec.external.as_ref().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
-        outside.or(spec.ports.iter().find(|port| !port.udp).map(|port| port.port))
+        let exposed = || self.docker_container(spec)?.1.ports.first().copied();
+        outside.or(spec.ports.iter().find(|port| !port.udp).map(|port| port.port)).or_else(exposed)
     }
 }

@@ -19,6 +19,7 @@ mod copies;
 mod deploys;
 mod described;
 mod disks;
+mod docker;
 mod events;
 mod filled;
 mod fingerprint;

@@ -40,7 +40,9 @@ impl State {
             return service.runs.as_ref().map_or(0, |runs| runs.going() as u32);
         }
         match (service.spec().replicas, service.replicas_by_hand) {
-            (Replicas::EveryNode, _) => self.nodes.values().filter(|n| self.takes_tasks(n) && has_labels(n, service.spec())).count() as u32,
+            (Replicas::EveryNode, _) => {
+                self.nodes.values().filter(|n| self.takes_tasks(n) && self.is_eligible(n, service.spec())).count() as u32
+            }
             (_, Some(by_hand)) => by_hand,
             (Replicas::Range(range), None) => service.replicas_for_load.unwrap_or(range.min).clamp(range.min, range.max),
             (Replicas::Count(declared), None) => declared,
@@ -224,7 +226,7 @@ impl State {
             );
             return Outcome::refused("invalid", why);
         }
-        if service.spec().external.is_some() {
+        if service.spec().is_external() {
             return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no copies"));
         }
         if replicas > 1
@@ -346,7 +348,7 @@ impl State {
         if self.services.len() >= services_max {
             return Outcome::because(Reason::TooManyServices { max: services_max });
         }
-        if service.spec().external.is_some() {
+        if service.spec().is_external() {
             return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no tasks"));
         }
         let (single, spec) = (single_name(name, index), service.spec().for_single_task());
@@ -457,7 +459,7 @@ impl State {
             let name = bounded(name, NAME_BYTES_MAX);
             return Err(format!("a service's name has 1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, not `{name}`"));
         }
-        let lacks_program = spec.command.first().is_none_or(String::is_empty) && spec.container.is_none() && spec.external.is_none();
+        let lacks_program = spec.command.first().is_none_or(String::is_empty) && spec.container.is_none() && !spec.is_external();
         if lacks_program || spec.command.len() > COMMAND_ARGUMENTS_MAX {
             return Err(format!("service `{name}`: `command` has 1 to {COMMAND_ARGUMENTS_MAX} parts, the first is the program"));
         }

@@ -110,6 +110,7 @@ samples! {
     ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer().into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
+    NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::docker::DockerSeen { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],
     BuildStart: [Command::BuildStart(BuildOrder { project: Default::default(), architecture: "x86_64".into(), secrets: Vec::new(), options: Some(build_options()) }.into())],
     ImageRemove: [Command::ImageRemove("app:latest".into())],
     ServiceImage: [Command::ServiceImage { service: "web".into(), image: container().image }],

@@ -83,6 +83,7 @@ pub fn full_spec() -> ServiceSpec {
         public: Some(routed().into()),
         sleep_ms: Some(900_000),
         builds_on: Some(disco_model::ids::NodeId(1)),
+        docker: Some(Box::new(disco_model::docker::DockerTarget { container: "pg".into(), node: Some("n1".into()) })),
         networks: Some([("back".into(), vec!["web".into()])].into()),
         ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: Some("127.0.0.1".into()) }],
         ..spec_of_kind_7()
@@ -115,6 +116,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         after: Some(BTreeMap::from([("db".into(), Milestone::Healthy)])),
         links: Some(texts("db")),
         external: Some("10.0.0.9:5432".into()),
+        docker: None,
         command_secrets: Some(BTreeMap::from([(0, "db".into())])),
         schedule: Some(Box::new(schedule())),
         public: Some(Box::new(public())),

@@ -61,6 +61,7 @@ fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
         certificate_status: Default::default(),
         label_limits: None,
         offer: None,
+        docker: None,
         architecture: None,
     }
 }

@@ -6,6 +6,7 @@ mod builds;
 mod cluster;
 mod copies;
 mod disks;
+mod docker;
 mod filled;
 mod folders;
 mod hand_over;

@@ -4,7 +4,7 @@
 use crate::drivers::api::{
     Api,
     activity::Work,
-    backup, newest, push, split_caller,
+    backup, machine, newest, push, split_caller,
     tasks::{exec, logs, tunnel, usage},
     volumes, watch,
 };
@@ -122,6 +122,12 @@ impl Disco for DiscoService {
     async fn program(&self, request: Request<v1::ProgramRequest>) -> Result<Response<v1::ProgramReply>, Status> {
         self.0.authorizer.admin_or_manager(&request, "choose the program that a node runs")?;
         self.0.program(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn machine(&self, request: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+        self.0.authorizer.admin_manager_or_reader(&request, "see a machine's addresses and containers")?;
+        self.0.activity.note(Work::Asked);
+        machine::anywhere(&self.0, request.into_inner()).await.map(Response::new)
     }
 
     async fn usage(&self, request: Request<v1::Done>) -> Result<Response<v1::UsageReply>, Status> {

@@ -8,7 +8,7 @@
 use crate::drivers::api::{
     Api,
     activity::Work,
-    images, signing_error,
+    images, machine, signing_error,
     tasks::{exec, logs, tunnel, usage},
     volumes,
 };
@@ -162,6 +162,11 @@ impl Peer for PeerService {
         let (node, public_key) = self.0.authorizer.node_and_key(&request)?;
         let certificate = self.0.trust.renew(node, &public_key, &request.get_ref().csr).map_err(signing_error)?;
         Ok(Response::new(v1::RenewReply { certificate }))
+    }
+
+    async fn node_machine(&self, request: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+        self.0.authorizer.manager(&request, "see a machine's addresses and containers")?;
+        machine::here(&self.0, request.get_ref()).map(Response::new)
     }
 
     async fn node_usage(&self, request: Request<Done>) -> Result<Response<v1::NodeUsage>, Status> {

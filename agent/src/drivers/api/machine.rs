@@ -1,0 +1,43 @@
+//! What a node's machine has beside the cluster: its addresses, and the containers of its Docker.
+
+use super::Api;
+use disco_model::limits::WIRE_MESSAGE_BYTES_MAX;
+use disco_os::syscall;
+use proto::{Message, v1, wire::refusal::refuse, with_timeout};
+use std::{net::IpAddr, time::Duration};
+use tonic::Status;
+
+const NODE_MAX: Duration = Duration::from_secs(3);
+/// A longer list of containers comes in pages.
+const PAGE_BYTES: usize = WIRE_MESSAGE_BYTES_MAX / 8;
+
+pub(super) async fn anywhere(api: &Api, asked: v1::MachineRequest) -> Result<v1::MachineReply, Status> {
+    if asked.node.is_empty() || asked.node == api.node.to_string() {
+        return here(api, &asked);
+    }
+    let node = api.own_status().await?.nodes.into_iter().find(|node| node.id.to_string() == asked.node);
+    let node = node.ok_or_else(|| refuse("not_found", "no node has this id"))?;
+    // An error would make the client try all other managers.
+    Ok(with_timeout(NODE_MAX, api.peers.machine(node.id, &node.address, asked)).await.and_then(Result::ok).unwrap_or_default())
+}
+
+pub(super) fn here(api: &Api, asked: &v1::MachineRequest) -> Result<v1::MachineReply, Status> {
+    let addresses = syscall::interface_addresses().map_err(|error| refuse("unavailable", error.to_string()))?.into_iter();
+    // Each container adds an interface that has only such an address.
+    let is_local = |ip: &IpAddr| match ip {
+        IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local(),
+    };
+    let addresses = addresses.filter(|(_, ip)| !is_local(ip)).map(|(interface, ip)| v1::InterfaceAddress { interface, ip: ip.to_string() });
+    let mut reply = v1::MachineReply { node: api.node.to_string(), addresses: addresses.collect(), ..Default::default() };
+    let Some((docker, after)) = api.docker.as_ref().zip(asked.containers_after.as_ref()) else { return Ok(reply) };
+    let (containers, trouble) = docker.containers();
+    let (mut left, mut bytes) = (containers.into_iter().filter(|container| container.name > *after), 0);
+    while bytes < PAGE_BYTES
+        && let Some(container) = left.next()
+    {
+        bytes += container.encoded_len();
+        reply.containers.push(container);
+    }
+    Ok(v1::MachineReply { has_more: left.next().is_some(), docker_trouble: trouble, ..reply })
+}

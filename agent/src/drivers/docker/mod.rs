@@ -1,0 +1,164 @@
+//! Watches the node's Docker, which is the truth about its containers. An event only says that it is time for a new list.
+//!
+//! The replica learns about the containers that services name. Their addresses go straight into this node's link table, so links follow a
+//! restart without a leader.
+
+mod list;
+
+use self::list::Container;
+use super::inbox::ReplicaHandle;
+use async_channel::{Receiver, Sender};
+use async_io::Timer;
+use disco_model::{
+    docker::{DockerQuery, DockerSeen},
+    io::Input,
+    link::LinkTable,
+    runner::{LinkAnswer, Request},
+};
+use disco_net::links::Links;
+use disco_os::{frame, helpers, resident};
+use futures_lite::{AsyncReadExt, FutureExt};
+use proto::{v1, with_timeout};
+use smol::Async;
+use std::{
+    collections::BTreeMap,
+    io,
+    os::unix::net::UnixStream,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+const LIST_EVERY: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(10);
+/// After a failure, and once after each event: Docker may send an event before its list has changed.
+const AGAIN: Duration = Duration::from_secs(1);
+/// The least time between two lists.
+const REST: Duration = Duration::from_millis(200);
+/// Enough for about 10,000 containers.
+const LIST_BYTES_MAX: u64 = 32 << 20;
+
+pub struct DockerWatch {
+    socket: PathBuf,
+    /// The socket of a runner that has more rights than this process.
+    runner: Option<PathBuf>,
+    links: Links,
+    replica: ReplicaHandle,
+    due: (Sender<()>, Receiver<()>),
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// Docker's last list. It stays while Docker hangs, but not when it ends: the next one may give the addresses to other containers.
+    containers: Option<BTreeMap<String, Container>>,
+    trouble: Option<String>,
+    table: Option<LinkTable>,
+}
+
+impl DockerWatch {
+    pub(crate) fn new(socket: PathBuf, runner: Option<PathBuf>, links: Links, replica: ReplicaHandle) -> Arc<DockerWatch> {
+        Arc::new(DockerWatch { socket, runner, links, replica, due: async_channel::bounded(1), known: Mutex::default() })
+    }
+
+    /// Passes the table on to `discod links`, now and whenever an address in it changes.
+    pub(crate) fn set_links(&self, table: LinkTable) {
+        let mut known = self.known();
+        known.table = Some(table);
+        self.publish(&mut known, true);
+    }
+
+    /// The last list, and why it may be old. Also asks Docker for a new one.
+    pub(crate) fn containers(&self) -> (Vec<v1::DockerContainer>, Option<String>) {
+        let _ = self.due.0.try_send(());
+        let known = self.known();
+        let trouble = known.trouble.clone().or_else(|| known.containers.is_none().then(|| "it has not answered yet".into()));
+        (known.containers.iter().flatten().map(|(_, container)| container.shown.clone()).collect(), trouble)
+    }
+
+    /// Runs for ever.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            let trouble = match in_time(self.ask(DockerQuery::Events)).await {
+                Ok(events) => {
+                    self.hear(events).or(self.keep_listing()).await;
+                    None
+                }
+                Err(error) => Some(error.to_string()),
+            };
+            let pause = if trouble.is_some() { AGAIN } else { REST };
+            self.change(|known| {
+                // Something that ends each stream of events at once must not pass for a Docker without news.
+                let never_listed = known.containers.take().is_none().then(|| "it ends the connection for its events".into());
+                known.trouble = trouble.or(never_listed);
+            });
+            Timer::after(pause).await;
+        }
+    }
+
+    async fn hear(&self, mut events: Async<UnixStream>) {
+        while let Ok(1..) = events.read(&mut [0; 1024]).await {
+            let _ = self.due.0.try_send(());
+        }
+    }
+
+    async fn keep_listing(&self) {
+        let mut had_event = true;
+        loop {
+            let listed = in_time(self.list()).await;
+            let pause = if had_event || listed.is_err() { AGAIN } else { LIST_EVERY };
+            self.change(|known| match listed {
+                Ok(containers) => (known.containers, known.trouble) = (Some(containers), None),
+                Err(error) => known.trouble = Some(error.to_string()),
+            });
+            Timer::after(REST).await;
+            had_event = with_timeout(pause, self.due.1.recv()).await.is_some();
+        }
+    }
+
+    async fn list(&self) -> io::Result<BTreeMap<String, Container>> {
+        let mut json = Vec::new();
+        if self.ask(DockerQuery::Containers).await?.take(LIST_BYTES_MAX).read_to_end(&mut json).await? as u64 == LIST_BYTES_MAX {
+            return Err(io::Error::other(format!("its list has over {} MiB: remove stopped containers", LIST_BYTES_MAX >> 20)));
+        }
+        helpers::unblock(move || list::read(&json)).await.map_err(|error| io::Error::other(format!("its list is not valid: {error}")))
+    }
+
+    async fn ask(&self, query: DockerQuery) -> io::Result<Async<UnixStream>> {
+        let Some(runner) = &self.runner else { return disco_runner::docker::ask(&self.socket, query).await };
+        let mut stream = resident::connect(runner).await.map_err(|error| io::Error::other(format!("cannot reach the runner: {error}")))?;
+        frame::send(&mut stream, &Request::Docker { socket: self.socket.display().to_string(), query }).await?;
+        match frame::receive(&mut stream).await? {
+            Some(LinkAnswer::Done) => Ok(stream),
+            Some(LinkAnswer::Refused(why)) => Err(io::Error::other(why)),
+            _ => Err(io::Error::other("the runner may be too old; `disco upgrade` replaces it")),
+        }
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Known)) {
+        let mut known = self.known();
+        change(&mut known);
+        self.publish(&mut known, false);
+    }
+
+    fn publish(&self, Known { containers, trouble, table }: &mut Known, mut is_new_table: bool) {
+        let mut seen = DockerSeen { socket: self.socket.display().to_string(), trouble: trouble.clone(), containers: BTreeMap::new() };
+        for (name, address) in table.iter_mut().flat_map(|table| &mut table.containers) {
+            let found = containers.as_ref().map(|all| all.get(name));
+            seen.containers.extend(found.map(|found| (name.clone(), found.map(Container::seen).unwrap_or_default())));
+            let present = found.flatten().and_then(|container| container.address.clone());
+            is_new_table |= *address != present;
+            *address = present;
+        }
+        table.iter().filter(|_| is_new_table).for_each(|table| self.links.set(table.clone()));
+        self.replica.report(Input::Docker(Box::new(seen)));
+    }
+}
+
+async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    with_timeout(PATIENCE, work).await.unwrap_or_else(|| Err(io::Error::other(format!("no answer within {} s", PATIENCE.as_secs()))))
+}
