@@ -149,7 +149,13 @@ declare const Provider: {
 declare class Cluster {
   constructor(options: {
     name: string;
-    provider: LocalProvider | AwsProvider | HostsProvider | ScriptProvider;
+    /** only a cluster.js with `seeds` may leave it out */
+    provider?: LocalProvider | AwsProvider | HostsProvider | ScriptProvider;
+    /**
+     * only in cluster.js: the DNS name, or the https URL of a list, at which nodes and `disco` find the managers (docs/node-images.md).
+     * The leader keeps it up to date through `dns`, or calls `publish` with their IP addresses. `null` removes the option.
+     */
+    seeds?: string | { at: string; publish?: (addresses: string[]) => Promise<void> } | null;
     // If an option differs between client.js and cluster.js, the value in cluster.js is used.
     /** wanted number of managers, which vote: 1, 3, 5 or 7 (default 3; fewer while there are fewer nodes) */
     managers?: number;
@@ -339,6 +345,7 @@ type EventName =
   | "volume.renamed" | "volume.copies_deleted" // the latter: before `keep` was over, or the last ones; `text` says why
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // a removed volume keeps its data until "volume.deleted"
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
+  | "managers.changed" // `text` names the nodes that vote now
   | "image.pushed" | "image.removed"
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"
   | "script.reloaded" | "script.failed"

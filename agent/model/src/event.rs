@@ -12,6 +12,7 @@ pub const NAMES: &str = "leader follower \
     volume.created volume.removed volume.restored volume.deleted volume.moved volume.not_moved volume.not_copied volume.not_restored \
     volume.renamed volume.copies_deleted \
     task.started task.exited \
+    managers.changed \
     image.pushed image.removed \
     cluster.scaled cluster.below_min cluster.recovered cluster.at_min cluster.destroyed cluster.clock cluster.upgraded \
     script.reloaded script.failed \

@@ -203,8 +203,6 @@ pub enum Input {
     /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input
     /// comes before `ReportAnswered`.
     Doubled(Option<NodeId>),
-    /// The driver has read the lists of seeds. As long as this node knows no manager, it also sends its reports to these addresses.
-    Seeds(Vec<ManagerAddress>),
     /// A node with a certificate of the cluster claims that it leads, at this address.
     Invited {
         from: NodeId,

@@ -141,6 +141,18 @@ impl Role {
     }
 }
 
+/// What a node does at SIGTERM.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnStop {
+    /// Its tasks keep running.
+    #[default]
+    Keep,
+    /// Its tasks end.
+    Stop,
+    /// Its tasks end, and it hands its vote to the nodes that stay.
+    Leave,
+}
+
 /// Which Unix users a node's tasks run as.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TaskUsers {

@@ -413,6 +413,7 @@ impl fmt::Display for Problem {
             BucketKeyMissing { bucket, why } => write!(f, "copies to s3://{bucket} need a key: {why}"),
             BackupFails { bucket, why } => write!(f, "cannot store the cluster's backup in s3://{bucket}: {why}"),
             CertificateFails { name, why } => write!(f, "no new certificate for {name}: {why}"),
+            DnsFails { name, why } if name.contains(':') => write!(f, "cannot publish the managers at {name}: {why}"),
             DnsFails { name, why } => write!(f, "cannot set the DNS records of {name}: {why}"),
             DnsNeedsAddress { node } => write!(
                 f,

@@ -404,6 +404,8 @@ pub struct SecretView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StatusView {
     pub cluster: ClusterId,
+    /// See `Seeds::at`.
+    pub seeds: Option<String>,
     pub cluster_name: String,
     pub leader: Option<NodeId>,
     pub desired_nodes: u32,

@@ -48,6 +48,8 @@ pub struct Report {
     pub applied: u64,
     /// True if the sender is a leader. It sends the report only to find out whether the cluster has continued without it.
     pub leads: bool,
+    /// The node is about to stop, and asks to be relieved of its vote.
+    pub departs: bool,
     /// Another node has just refused this report with the code `DOUBLED`. The driver sets this.
     pub doubled: bool,
     /// The kernel's memory controller is off, so the node cannot limit the memory of tasks.

@@ -7,6 +7,7 @@ use super::{
     dns::DnsProvider,
     load::{NodeRange, NodeRangeChange},
     network::Address,
+    seeds::Seeds,
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
@@ -47,6 +48,9 @@ pub struct Settings {
     /// See `IngressTable::trusted_proxies` (kind 8).
     #[n(10)]
     pub trusted_proxies: Option<Vec<AddressRange>>,
+    /// Where nodes and `disco` find the managers (kind 8).
+    #[n(11)]
+    pub seeds: Option<Seeds>,
 }
 
 impl Default for Settings {
@@ -63,6 +67,7 @@ impl Default for Settings {
             notify: None,
             dns: None,
             network_range: None,
+            seeds: None,
             trusted_proxies: None,
         }
     }
@@ -124,6 +129,8 @@ pub struct SettingsChange {
     pub network_range: Option<Address>,
     #[n(11)]
     pub trusted_proxies: Option<TrustedProxies>,
+    #[n(12)]
+    pub seeds: Option<Seeds>,
 }
 
 /// A new value of `Settings::trusted_proxies` (kind 8).
@@ -137,6 +144,7 @@ impl SettingsChange {
         match self {
             SettingsChange { dns: Some(DnsProvider::Provider), .. }
             | SettingsChange { nodes: Some(_), .. }
+            | SettingsChange { seeds: Some(_), .. }
             | SettingsChange { network_range: Some(_), .. }
             | SettingsChange { trusted_proxies: Some(_), .. } => 8,
             SettingsChange { launch: Some(launch), .. } if launch.contains_key(super::instance::parameter::SETUP) => 8,

@@ -11,13 +11,14 @@
 //! | caller | code | accepts |
 //! |---|---|---|
 //! | the user's `disco` | `ctl/src/cluster/client` | a manager that `.disco/managers` names; any manager while the file is missing |
+//! | `disco`, at the cluster's `seeds`, if none of those answers | `ctl/src/cluster/client/seeds.rs` | a manager |
 //! | a node, for Raft messages, snapshots, membership, forwarded requests, renewals, logs | `drivers/peers` | that node, by id and key |
 //! | a node that reports to a manager it knows | `drivers/peers/report.rs` | that node, by id and key |
 //! | a node that reports to a seed, or to a node that another node named | `drivers/peers/report.rs` | a manager |
 //! | a node that joins | `drivers/peers/join.rs` | a manager, by the CA whose digest is in the token |
 //! | a launched machine that downloads the program, with curl | `provider/aws/user_data.sh` | a manager, by the CA in its user data |
 //! | `discod links`, which calls the same process on another node | `agent/net/src/links/carrier.rs` | that node, by id |
-//! | a node that reads a list of seeds, or asks the cloud | `daemon/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |
+//! | a node that reads a list of seeds, or asks the cloud | `provider/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |
 //! | a node that posts a notice | `drivers/notify.rs` | a server certified by a public web CA |
 //! | a node that calls a registry or an ACME CA | `drivers/images`, `drivers/acme` | as above, or by a configured CA |
 

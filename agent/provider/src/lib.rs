@@ -14,6 +14,7 @@ mod folder;
 mod hosts;
 mod local;
 pub mod script;
+pub mod seeds;
 pub mod unit;
 
 pub use aws::{AwsConfig, AwsProvider};

@@ -288,7 +288,8 @@ fn is_our_program(pid: &str) -> bool {
         let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
         Some(path.file_name()?.to_string_lossy().trim_end_matches(" (deleted)").to_owned())
     };
-    name(pid).is_some_and(|program| name("self") == Some(program))
+    // As the first process of a container, `discod` turns into `syscall::become_init`.
+    name(pid).is_some_and(|program| pid == "1" && program == "memfd:init" || name("self") == Some(program))
 }
 
 /// The folder of this process's own group; `None` if there is no v2 hierarchy.

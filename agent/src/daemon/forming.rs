@@ -55,8 +55,9 @@ pub(crate) async fn look_around(
     let looking = async {
         let began = Instant::now();
         let mut forming = Forming::new(node, config.originate_after_ms, 0);
+        let mut has_told = false;
         loop {
-            let seen = match applicant.round(&config.seeds).await? {
+            let mut seen = match applicant.round(&config.seeds).await? {
                 Round::In(identity) => return Ok(Formed::Joined(identity)),
                 Round::Out { others, seen, .. } => {
                     // A seed belongs to another cluster. Report this as an error, instead of silently creating one more cluster.
@@ -67,6 +68,13 @@ pub(crate) async fn look_around(
                 }
             };
             let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+            // Other configurations may list only the other nodes.
+            seen.is_outsider &= image.is_some_and(Image::has_project);
+            if seen.is_outsider && now >= config.originate_after_ms && !std::mem::replace(&mut has_told, true) {
+                log::warn!(
+                    "this node waits, and starts no cluster: `seeds` leads to other machines only. To start one, add this node there"
+                );
+            }
             if forming.looked(&seen, now) == Next::Originate {
                 return Ok(Formed::Originate);
             }

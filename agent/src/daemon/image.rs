@@ -1,11 +1,17 @@
 //! Reads the files of a prebuilt machine image: the CA of the future cluster (`ca.crt`, `ca.key`) and a join token for its workers
 //! (`token`). `disco init --image` writes these files. Machines that boot from the same image share the CA, so they trust each other at
 //! once.
+//!
+//! An image with a project (`first_apply.rs`) needs no command at all: its token is for managers, and a second one is for volunteers.
 
 use super::config::Config;
-use disco_model::{node::Role, token::TokenRecord};
+use disco_model::{
+    node::Role,
+    node_image::{LABEL, VOLUNTEER, VOLUNTEER_TOKEN},
+    token::TokenRecord,
+};
 use disco_pki::{Authority, BadToken, FilesError, ImageFiles, JoinToken, PkiError, ca_digest};
-use std::path::Path;
+use std::{fs, io, path::Path};
 
 /// Ten years, the longest lifetime of a token.
 const TOKEN_TTL_MS: u64 = 10 * 365 * 24 * 3_600_000;
@@ -20,11 +26,15 @@ pub(super) enum ImageError {
     Token(#[from] BadToken),
     #[error("the image's token does not belong to the CA in the image's ca.crt")]
     OtherCa,
+    #[error("cannot read the image's {VOLUNTEER_TOKEN}")]
+    Volunteers(#[source] io::Error),
 }
 
 pub(super) struct Image {
     pub authority: Authority,
     pub token: JoinToken,
+    /// Only an image with a project has it.
+    volunteers: Option<JoinToken>,
 }
 
 impl Image {
@@ -46,21 +56,37 @@ impl Image {
         if ca_digest(authority.certificate()) != token.ca_digest {
             return Err(ImageError::OtherCa);
         }
-        Ok(Image { authority, token })
+        let volunteers = match fs::read_to_string(folder.join(VOLUNTEER_TOKEN)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            text => Some(text.map_err(ImageError::Volunteers)?.trim().parse()?),
+        };
+        Ok(Image { authority, token, volunteers })
     }
 
-    /// The record of the image's token in the new cluster's state. The token admits any number of workers with any labels. Limits would add
+    pub(super) fn has_project(&self) -> bool {
+        self.volunteers.is_some()
+    }
+
+    /// The image's tokens in the new cluster's state. Its own token admits any number of nodes with any labels. Limits would add
     /// no security, because every machine with the image also has the CA's key.
-    pub(crate) fn token_record(&self, now_ms: u64) -> TokenRecord {
-        TokenRecord {
+    pub(crate) fn token_records(&self, now_ms: u64) -> Vec<TokenRecord> {
+        let own = TokenRecord {
             id: "image".into(),
             hash: Vec::new(),
-            role: Role::Worker,
+            role: if self.has_project() { Role::Manager } else { Role::Worker },
             created_ms: now_ms,
             expires_ms: now_ms + TOKEN_TTL_MS,
             uses_left: u32::MAX,
             labels: None,
             key: Some(self.token.key()),
-        }
+        };
+        let volunteers = self.volunteers.as_ref().map(|token| TokenRecord {
+            id: VOLUNTEER.into(),
+            role: Role::Worker,
+            labels: Some([(LABEL.into(), Some(VOLUNTEER.into()))].into()),
+            key: Some(token.key()),
+            ..own.clone()
+        });
+        [own].into_iter().chain(volunteers).collect()
     }
 }

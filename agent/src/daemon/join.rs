@@ -22,7 +22,7 @@ use disco_model::{
 };
 use disco_pki::{FilesError, JoinToken, KeyFiles, PkiError};
 use proto::Spawner;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 /// The pause between two rounds over all seeds. It doubles after each round.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -138,7 +138,9 @@ impl<'a> Applicant<'a> {
     /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
     pub(super) async fn round(&mut self, seeds: &[String]) -> Result<Round, JoinError> {
         let (mut asked, mut others, mut seen) = (0, Vec::new(), Seen::default());
-        for address in super::seeds::addresses(seeds).await {
+        let addresses = disco_provider::seeds::resolve(seeds).await;
+        let is_unlisted = addresses.iter().any(|one| one.parse::<SocketAddr>().is_ok()) && !addresses.contains(&self.join_request.address);
+        for address in addresses {
             if address == self.join_request.address {
                 continue;
             }
@@ -157,6 +159,8 @@ impl<'a> Applicant<'a> {
                 Answer::Silent(why) => self.tell(address, why),
             }
         }
+        // Behind a NAT, or with several addresses, this node gets its own answer.
+        seen.is_outsider = is_unlisted && !seen.unformed.contains(&self.node);
         Ok(Round::Out { asked, others, seen })
     }
 

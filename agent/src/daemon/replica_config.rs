@@ -5,7 +5,6 @@ use super::{
     image::{Image, ImageError},
     offer,
     saved_state::SavedState,
-    seeds,
     upgrade::Program,
 };
 use disco_core::logic::{
@@ -32,7 +31,7 @@ pub(crate) fn replica_config(
     program: &Program,
 ) -> Result<replica::Config, ImageError> {
     let identity = saved.identity();
-    let plain_seeds = config.seeds.iter().filter(|seed| !seeds::is_list(seed)).cloned().map(ManagerAddress::unknown);
+    let seeds = config.seeds.iter().cloned().map(ManagerAddress::unknown);
     let offer = offer::of(config);
     Ok(replica::Config {
         node: identity.node,
@@ -47,9 +46,9 @@ pub(crate) fn replica_config(
         public_key: trust.identity().expect("the caller installed it").public_key,
         keyring,
         originate: if identity.originating { Some(genesis(config, saved, trust)?) } else { None },
-        seeds: saved.managers().iter().cloned().chain(plain_seeds).collect(),
+        seeds: saved.managers().iter().cloned().chain(seeds).collect(),
         assignment: saved.assignment(),
-        on_stop_end_tasks: config.on_stop_end_tasks,
+        on_stop: config.on_stop,
         has_provider: config.provider.is_some(),
         pace: match &config.provider {
             Some(ProviderConfig::Aws { .. }) => Pace::Cloud,
@@ -91,7 +90,7 @@ fn task_users(config: &Config) -> TaskUsers {
 fn genesis(config: &Config, saved: &SavedState, trust: &Trust) -> Result<Genesis, ImageError> {
     let identity = saved.identity();
     let ca = trust.authorities().swap_remove(0).0;
-    let tokens = Image::of(config)?.map(|image| image.token_record(wall_ms())).into_iter().collect();
+    let tokens = Image::of(config)?.map(|image| image.token_records(wall_ms())).unwrap_or_default();
     Ok(Genesis { cluster: identity.cluster, name: identity.cluster_name.clone(), ca, tokens })
 }
 

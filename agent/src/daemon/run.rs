@@ -10,7 +10,7 @@ use super::{
     config::{Config, ConfigError, Invocation, ProviderConfig, help, manual},
     data_dir::{DataDir, DataDirError, Identity},
     detach::{Detached, detach},
-    error_text,
+    error_text, first_apply,
     forming::{self, Formed},
     image::{Image, ImageError},
     join::{self, Applicant, JoinError},
@@ -21,7 +21,7 @@ use super::{
     pump::{Ended, Pump},
     replica_config::replica_config,
     saved_state::SavedState,
-    script, seeds,
+    script,
     server::{ListenError, Server},
     service_manager::ServiceManager,
     shed,
@@ -49,7 +49,6 @@ use disco_core::logic::{
 use disco_model::{
     ids::{ClusterId, NodeId},
     io::{Input, Keyring, Restored},
-    query::ManagerAddress,
     runner::NodeInfo,
 };
 use disco_net::{ingress::Ingress, links, links::Links};
@@ -190,6 +189,12 @@ fn print_error(error: &RunError) -> ExitCode {
 }
 
 fn live(config: Config, build: Build) -> Result<(), RunError> {
+    // The first process of a container must reap orphans, such as a runner that has ended.
+    if std::process::id() == 1
+        && let syscall::Fork::Parent { child } = syscall::fork().map_err(|error| RunError::System("fork", error))?
+    {
+        return Err(RunError::System("become the container's init", syscall::become_init(child)));
+    }
     // Lock the data dir before the fork. If another daemon holds the lock, the foreground process can still report the error to its
     // caller. The child inherits the lock.
     let mut data_dir = DataDir::open(&config.data_dir)?;
@@ -259,15 +264,6 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
     match forming::look_around(applicant, config, image.as_ref(), spawner).await? {
         Formed::Joined(identity) => Ok(*identity),
         Formed::Originate => Ok(origin::originate(data_dir, config, image.as_ref(), name)?),
-    }
-}
-
-/// Downloads the seed lists and passes their addresses to the replica. This runs in the background, because an unreachable list takes a
-/// long time to fail, and a node that already belongs to a cluster can start without seeds.
-async fn read_lists(lists: Vec<String>, handle: ReplicaHandle) {
-    if !lists.is_empty() {
-        let found = seeds::addresses(&lists).await;
-        handle.report(Input::Seeds(found.into_iter().map(ManagerAddress::unknown).collect()));
     }
 }
 
@@ -424,13 +420,12 @@ fn begin(
     let replica_handle = handle.clone();
     spawner.0.spawn(ingress.clone().watch_troubles(move |list| replica_handle.report(Input::VisitorTroubles(list)))).detach();
     handle.report(Input::CertificateStatus(keys.trust.certificate_status()));
-    let lists = config.seeds.iter().filter(|seed| seeds::is_list(seed)).cloned().collect();
     let background = [
         spawner.0.spawn(address::follow(config.clone(), own_address, handle.clone(), program.store.clone())),
         spawner.0.spawn(keys.clone().renew_when_due(api.clone())),
         spawner.0.spawn(memory::give_back(api.activity.clone())),
         spawner.0.spawn(handle_signals(signals, handle.clone(), config.clone(), program.store.clone())),
-        spawner.0.spawn(read_lists(lists, handle.clone())),
+        spawner.0.spawn(first_apply::run(config.image.clone(), config.data_dir.join("control.sock"), spawner.clone())),
     ];
     log::info!("node {} ({}) of cluster {} listens on {}", identity.node, identity.name, identity.cluster, config.listen);
     let served = server.serve(spawner);

@@ -20,6 +20,9 @@ pub struct Access {
     addresses: Vec<String>,
     /// The ids of the managers. The folder sends requests only to these nodes.
     managers: Vec<String>,
+    /// The cluster's option `seeds`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    seeds: Vec<String>,
     /// This field and the next two are in PEM format.
     ca: String,
     certificate: String,
@@ -30,7 +33,7 @@ impl Access {
     pub fn new(cluster: ClusterFile, addresses: Vec<String>, identity: Identity) -> Access {
         let Identity { ca_pem, certificate_pem, key_pem, managers, .. } = identity;
         let managers = managers.iter().map(ToString::to_string).collect();
-        Access { cluster, addresses, managers, ca: ca_pem, certificate: certificate_pem, key: key_pem }
+        Access { cluster, addresses, managers, seeds: Vec::new(), ca: ca_pem, certificate: certificate_pem, key: key_pem }
     }
 
     pub fn of_briefing(Briefing { cluster: (id, name), managers, authorities, certificate, key, .. }: &Briefing) -> Access {
@@ -39,6 +42,7 @@ impl Access {
             cluster: ClusterFile { id: id.to_string(), name: name.clone(), provider: String::new() },
             addresses,
             managers,
+            seeds: Vec::new(),
             ca: authorities.iter().map(|ca| pem::certificate_to_pem(&ca.0)).collect(),
             certificate: pem::certificate_to_pem(&certificate.0),
             key: pem::key_to_pem(key.as_bytes()),
@@ -52,7 +56,11 @@ impl Access {
     pub fn of(context: &Context) -> Result<Access, Failure> {
         let lacks = || Failure::negative(format!("{} is not connected to a cluster", context.folder.display()));
         let (cluster, identity) = (context.cluster()?.ok_or_else(lacks)?, context.identity()?.ok_or_else(lacks)?);
-        Ok(Access::new(cluster, context.addresses()?, identity))
+        Ok(Access::new(cluster, context.addresses()?, identity).with_seeds(context.seeds()?))
+    }
+
+    pub fn with_seeds(self, seeds: Vec<String>) -> Access {
+        Access { seeds, ..self }
     }
 
     pub fn line(&self) -> String {
@@ -90,6 +98,7 @@ impl Access {
         context.make_disco()?;
         context.write_identity(&self.identity())?;
         context.write_addresses(&self.addresses)?;
+        context.write_seeds(&self.seeds)?;
         // Write `cluster.json` last, because a folder that has this file must have all the other files, too.
         context.write_cluster(&self.cluster)
     }
@@ -131,6 +140,7 @@ mod tests {
             cluster: ClusterFile { id: ClusterId(id).to_string(), name: format!("c{id}"), provider: "local".into() },
             addresses: vec!["127.80.0.1:5080".into()],
             managers: vec![NodeId(5).to_string()],
+            seeds: vec!["hub.example.org:5080".into()],
             ca: pem::certificate_to_pem(authority.certificate()),
             certificate: pem::certificate_to_pem(&certificate),
             key: pem::key_to_pem(&key),

@@ -90,6 +90,11 @@ impl LocalFiles {
         self.0.is_empty()
     }
 
+    /// Each archive, with the name of its image in the project.
+    pub fn archives(&self) -> impl Iterator<Item = (String, &PackedFiles)> {
+        self.0.iter().map(|(path, packed)| (image_name(path), &**packed))
+    }
+
     /// Sends what the cluster lacks.
     ///
     /// # Errors

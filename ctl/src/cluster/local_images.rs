@@ -192,6 +192,36 @@ pub async fn changed(
     Ok(changes)
 }
 
+/// Writes the archive of each of the plan's local images into the file that `create` makes for its name.
+///
+/// # Errors
+/// A file is missing, or an image cannot be built on this machine.
+pub async fn save(
+    context: &Context,
+    out: Out,
+    modules: &Modules,
+    plan: &v1::PlanReply,
+    mut create: impl FnMut(&str) -> Result<File, Failure>,
+) -> Result<(), Failure> {
+    for (name, source) in plan.local_images.iter().zip(Source::all(context, out, modules, plan)?) {
+        let mut to = create(name)?;
+        match source {
+            Source::Archive(path) => {
+                Archive::file(&path).and_then(|mut from| io::copy(&mut from, &mut to)).map_err(|error| unreadable(&path, &error))?;
+            }
+            Source::Built(recipe) => {
+                let builder = Builder::find().await?;
+                let (id, _) = recipe.run(builder, &plan.architecture, out).await?;
+                let status = builder.save(&id).stdin(Stdio::null()).stdout(to).status().map_err(|e| recipe.cannot().caused_by(&e))?;
+                if !status.success() {
+                    return Err(recipe.cannot().because(format!("the builder ended with {status}")));
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 /// `None`: no node can build yet.
 fn node_builds(plan: &v1::PlanReply) -> Option<PlannedBuilds> {
     codec::decode(&plan.node_builds).ok()

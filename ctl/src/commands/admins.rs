@@ -74,6 +74,7 @@ pub async fn issue(mut session: ClusterSession, folder: String, name: Option<Str
     let (identity, addresses) = identity::issue(&other, &mut session.client, &name).await?;
     let known = session.client.addresses();
     // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the other files, too.
+    other.write_seeds(cluster.seeds.as_slice())?;
     other.write_identity(&identity)?;
     other.write_addresses(if session.context.socket.is_some() { &addresses } else { &known })?;
     if other.cluster()?.is_none() {

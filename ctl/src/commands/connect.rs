@@ -70,6 +70,7 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: Sco
         }
         _ => return Err(Failure::negative(CANNOT_ISSUE).because("the node that answered runs an older release; upgrade it first")),
     };
+    let seeds = session.client.status(true).await.map_err(|e| e.failure(CANNOT_ISSUE))?.seeds;
     let identity = issued(&reply, &key);
     // With `--socket`, the folder's addresses are not in use, so take the nodes' addresses from the reply. Otherwise use this folder's
     // addresses, which are known to be reachable.
@@ -83,7 +84,7 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: Sco
         let quote = if reply.name.contains(' ') { "'" } else { "" };
         session.out.say(format!("`disco ca revoke {quote}{}{quote}` revokes it", plain(&reply.name)));
     }
-    session.out.data(Access::new(cluster, addresses, identity).line() + "\n").map(|()| Exit::Done)
+    session.out.data(Access::new(cluster, addresses, identity).with_seeds(Vec::from_iter(seeds)).line() + "\n").map(|()| Exit::Done)
 }
 
 fn read(file: &str) -> Result<String, Failure> {

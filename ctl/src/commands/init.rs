@@ -7,17 +7,15 @@ use crate::{
     provider::aws::type_with_program,
     terminal::{
         message::{Exit, Failure},
-        out::{Out, now_ms},
+        out::Out,
         text::plain,
     },
 };
-use disco_model::{ids::ClusterId, project::Project};
-use disco_pki::{Authority, ImageFiles, JoinToken, ca_digest, random_bytes};
+use disco_model::project::Project;
 use disco_provider::aws::site::INSTANCE_TYPE;
 use std::{
-    fs::{self, DirBuilder, OpenOptions},
+    fs::{self, OpenOptions},
     io::{self, Write as _},
-    os::unix::fs::DirBuilderExt as _,
     path::PathBuf,
 };
 
@@ -48,41 +46,6 @@ const PROJECT_NAME: &str = "\"blog\"";
 /// The files that `disco init` writes for every provider.
 const COMMON: [(&str, &str); 2] = [("disco.d.ts", include_str!("../../../docs/disco.d.ts")), (GITIGNORE, ".disco/\n")];
 const GITIGNORE: &str = ".gitignore";
-
-/// The configuration that `disco init --image` writes to `image/`, beside the CA and the token.
-const IMAGE_TOML: &str = "\
-# Copy this folder into the machine image as /etc/disco, and start `discod --config /etc/disco/disco.toml` at boot.
-data_dir = \"/var/lib/disco\"
-image = \".\"
-originate = true
-# Where the machines find each other: addresses, names, or https://... of a list.
-seeds = []
-";
-
-/// `disco init --image`: writes the files that let machines form a cluster at boot, without `disco bootstrap`.
-pub fn image(global: &Global, out: Out) -> Result<Exit, Failure> {
-    let context = Context::new(global)?;
-    let folder = context.folder.join("image");
-    DirBuilder::new()
-        .mode(0o700)
-        .create(&folder)
-        .map_err(|e| Failure::negative(format!("cannot make the folder {}", folder.display())).caused_by(&e))?;
-    let authority = Authority::create(ClusterId(u64::from_be_bytes(random_bytes())), now_ms());
-    let secret = hex::encode(random_bytes::<20>());
-    let token = JoinToken::new(ca_digest(authority.certificate()), format!("i{secret}"));
-    let broken = |what: &str| format!("cannot write {what} in {}", folder.display());
-    ImageFiles::new(&folder)
-        .write(&authority.key(), authority.certificate(), &token.to_string())
-        .map_err(|e| Failure::error(broken("the CA and the token")).caused_by(&e))?;
-    let toml = folder.join("disco.toml");
-    fs::write(toml, IMAGE_TOML).map_err(|e| Failure::error(broken("disco.toml")).caused_by(&e))?;
-    out.say(format!(
-        "wrote ca.crt, ca.key, token and disco.toml in {}; keep ca.key secret: anybody who has it can sign certificates of the cluster",
-        folder.display()
-    ));
-    out.say("next: set `seeds` in disco.toml, and copy the folder into the machine image");
-    Ok(Exit::Done)
-}
 
 pub fn run(global: &Global, out: Out, provider: &str) -> Result<Exit, Failure> {
     let (own, next) = files(global, provider)?;
@@ -161,23 +124,6 @@ fn for_own_programs(context: &Context, name: &str, text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_image_folder_has_a_ca_and_its_token_and_only_the_owner_can_read_it() {
-        use std::os::unix::fs::PermissionsExt as _;
-        let dir = tempfile::tempdir().unwrap();
-        let global = Global { dir: Some(dir.path().to_owned()), ..Global::default() };
-        let out = Out { json: false, paint: crate::terminal::text::Paint::off() };
-        image(&global, out).unwrap();
-        let (key, certificate, token) = ImageFiles::new(&dir.path().join("image")).read().unwrap();
-        let authority = Authority::open(&key, &certificate).unwrap();
-        assert_eq!(token.parse::<JoinToken>().unwrap().ca_digest, ca_digest(authority.certificate()));
-        for secret in ["", "ca.key", "token"] {
-            let mode = fs::metadata(dir.path().join("image").join(secret)).unwrap().permissions().mode();
-            assert_eq!(mode & 0o077, 0, "{secret}");
-        }
-        assert!(image(&global, out).is_err(), "a second call must not overwrite the files");
-    }
 
     #[test]
     fn init_writes_once_and_overwrites_nothing() {

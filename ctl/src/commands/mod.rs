@@ -33,6 +33,7 @@ mod logs;
 pub mod metrics;
 pub mod names;
 pub mod node;
+mod node_image;
 pub mod plan;
 pub mod project;
 pub mod recover;
@@ -74,7 +75,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Everyday(command) => everyday::run(session()?, command).await,
         Command::LogsOfMany(services, wanted) => everyday::all_logs::run(session()?, spawner, &services, wanted).await,
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
-        Command::Init { image: true, .. } => init::image(&global, out),
+        Command::InitImage(wish) => node_image::run(&global, out, &wish).await,
         Command::Init { compose: Some(files), provider, eject, .. } => add::init(&global, out, &provider, &files, eject),
         Command::Init { provider, .. } => init::run(&global, out, &provider),
         Command::Add { files, eject } => add::run(&global, out, &files, eject),

@@ -4,6 +4,7 @@
 //! - `managers`: the ids of the nodes that `disco` connects to, one per line
 //! - `upgraded`: exists once `disco` has seen that the cluster can no longer have managers of 69c97c8 (`commands/compat.rs`)
 //! - `addresses`: the addresses of these nodes (`host:port`), one per line
+//! - `seeds`: the names or lists that lead to the managers if none of those answers, one per line
 //! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own certificate with its key
 //! - `stopped`: the ids of the instances that an administrator has stopped on purpose
 //! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
@@ -214,6 +215,17 @@ impl Context {
         Ok(lines.take(limits::NODES_MAX).map(str::to_owned).collect())
     }
 
+    /// # Errors
+    /// The file exists and cannot be read.
+    pub fn seeds(&self) -> Result<Vec<String>, Failure> {
+        let text = read_small(&self.file("seeds"))?.unwrap_or_default();
+        Ok(text.lines().filter_map(|line| disco_model::seeds::parse(line.trim())).collect())
+    }
+
+    pub fn write_seeds(&self, seeds: &[String]) -> Result<(), Failure> {
+        if self.seeds()? == seeds { Ok(()) } else { self.write_lines("seeds", seeds) }
+    }
+
     pub fn write_addresses(&self, addresses: &[String]) -> Result<(), Failure> {
         if self.addresses()? == addresses {
             return Ok(());
@@ -319,6 +331,10 @@ impl Context {
         let stopped: Vec<String> = status.instances.iter().filter(|i| i.desired == "stopped").map(|i| i.id.clone()).collect();
         self.write_managers(managers)?;
         self.write_addresses(addresses)?;
+        // The folder of an image knows the seeds before the cluster has loaded its cluster.js.
+        if status.script_applied != 0 {
+            self.write_seeds(status.seeds.as_slice())?;
+        }
         self.write_wanted_stopped(&stopped)
     }
 

@@ -8,6 +8,14 @@ use std::path::{Path, PathBuf};
 /// The folder that holds the cluster's credentials.
 pub const OWN: &str = ".disco";
 
+/// The folder that `disco init --image` writes.
+pub const IMAGE: &str = "image";
+
+/// Whether this is a folder with keys of a cluster, which no build and no container may get.
+pub fn has_keys(path: &Path) -> bool {
+    path.ends_with(OWN) || path.ends_with(IMAGE) && ["ca.key", "token"].iter().all(|name| path.join(name).exists())
+}
+
 /// Follows all links in `path`, and returns where it really is if that is outside of the project's `folder`. The user must be told then.
 ///
 /// # Errors
@@ -18,6 +26,9 @@ pub fn outside(folder: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     let is_own = fs::canonicalize(folder.join(OWN)).is_ok_and(|own| real.starts_with(own));
     if is_own || real.components().any(|part| part.as_os_str() == OWN) {
         return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {OWN}/, which holds the keys of a cluster")));
+    }
+    if real.ancestors().any(has_keys) {
+        return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {IMAGE}/, which holds the keys of a cluster")));
     }
     Ok(Some(real).filter(|real| !real.starts_with(folder)))
 }

@@ -6,7 +6,7 @@
 
 use crate::{
     folder::{
-        guard::{OWN, outside},
+        guard::{OWN, has_keys, outside},
         tar::{END, Header, Kind, padding},
     },
     terminal::{message::Failure, text::size},
@@ -264,7 +264,7 @@ impl Found {
             inside.sort_by_key(fs::DirEntry::file_name);
             self.entries.push(Entry { path, name: name.clone(), mode, owner, modified, what: What::Folder });
             // Skip `.disco/` at every level: a subfolder may also be a project folder with its own keys.
-            inside.retain(|entry| entry.file_name() != OWN);
+            inside.retain(|entry| !has_keys(&entry.path()));
             for entry in inside {
                 let about = entry.metadata().map_err(|error| unreadable(&entry.path(), &error))?;
                 self.add(entry.path(), [&name, &b"/"[..], entry.file_name().as_bytes()].concat(), &about, depth + 1)?;

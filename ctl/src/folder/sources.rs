@@ -2,11 +2,12 @@
 
 use super::{
     files::read_whole,
-    guard::{OWN, outside},
+    guard::{self, OWN, outside},
     tar::{Header, Kind, padding},
 };
 use disco_os::digest::{Digest, Hasher};
 use std::{
+    collections::BTreeSet,
     fs::{self, File, OpenOptions},
     io::{self, ErrorKind, Read as _, Write},
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
@@ -37,7 +38,7 @@ impl Sources {
     /// A file cannot be read.
     pub fn hash(&self, hasher: &mut Hasher) -> io::Result<()> {
         Sources::walk(&self.folder, &self.ignored()?, &mut Vec::new(), &mut |path, about| {
-            if path.ends_with(OWN) {
+            if guard::has_keys(path) {
                 return Ok(());
             }
             let content = match about.file_type() {
@@ -62,7 +63,7 @@ impl Sources {
             let (name, mode, modified) = (name.as_os_str().as_bytes(), about.mode() & 0o7777, about.mtime().try_into().unwrap_or(0));
             let header = Header { name, kind: Kind::Folder, mode, owner: (0, 0), modified };
             match about.file_type() {
-                _ if path.ends_with(OWN) => Ok(()),
+                _ if guard::has_keys(path) => Ok(()),
                 // `walk` would pass over a folder that it cannot read.
                 kind if kind.is_dir() => fs::read_dir(path).and_then(|_| header.write(to)),
                 kind if kind.is_symlink() => {
@@ -97,18 +98,20 @@ impl Sources {
     pub fn hide_keys(&self) -> io::Result<Vec<&Path>> {
         let mut changed = Vec::new();
         for list in self.lists.iter().filter(|list| list.exists() || **list == self.lists[2]) {
-            let mut has_keys = false;
+            let mut missing = BTreeSet::new();
             Sources::walk(&self.folder, &Ignored::read(list)?, &mut Vec::new(), &mut |path, _| {
-                has_keys |= path.ends_with(OWN);
+                match path.strip_prefix(&self.folder) {
+                    _ if path.file_name().is_some_and(|name| name == OWN) => missing.insert(format!("**/{OWN}")),
+                    Ok(inside) if guard::has_keys(path) => missing.insert(inside.display().to_string()),
+                    _ => false,
+                };
                 Ok(())
             })?;
-            if !has_keys {
-                continue;
-            }
+            let Some(first) = missing.first() else { continue };
             if list.is_symlink() || outside(&self.folder, list).is_ok_and(|real| real.is_some()) {
-                return Err(io::Error::other(format!("{} must have the line **/{OWN}", list.display())));
+                return Err(io::Error::other(format!("{} must have the line {first}", list.display())));
             }
-            let lines = format!("\n# The keys of a cluster belong in no image.\n**/{OWN}\n");
+            let lines = format!("\n# The keys of a cluster belong in no image.\n{}\n", Vec::from_iter(missing).join("\n"));
             OpenOptions::new().create(true).append(true).open(list)?.write_all(lines.as_bytes())?;
             changed.push(list.as_path());
         }
@@ -128,7 +131,7 @@ impl Sources {
             let (path, about) = (entry.path(), entry.metadata()?);
             let (is_ignored, may_return) = ignored.decide(names);
             let is_entered = about.is_dir() && (!is_ignored || may_return);
-            let has_keys = path.ends_with(OWN);
+            let has_keys = guard::has_keys(&path);
             if !is_ignored || (has_keys && is_entered) {
                 visit(&path, &about)?;
             }

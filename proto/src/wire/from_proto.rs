@@ -152,6 +152,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         },
         wall_ms: request.wall_ms,
         task_users: TaskUsers::parse(&request.task_users),
+        departs: request.departs,
         lacks_memory_controller: request.lacks_memory_controller,
         tables: request.tables,
         offer: records("offer", &request.offer)?,
@@ -276,6 +277,7 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         // client.js cannot set `dns`, because only cluster.js can define the functions that manage DNS records.
         dns: None,
         network_range: None,
+        seeds: None,
         trusted_proxies: None,
         launch: (!change.launch.is_empty()).then(|| launch(change.launch)).transpose()?,
         certificates: change.certificates.map(|authority| CertificateAuthority::new(&authority.url, authority.root)),

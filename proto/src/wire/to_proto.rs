@@ -129,6 +129,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         shows: report.certificate_status.server_ca,
         wall_ms: report.wall_ms,
         task_users: report.task_users.as_str().into(),
+        departs: report.departs,
         lacks_memory_controller: report.lacks_memory_controller,
         tables: report.tables,
         offer: codec::encode(&report.offer),
@@ -169,6 +170,7 @@ pub fn status(view: StatusView) -> v1::Status {
         with_reach(v1::Node { old_processes, ..node }, why)
     };
     v1::Status {
+        seeds: view.seeds,
         cluster: view.cluster_name,
         cluster_id: view.cluster.to_string(),
         leader: leader.map(|node| node.to_string()),

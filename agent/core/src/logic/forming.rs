@@ -22,6 +22,9 @@ pub struct Seen {
     pub unformed: Vec<NodeId>,
     /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at the moment.
     pub formed: bool,
+    /// The seeds have addresses, and none of them leads to this node. So no other node would find a cluster that this one creates, and
+    /// the addresses may be those of a cluster that is switched off.
+    pub is_outsider: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +42,7 @@ impl Forming {
     /// Must be called after each search; `now` is the time when the search ended.
     pub fn looked(&mut self, seen: &Seen, now: u64) -> Next {
         self.found |= seen.formed;
-        self.yields |= seen.unformed.iter().any(|id| *id < self.node);
+        self.yields |= seen.is_outsider || seen.unformed.iter().any(|id| *id < self.node);
         if self.found || now < self.deadline {
             return Next::LookAgain;
         }

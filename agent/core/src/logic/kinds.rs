@@ -53,6 +53,8 @@ pub const CODES: u32 = 8;
 pub(crate) const COMPARED_STATES: u32 = 8;
 /// The state records which seats were given out after a node was lost.
 pub(crate) const STRANDED_NODES: u32 = 8;
+/// A change of the voters is an event.
+pub(crate) const MANAGER_EVENTS: u32 = 8;
 /// An apply is one version, with its secrets and images.
 pub(crate) const VERSIONS: u32 = 8;
 /// The limits are those of `limits`, and a command may take several log entries.

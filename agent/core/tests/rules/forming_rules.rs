@@ -127,7 +127,7 @@ fn a_node_waits_for_a_cluster_that_accepts_no_nodes_now_and_creates_none() {
 
 #[test]
 fn the_node_with_the_lowest_id_creates_the_cluster_and_the_others_wait() {
-    let of = |unformed: &[u64]| Seen { unformed: unformed.iter().copied().map(NodeId).collect(), formed: false };
+    let of = |unformed: &[u64]| Seen { unformed: unformed.iter().copied().map(NodeId).collect(), ..Seen::default() };
     let mut lowest = Forming::new(NodeId(1), WINDOW_MS, 0);
     let mut other = Forming::new(NodeId(2), WINDOW_MS, 0);
     assert_eq!(lowest.looked(&of(&[2]), WINDOW_MS - 1), Next::LookAgain);
@@ -136,4 +136,12 @@ fn the_node_with_the_lowest_id_creates_the_cluster_and_the_others_wait() {
     // Now let the node with the lowest id disappear.
     assert_eq!(other.looked(&of(&[]), 2 * WINDOW_MS - 1), Next::LookAgain);
     assert_eq!(other.looked(&of(&[]), 2 * WINDOW_MS), Next::Originate);
+}
+
+#[test]
+fn a_node_that_the_seeds_do_not_lead_to_starts_no_cluster() {
+    let mut forming = Forming::new(NodeId(1), WINDOW_MS, 0);
+    let outside = Seen { is_outsider: true, ..Seen::default() };
+    assert!((1..10).all(|turn| forming.looked(&outside, turn * WINDOW_MS) == Next::LookAgain));
+    assert_eq!(forming.looked(&Seen::default(), 10 * WINDOW_MS), Next::Originate);
 }

@@ -71,6 +71,9 @@ pub struct Machine {
     pub slow_disk_ms: u64,
     /// How long the machine's daemon waits for a manager before it follows its last stored orders.
     pub alone_after_ms: u64,
+    pub on_stop: disco_model::node::OnStop,
+    /// Its owner has stopped it, and nobody else can start it.
+    pub is_switched_off: bool,
     /// True if a user has reported to the cluster that this machine is lost permanently.
     pub given_up: bool,
     /// True if the machine does not exist any more, because it was terminated or lost with its disk.
@@ -331,7 +334,7 @@ impl Machine {
             has_provider: true,
             pace: Default::default(),
             authority: Some(Authority::address()),
-            on_stop_end_tasks: false,
+            on_stop: self.on_stop,
             clients_max: if forgets { FEW_CLIENTS } else { CLIENTS_MAX },
             // Most versions and declarations then take two or three entries.
             piece_bytes: 200,

@@ -10,7 +10,8 @@ use disco_core::logic::raft::Consensus;
 use disco_model::{
     command::Command,
     ids::RequestId,
-    node::Role,
+    io::Input,
+    node::{OnStop, Role},
     query::{Answer, Op, Query, Request, View},
     settings::SettingsChange,
 };
@@ -27,6 +28,8 @@ pub const PLAYS: &[(&str, &str)] = &[
     ("a_survivor_goes_on_without_the_others", include_str!("../raft_scripts/a_survivor_goes_on_without_the_others.txt")),
     ("promotion_and_demotion_are_swaps", include_str!("../raft_scripts/promotion_and_demotion_are_swaps.txt")),
     ("five_die_one_after_the_other", include_str!("../raft_scripts/five_die_one_after_the_other.txt")),
+    ("nodes_leave_in_turn_and_return", include_str!("../raft_scripts/nodes_leave_in_turn_and_return.txt")),
+    ("nodes_come_and_go", include_str!("../raft_scripts/nodes_come_and_go.txt")),
     ("one_seven_one", include_str!("../raft_scripts/one_seven_one.txt")),
     ("tasks_and_nodes_follow_the_load", include_str!("../raft_scripts/tasks_and_nodes_follow_the_load.txt")),
     ("a_voter_that_is_behind_votes_for_a_new_one", include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt")),
@@ -130,6 +133,21 @@ impl Stage {
                 self.world.start_all();
                 Ok(())
             }
+            // Takes effect when a process starts.
+            ["on_stop", "leave"] => {
+                self.world.machines.iter_mut().for_each(|machine| machine.on_stop = OnStop::Leave);
+                Ok(())
+            }
+            ["stop", "all"] => self.stop(&self.world.hosts(), 0),
+            ["stop", who] => self.who(who).and_then(|host| self.stop(&[host], 0)),
+            ["unplug", who] => self.who(who).map(|host| self.unplug(host)),
+            ["switch", "on", which @ ("all" | "others")] => {
+                let left_out = self.old.filter(|_| *which == "others");
+                self.world.hosts().into_iter().filter(|host| Some(*host) != left_out).for_each(|host| self.switch_on(host));
+                Ok(())
+            }
+            ["come", "and", "go", rounds] => (0..number(rounds)?).try_for_each(|round| self.come_and_go(round)),
+            ["expect", "no", "leader"] => self.world.leader().map_or(Ok(()), |host| Err(format!("n{host} leads"))),
             ["vanish", who] => {
                 let host = self.who(who)?;
                 let id = self.world.machines[host].instance.clone().ok_or("no provider made this machine")?;
@@ -187,6 +205,59 @@ impl Stage {
             ["expect", what, count] => self.expect(what, number(count)? as usize),
             _ => Err("unknown step".into()),
         }
+    }
+
+    /// Sends SIGTERM to each, up to `apart_ms` after the one before, and waits for their ends.
+    fn stop(&mut self, hosts: &[usize], apart_ms: u64) -> Result<(), String> {
+        for host in hosts {
+            self.world.machines[*host].is_switched_off = true;
+            self.world.input(*host, Input::Shutdown);
+            let pause_ms = self.world.rng.below(apart_ms + 1);
+            self.world.run_until(self.world.now + pause_ms);
+        }
+        let began = self.world.now;
+        self.until("end", |world| !hosts.iter().any(|host| world.is_up(*host)))?;
+        if self.world.now > began + 10_000 { Err(format!("Docker would have killed one of {hosts:?}")) } else { Ok(()) }
+    }
+
+    fn unplug(&mut self, host: usize) {
+        self.world.machines[host].is_switched_off = true;
+        self.world.stop_process(host);
+    }
+
+    fn switch_on(&mut self, host: usize) {
+        self.world.machines[host].is_switched_off = false;
+        self.world.boot_later(host);
+    }
+
+    /// Some nodes stop in turn, and the rest must go on. Then those stop or die at nearly the same time, and all return in any order.
+    fn come_and_go(&mut self, round: u64) -> Result<(), String> {
+        let mut hosts = self.world.hosts();
+        hosts.sort_by_cached_key(|_| self.world.rng.next());
+        let (in_turn, rest) = hosts.split_at(1 + self.world.rng.below(hosts.len() as u64 - 1) as usize);
+        let mut value = String::new();
+        for host in in_turn {
+            value = format!("{round}.{host}");
+            self.stop(&[*host], 0)?;
+            self.write(set("k", &value))?;
+        }
+        let (killed, stopped) = rest.split_at(self.world.rng.below(2) as usize);
+        for host in killed {
+            self.world.machines[*host].is_switched_off = true;
+            self.world.input(*host, Input::Shutdown);
+            let grace_ms = self.world.rng.below(1_000);
+            self.world.run_until(self.world.now + grace_ms);
+            self.unplug(*host);
+        }
+        self.stop(stopped, 1_000)?;
+        hosts.sort_by_cached_key(|_| self.world.rng.next());
+        for host in hosts {
+            self.switch_on(host);
+            let pause_ms = self.world.rng.below(8_000);
+            self.world.run_until(self.world.now + pause_ms);
+        }
+        self.read("k", &value)?;
+        self.step(&["expect", "rest"])
     }
 
     /// Resolves a word in the script to a machine. `leader` is the current leader, and `follower` is the first running machine other than

@@ -244,6 +244,8 @@ impl World {
             full_until: 0,
             slow_disk_ms: 0,
             alone_after_ms: ALONE_AFTER_MS,
+            on_stop: Default::default(),
+            is_switched_off: false,
             given_up: false,
             gone: false,
             retired: false,
@@ -421,7 +423,7 @@ impl World {
     }
 
     fn boot(&mut self, host: usize) {
-        if self.machines[host].gone || self.machines[host].retired || self.is_up(host) {
+        if self.machines[host].is_switched_off || self.machines[host].gone || self.machines[host].retired || self.is_up(host) {
             return;
         }
         if let Some(id) = self.machines[host].instance.clone() {

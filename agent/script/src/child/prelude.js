@@ -424,7 +424,7 @@
   // ---- cluster
 
   const events = native.events.split(" ");
-  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "role", "storage", "network_range", "trusted_proxies", "setup"];
+  const clusterFields = ["name", "provider", "managers", "min_nodes", "below_min", "max_nodes", "nodes", "max_launches_per_hour", "replace_after", "notify", "certificates", "dns", "seeds", "role", "storage", "network_range", "trusted_proxies", "setup"];
   const named = (object) => Object.defineProperty(object, "toString", { value: () => object.name ?? object.id, configurable: true });
   let optionsOf;
   /** The functions of the option `dns`. */
@@ -449,8 +449,10 @@
       if (others !== undefined) throw new Error(`\`${others}\` is a cluster option: only the first project can set it, not project \`${native.project}\``);
       return Object.freeze(options);
     }
-    if (!(o.provider instanceof LocalProvider || o.provider instanceof HostsProvider || o.provider instanceof AwsProvider || o.provider instanceof ScriptProvider)) throw new TypeError(`\`provider\` of the cluster must be a provider, like \`await LocalProvider.init({ name: "…" })\`, not ${show(o.provider)}`);
-    options.provider = { kind: o.provider.kind, name: o.provider.name };
+    // People start the nodes of an image, so no provider does.
+    const needsProvider = has("provider") || !has("seeds") || native.mode() === "client";
+    if (needsProvider && !(o.provider instanceof LocalProvider || o.provider instanceof HostsProvider || o.provider instanceof AwsProvider || o.provider instanceof ScriptProvider)) throw new TypeError(`\`provider\` of the cluster must be a provider, like \`await LocalProvider.init({ name: "…" })\`, not ${show(o.provider)}`);
+    if (needsProvider) options.provider = { kind: o.provider.kind, name: o.provider.name };
     if (o.provider instanceof AwsProvider) options.provider = { kind: "aws", ...awsOf(o.provider) };
     if (o.provider instanceof ScriptProvider) options.provider = { kind: "script", ...scriptOf(o.provider) };
     if (o.provider instanceof HostsProvider) options.provider.hosts = hostsOf(o.provider);
@@ -497,6 +499,15 @@
         options.dns = "script";
       }
     }
+    if (has("seeds")) {
+      const seeds = typeof o.seeds === "object" && o.seeds !== null && !Array.isArray(o.seeds) ? known("`seeds`", o.seeds, ["at", "publish"]) : { at: o.seeds };
+      options.seeds = o.seeds === null ? null : { at: text("`seeds`", seeds.at), has_function: seeds.publish !== undefined };
+      if (seeds.publish !== undefined) {
+        body_of("`publish` of `seeds`", seeds.publish);
+        dnsFunctions = { ...dnsFunctions, publish: (_, addresses) => seeds.publish(addresses) };
+      }
+      if (native.mode() === "client") console.warn("`seeds` takes effect only where cluster.js has it");
+    }
     if (has("notify")) options.notify = o.notify === null ? null : text("`notify`", o.notify);
     if (options.notify && !/^https?:\/\/[^/?#]/.test(options.notify)) throw new TypeError("`notify` must be a URL that begins with https:// or http://, or null for none");
     return Object.freeze(options);
@@ -536,7 +547,7 @@
       text(`cluster.${verb}()'s name`, name);
       // Limit the time: a `dns` function that never returns would prevent the user from applying a corrected script.
       let timer;
-      const late = new Promise((_, reject) => { timer = setTimeout(() => reject(new Error(`\`${field}\` of \`dns\` has not ended within 90 s`)), 90000); });
+      const late = new Promise((_, reject) => { timer = setTimeout(() => reject(new Error(`\`${field}\` of \`${field === "publish" ? "seeds" : "dns"}\` has not ended within 90 s`)), 90000); });
       try {
         await Promise.race([dnsFunctions[field](name, values), late]);
       } finally {
@@ -544,7 +555,8 @@
       }
     }
     set_addresses(name, addresses) {
-      return this.#set_dns("set_addresses", "addresses", name, addresses);
+      // The place of `seeds` has a port or a scheme, and a public name has neither.
+      return this.#set_dns("set_addresses", dnsFunctions.publish && String(name).includes(":") ? "publish" : "addresses", name, addresses);
     }
     set_text(name, texts) {
       return this.#set_dns("set_text", "text", name, texts);

@@ -12,6 +12,7 @@ use disco_model::{
     load::{NodeRange, NodeRangeChange},
     network::Address,
     script::{Declaration, Registration, RegistrationKind},
+    seeds::{self, Seeds},
     settings::{BelowMin, SettingsChange, TrustedProxies},
 };
 
@@ -87,6 +88,14 @@ fn node_range(value: &Value) -> Option<NodeRange> {
     Some(NodeRange { min: number("min")?, max: number("max")?, down_after_ms: value["down_after"].as_u64()? })
 }
 
+fn read_seeds(value: &Value) -> Result<Seeds, String> {
+    let Some(text) = value["at"].as_str() else { return Ok(Seeds::default()) };
+    // A file would be read on the machine of each administrator.
+    let at = seeds::parse(text).filter(|at| !at.starts_with("file://"));
+    let at = at.ok_or_else(|| format!("`seeds` is a name like \"hub.example.org\" or the https URL of a list, not {text:?}"))?;
+    Ok(Seeds { at, has_function: value["has_function"] == true })
+}
+
 fn certificates(value: &Value) -> Option<CertificateAuthority> {
     Some(CertificateAuthority::new(value["url"].as_str()?, value["root"].as_str().map(str::to_owned)))
 }
@@ -109,6 +118,7 @@ fn settings(options: &Value) -> Result<SettingsChange, String> {
             Some("keep") => Some(BelowMin::Keep),
             _ => None,
         },
+        seeds: options.get("seeds").map(read_seeds).transpose()?,
         launch: None,
         dns: options.get("dns").map(|dns| match dns.as_str() {
             Some("route53") => DnsProvider::Route53,

@@ -53,7 +53,7 @@ pub(crate) const KEYS: &[Key] = &[
     row("election_timeout_max", "TIME", "longest silence of the leader before an election (default 2000ms)", "200ms to 60s"),
     row("lost_after", "TIME", "silence after which the leader declares a node lost (default 5s)", "1s to 600s"),
     row("alone_after", "TIME", "time to wait for a manager at startup before following the stored orders (default 30s)", "1s to 3600s"),
-    row("on_stop", "WHAT", "what happens to this node's tasks at SIGTERM: keep or stop (default keep)", "keep or stop"),
+    row("on_stop", "WHAT", "at SIGTERM: keep the tasks (default), stop them, or leave: also hand over the vote", "keep, stop or leave"),
     row("runner", "SOCKET", "where the process that runs tasks listens (default: this node starts one)", "a path"),
     row("memory", "SIZE", "the memory for all tasks together (default: all)", "a size like \"2GiB\", at least 16MiB"),
     row("cpus", "NUMBER", "the processors for all tasks together (default: all)", "a number like 0.5 or 2, at least 0.01"),

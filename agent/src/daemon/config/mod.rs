@@ -12,10 +12,16 @@ mod values;
 pub use error::ConfigError;
 pub use keys::help;
 pub(crate) use keys::manual;
-pub(crate) use values::seed_address;
 
 use super::telemetry::Filter;
-use disco_model::{ids::ClusterId, limits, node::PORT, share::Share, spelling::nearest};
+use disco_model::{
+    ids::ClusterId,
+    limits,
+    node::{OnStop, PORT},
+    node_image,
+    share::Share,
+    spelling::nearest,
+};
 use disco_os::syscall;
 use error::Origin;
 use keys::{KEYS, Key};
@@ -78,8 +84,7 @@ pub struct Config {
     /// While this node is the leader: how long another node may be silent before it is declared lost.
     pub lost_after_ms: u64,
     pub alone_after_ms: u64,
-    /// Whether the node's tasks end when the daemon is asked to stop.
-    pub on_stop_end_tasks: bool,
+    pub on_stop: OnStop,
     /// The absolute path of the runner's socket, if the service manager starts the runner. `None`: the daemon starts the runner itself.
     pub runner: Option<PathBuf>,
     /// The absolute path of the socket of the Docker to watch.
@@ -384,7 +389,7 @@ impl Sources {
         if let Some(why) = advertise.as_deref().and_then(|advertised| unserved(listen, advertised)) {
             self.conflict("advertise", "listen", why)?;
         }
-        let config = Config {
+        let mut config = Config {
             data_dir: self.take_path("data_dir")?.ok_or(ConfigError::NoDataDir)?,
             file: None,
             detach: false,
@@ -408,7 +413,7 @@ impl Sources {
             election_timeout_max_ms: self.take("election_timeout_max", |raw| raw.duration_ms(200, 60_000))?.unwrap_or(2000),
             lost_after_ms: self.take("lost_after", |raw| raw.duration_ms(1_000, 600_000))?.unwrap_or(limits::LOST_AFTER_MS),
             alone_after_ms: self.take("alone_after", |raw| raw.duration_ms(1_000, 3_600_000))?.unwrap_or(limits::ALONE_AFTER_MS),
-            on_stop_end_tasks: self.take("on_stop", Raw::ends_on_stop)?.unwrap_or(false),
+            on_stop: self.take("on_stop", Raw::on_stop)?.unwrap_or_default(),
             runner: self.take_path("runner")?,
             // DOCKER_HOST has a URL, which would pass for a relative path.
             docker: self.take("docker", |raw| raw.text().filter(|path| !path.contains("://")).map(drop))?.and(self.take_path("docker")?),
@@ -423,6 +428,9 @@ impl Sources {
             instance: self.take("instance", Raw::name)?,
             provider: self.provider()?,
         };
+        if config.image.as_ref().is_some_and(|image| image.join(node_image::VOLUNTEER_TOKEN).exists()) {
+            config.labels.insert(node_image::LABEL.into(), node_image::OWN.into());
+        }
         // Without seeds, each machine that starts from the image would originate a cluster of its own.
         if let Some(setting) = self.settings.get("image").filter(|_| config.seeds.is_empty()) {
             return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });

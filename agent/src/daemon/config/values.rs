@@ -1,7 +1,13 @@
 //! Parses setting values: text from flags and variables, typed values from TOML.
 
 use crate::drivers::compat::config::old_duration_ms;
-use disco_model::{duration::duration_ms, ids::ClusterId, limits, node, units};
+use disco_model::{
+    duration::duration_ms,
+    ids::ClusterId,
+    limits, node,
+    seeds::{self, is_host_and_port},
+    units,
+};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -43,11 +49,11 @@ impl Raw {
         }
     }
 
-    /// Returns false for `keep` and true for `stop`.
-    pub(crate) fn ends_on_stop(&self) -> Option<bool> {
+    pub(crate) fn on_stop(&self) -> Option<node::OnStop> {
         match self.text()? {
-            "keep" => Some(false),
-            "stop" => Some(true),
+            "keep" => Some(node::OnStop::Keep),
+            "stop" => Some(node::OnStop::Stop),
+            "leave" => Some(node::OnStop::Leave),
             _ => None,
         }
     }
@@ -133,11 +139,7 @@ impl Raw {
 
     pub(super) fn seeds(&self) -> Option<Vec<String>> {
         let list = self.list().filter(|list| list.len() <= limits::SEEDS_MAX)?;
-        let list_of_them = |seed: &str| {
-            let place = seed.strip_prefix("https://").or_else(|| seed.strip_prefix("file://").filter(|path| path.starts_with('/')))?;
-            (!place.is_empty() && seed.len() <= URL_BYTES_MAX && seed.bytes().all(|b| b.is_ascii_graphic())).then(|| seed.to_owned())
-        };
-        list.into_iter().map(|seed| list_of_them(seed).or_else(|| seed_address(seed))).collect()
+        list.into_iter().map(seeds::parse).collect()
     }
 
     pub(super) fn mirrors(&self) -> Option<Vec<String>> {
@@ -167,30 +169,6 @@ impl Raw {
     }
 }
 
-/// Returns a seed as `host:port`. Adds the default port if the seed has no port.
-pub(crate) fn seed_address(seed: &str) -> Option<String> {
-    let whole = if is_host_and_port(seed) { seed.to_owned() } else { format!("{seed}:{}", node::PORT) };
-    is_host_and_port(&whole).then_some(whole)
-}
-
 fn is_name(text: &str) -> bool {
     (1..=limits::NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
-}
-
-/// Whether this `host:port` is valid in a node's configuration. The host must be an IPv4 address, an IPv6 address in brackets, or a DNS
-/// name (RFC 1123, section 2.1). [`node::is_address`] is less strict. It cannot be made stricter, because it must give the same result in
-/// all releases.
-fn is_host_and_port(text: &str) -> bool {
-    let Some((host, _)) = text.rsplit_once(':') else { return false };
-    let label = |label: &str| {
-        let edges = !label.starts_with('-') && !label.ends_with('-');
-        edges && (1..=63).contains(&label.len()) && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
-    };
-    let numeric = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-    let host_is_well = match host.strip_prefix('[').and_then(|h| h.strip_suffix(']')) {
-        Some(v6) => v6.parse::<std::net::Ipv6Addr>().is_ok(),
-        None if numeric => host.parse::<std::net::Ipv4Addr>().is_ok(),
-        None => host.split('.').all(label),
-    };
-    host_is_well && node::is_address(text)
 }

@@ -105,6 +105,8 @@ fn refused(status: &Status) -> Answer {
         "unformed" => Answer::Unformed(unformed_id(status)),
         _ if is_final(status) => Answer::Never(status.message().to_owned()),
         _ if TransportError::verdict(status) == Some(&PkiError::OtherCa) => Answer::OtherCa,
+        // A worker proves that the cluster exists, even if its managers are off.
+        _ if matches!(TransportError::verdict(status), Some(PkiError::NotAManager(_))) => Answer::NotNow(status.message().to_owned()),
         "" => Answer::Silent(status.message().to_owned()),
         _ => Answer::NotNow(status.message().to_owned()),
     }

@@ -10,6 +10,7 @@ pub mod join;
 mod link;
 mod reach;
 mod report;
+mod seeds;
 mod snapshot;
 mod visit;
 
@@ -70,6 +71,9 @@ struct Shared {
     /// The node that got the last report, and its channel: kept open for the next report.
     reporting: Mutex<Option<(Visit, Channel)>>,
     detour: Mutex<Option<report::Detour>>,
+    seeds: Mutex<seeds::Found>,
+    /// Set once we have logged that a seed does not know this node.
+    is_unknown: AtomicBool,
     callbacks: callbacks::CallbackStreams,
     /// Set once we have logged that this node and its peers reject each other's certificates.
     rejected: AtomicBool,
@@ -85,6 +89,8 @@ impl Peers {
             links: Mutex::default(),
             reporting: Mutex::default(),
             detour: Mutex::default(),
+            seeds: Mutex::default(),
+            is_unknown: AtomicBool::new(false),
             callbacks: Default::default(),
             rejected: AtomicBool::new(false),
         }))

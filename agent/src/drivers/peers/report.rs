@@ -14,7 +14,10 @@ use proto::{
     TransportError, v1,
     wire::{from_proto, refusal::code_of, to_proto},
 };
-use std::time::{Duration, Instant};
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
 use tonic::{Code, Status};
 
 /// How many addresses one report tries. The limit is high so that the seed addresses (those given to this node for joining) are also tried,
@@ -46,6 +49,10 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
         && asked.len() < TRIES_MAX
     {
         if asked.contains(&way) {
+            continue;
+        }
+        if let Some(addresses) = peers.behind_seed(&way).await {
+            left.extend(addresses.into_iter().rev().filter(|address| *address != report.address).map(ManagerAddress::unknown));
             continue;
         }
         if let Some(instead) = peers.detour_of(&way.address) {
@@ -103,6 +110,13 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
                     if code_of(&status).is_empty() {
                         report.unreached.push(way.address.clone());
                     }
+                }
+                if way.node.is_none() && code_of(&status) == "unauthenticated" && !peers.0.is_unknown.swap(true, Ordering::Relaxed) {
+                    log::warn!(
+                        "the manager at {} does not know this node. If it has started from the same image while this cluster was off, \
+                         it is a second cluster: stop it, and let it join with an empty data dir",
+                        way.address
+                    );
                 }
                 let is_worker = matches!(TransportError::verdict(&status), Some(PkiError::NotAManager(_)));
                 if TransportError::rejected(&status).is_some() && !is_worker {

@@ -277,6 +277,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         certificate_status: Default::default(),
         wall_ms: 0,
         task_users: Default::default(),
+        departs: false,
         lacks_memory_controller: false,
         offer: Default::default(),
         tables: None,

@@ -4,6 +4,23 @@ use super::{Command, ComposeFiles, STALE, Spec, YES, may_have, needs, switch};
 use crate::args::spec::{Flag, ParsedArguments};
 use crate::terminal::message::Failure;
 
+/// What `disco init --image` writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeImage {
+    pub volunteer: bool,
+    pub oci: bool,
+    /// `None`: that of this machine.
+    pub architecture: Option<String>,
+}
+
+const ARCH: Flag = Flag {
+    long: "arch",
+    short: None,
+    value: Some("ARCH"),
+    choices: &["x86_64", "aarch64"],
+    required: false,
+    help: "with --image: the processor of the nodes (default: that of this machine)",
+};
 const PROVIDER: Flag = Flag {
     long: "provider",
     short: None,
@@ -49,18 +66,25 @@ pub const SPECS: &[Spec] = &[
             ENV_FILE,
             EJECT,
             switch("image", "write the files for a machine image into image/ instead; machines booted from it form a cluster"),
+            switch("oci", "with --image: also write an image for Docker or Podman"),
+            switch("volunteer", "with --image: write an image without keys into volunteer/, whose nodes only run tasks"),
+            ARCH,
         ],
         summary: "write the files of a new project",
         about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Never overwrites a file. If you
-name a Compose file in this folder, cluster.js declares its services (docs/compose.md). With --image, writes a new CA, a token for
-workers and a disco.toml for the machine image (docs/membership.md).",
+name a Compose file in this folder, cluster.js declares its services (docs/compose.md). With --image, writes a new CA, a token, a
+disco.toml and this folder's project for the image of a node; a second call renews the project (docs/node-images.md).",
         parse: |w| {
             let (image, provider) = (w.switch("image"), w.value("provider").unwrap_or("local").to_owned());
             let (compose, eject) = (compose_files(w)?, w.switch("eject"));
+            let wish =
+                NodeImage { volunteer: w.switch("volunteer"), oci: w.switch("oci"), architecture: w.value("arch").map(str::to_owned) };
             match compose {
                 None if eject => Err(Failure::error("--eject needs a Compose file").hint("name it: `disco init compose.yaml --eject`")),
                 Some(_) if image => Err(Failure::error("--image takes no Compose file")),
-                compose => Ok(Command::Init { image, provider, compose, eject }),
+                None if image => Ok(Command::InitImage(wish)),
+                _ if wish != NodeImage::default() => Err(Failure::error("--oci, --volunteer and --arch need --image")),
+                compose => Ok(Command::Init { provider, compose, eject }),
             }
         },
     },
@@ -228,11 +252,8 @@ mod tests {
             ("apply --rollback 3", Command::Apply { version: Some(3), yes: false, rollback: true, wait: true, overwrite: false }),
             ("history", Command::History { stale: false }),
             ("apply --overwrite", Command::Apply { version: None, yes: false, rollback: false, wait: true, overwrite: true }),
-            ("init --image", Command::Init { image: true, provider: "local".into(), compose: None, eject: false }),
-            (
-                "init compose.yaml --eject",
-                Command::Init { image: false, provider: "local".into(), compose: Some(files("compose.yaml")), eject: true },
-            ),
+            ("init --image", Command::InitImage(NodeImage::default())),
+            ("init compose.yaml --eject", Command::Init { provider: "local".into(), compose: Some(files("compose.yaml")), eject: true }),
             ("add web/compose.yaml", Command::Add { files: files("web/compose.yaml"), eject: false }),
             (
                 "add -f a.yaml -f b.yaml --env-file c",

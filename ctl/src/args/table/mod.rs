@@ -16,6 +16,7 @@ mod values;
 mod volumes;
 
 pub use everyday::{EverydayCommand, Up};
+pub use folder::NodeImage;
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, Upgrade};
@@ -42,10 +43,9 @@ pub enum Command {
     Manual,
     Up(Up),
     Everyday(EverydayCommand),
-    /// `image`: write the files for a machine image instead of a project folder. `provider`: the kind of provider. `compose`: a Compose
-    /// file with the services.
+    InitImage(NodeImage),
+    /// `provider`: the kind of provider. `compose`: a Compose file with the services.
     Init {
-        image: bool,
         provider: String,
         compose: Option<ComposeFiles>,
         eject: bool,

@@ -1,7 +1,7 @@
 //! Sends requests to the cluster's managers. The client tries their addresses in turn until a manager answers or a time limit expires.
 //!
 //! TLS accepts only the managers that the folder knows, so each answer comes from a known manager. The folder learns of other managers,
-//! addresses and certificate authorities only from these answers.
+//! addresses and certificate authorities only from these answers. `seeds.rs` has the one exception.
 //!
 //! Each write has a client id and a sequence number. The cluster uses them to recognise a repeated write, and applies it only once. So the
 //! client can repeat a write after every temporary failure: no connection, a lost answer, a busy node, no leader. It does not repeat a
@@ -10,6 +10,7 @@
 mod compat;
 pub mod projects;
 mod requests;
+mod seeds;
 
 use crate::{
     folder::context::{Context, Identity},
@@ -207,6 +208,8 @@ pub struct Client {
     sequence: u64,
     /// True if this machine cannot reach the addresses that nodes advertise. The client then ignores those addresses.
     outside: bool,
+    /// Where to look if no known manager answers.
+    seeds: Vec<String>,
 }
 
 impl Client {
@@ -228,7 +231,7 @@ impl Client {
             return Err(Failure::negative(format!("the creation of cluster `{}` was interrupted", cluster.name))
                 .hint("`disco bootstrap` continues; `disco destroy` ends its machines, which in a cloud cost money"));
         };
-        let client = Client::with_certificate(&identity, &addresses, spawner)?;
+        let client = Client { seeds: context.seeds()?, ..Client::with_certificate(&identity, &addresses, spawner)? };
         Ok(if cluster.is_elsewhere() { client.called_from_outside() } else { client })
     }
 
@@ -258,6 +261,7 @@ impl Client {
             client: random(),
             sequence: 0,
             outside: false,
+            seeds: Vec::new(),
         }
     }
 
@@ -358,8 +362,8 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let started = Instant::now();
-        let mut pause = PAUSE_FIRST;
+        let mut started = Instant::now();
+        let (mut pause, mut has_asked_seeds) = (PAUSE_FIRST, false);
         loop {
             let count = self.endpoints.len();
             let mut tried = Vec::with_capacity(count);
@@ -413,6 +417,10 @@ impl Client {
             }
             let time_limits = if reached { self.time_limits.answered } else { self.time_limits.unreached };
             if count == 0 || started.elapsed() + pause > time_limits {
+                if !std::mem::replace(&mut has_asked_seeds, true) && self.turn_to_seeds().await {
+                    started = Instant::now();
+                    continue;
+                }
                 return Err(self.unanswered(tried, remedy));
             }
             async_io::Timer::after(pause).await;

@@ -202,6 +202,7 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
         notify,
         certificates,
         dns,
+        seeds,
         network_range,
         trusted_proxies,
     } = settings;
@@ -222,6 +223,8 @@ fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
     ];
     let certificates = certificates.iter().map(|authority| ("certificates", authority.name().to_owned()));
     let dns = dns.iter().map(|provider| ("dns", provider.as_str().to_owned()));
+    let by = |has_function| if has_function { ", published by cluster.js" } else { "" };
+    let dns = dns.chain(seeds.iter().map(|seeds| ("seeds", format!("{}{}", seeds.at, by(seeds.has_function)))));
     let range = network_range.iter().map(|range| ("network_range", format!("{range}/16")));
     let proxies = trusted_proxies.iter().map(|ranges| ("trusted_proxies".into(), ranges.iter().map(ToString::to_string).collect()));
     fields.into_iter().chain(certificates).chain(dns).chain(range).map(|(name, value)| (name.into(), vec![value])).chain(proxies).collect()

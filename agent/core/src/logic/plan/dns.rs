@@ -2,6 +2,8 @@
 //!
 //! The leader sets all records at the start of its term, and afterwards sets the records that have changed. The state lists every name for
 //! which the cluster has set records. With this list, even a later leader can remove the records when a name is no longer public.
+//!
+//! The name in the option `seeds` is treated alike, but leads to the managers.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
 use core::net::IpAddr;
@@ -10,30 +12,36 @@ use disco_model::{
     node::{NodeRecord, NodeState},
     problem::Problem,
 };
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let state = input.state;
-    if state.destroying || !state.sets_dns() || !input.observed.may_call(CallKey::Dns, input.now.mono) {
+    let published = state.published_name();
+    if state.destroying || !state.sets_dns() && published.is_none() || !input.observed.may_call(CallKey::Dns, input.now.mono) {
         return;
     }
-    let Some(addresses) = addresses(input) else { return };
-    let (wanted, none) = (state.public_hosts(), BTreeSet::new());
+    let (Some(addresses), Some(managers)) = (addresses(input), addresses_of(input, published_managers(input))) else { return };
+    let (mut wanted, none) = (if state.sets_dns() { state.public_hosts() } else { BTreeSet::new() }, BTreeSet::new());
+    wanted.extend(published);
     let known = state.dns_names.as_ref().unwrap_or(&none);
-    let target = |name: &str| if wanted.contains(name) { addresses.clone() } else { Vec::new() };
+    let target = |name: &str| match wanted.contains(name) {
+        true if published == Some(name) => managers.clone(),
+        true => addresses.clone(),
+        false => Vec::new(),
+    };
     let names: BTreeSet<&str> = wanted.iter().copied().chain(known.iter().map(String::as_str)).collect();
     let (done, open): (Vec<&str>, Vec<&str>) =
         names.into_iter().partition(|name| input.observed.dns.are(name, &target(name), input.now.mono));
     let removed = done.into_iter().find(|name| !wanted.contains(name));
     // If no node has an address for visitors, keep the old records of public names, because old records are better than none.
-    let possible = open.into_iter().filter(|name| !addresses.is_empty() || !wanted.contains(name));
+    let possible = open.into_iter().filter(|name| !target(name).is_empty() || !wanted.contains(name));
     let due = possible.filter(|name| input.observed.dns.due(name) <= input.now.mono);
     let command = |name: &str, is_set| Decision::Propose(Command::DnsName { name: name.to_owned(), is_set });
     // The name that has waited longest comes first, so that a name that fails cannot starve the others.
     decisions.extend(match (removed, due.min_by_key(|name| input.observed.dns.due(name))) {
         (Some(name), _) => Some(command(name, false)),
         // Add the name to the state before creating its records, so that a later leader can remove them.
-        (None, Some(name)) if !known.contains(name) => Some(command(name, true)),
+        (None, Some(name)) if !known.contains(name) && !state.is_published_by_function(name) => Some(command(name, true)),
         (None, Some(name)) => Some(Decision::Call(Call::Dns { name: name.to_owned(), addresses: target(name) })),
         (None, None) => None,
     });
@@ -48,7 +56,17 @@ pub(super) fn is_to_come(input: &PlanInput, name: &str) -> bool {
 
 /// Returns the IP addresses at which visitors reach the cluster, or `None` if the provider has not reported all of them yet.
 fn addresses(input: &PlanInput) -> Option<Vec<IpAddr>> {
-    let hosts: Vec<(&str, bool)> = takes_visitors(input).map(|node| host_of(input, node)).collect::<Option<_>>()?;
+    addresses_of(input, takes_visitors(input))
+}
+
+/// The live members of the Raft group, if the cluster publishes them. Learners count: they admit nodes and answer `disco`, too.
+fn published_managers<'a>(input: &'a PlanInput) -> impl Iterator<Item = &'a NodeRecord> {
+    let nodes = input.state.published_name().into_iter().flat_map(|_| input.state.nodes.values());
+    nodes.filter(|node| input.can_take_part(node) && node.member.is_some_and(|seat| input.membership.contains(seat)))
+}
+
+fn addresses_of<'a>(input: &PlanInput<'a>, nodes: impl Iterator<Item = &'a NodeRecord>) -> Option<Vec<IpAddr>> {
+    let hosts: Vec<(&str, bool)> = nodes.map(|node| host_of(input, node)).collect::<Option<_>>()?;
     // Visitors from the internet cannot reach private addresses. So private addresses are used only if no node has a public address.
     let has_public = hosts.iter().any(|(_, is_public)| *is_public);
     let reached = hosts.into_iter().filter(|(_, is_public)| *is_public || !has_public);
@@ -87,11 +105,13 @@ fn host_of<'a>(input: &PlanInput<'a>, node: &'a NodeRecord) -> Option<(&'a str, 
 }
 
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
-    if input.state.sets_dns() {
+    if input.state.sets_dns() || input.state.published_name().is_some() {
         let problem = |name: &str, why: &str| Problem::DnsFails { name: name.into(), why: why.into() };
         problems.extend(input.observed.dns.failures().map(|(name, why)| problem(name, why)));
         let is_name = |node: &&NodeRecord| host_of(input, node).is_some_and(|(host, _)| host.parse::<IpAddr>().is_err());
         let named = |node: &NodeRecord| Problem::DnsNeedsAddress { node: node.name.clone() };
-        problems.extend(takes_visitors(input).filter(is_name).map(named));
+        let listed = takes_visitors(input).filter(|_| input.state.sets_dns()).chain(published_managers(input));
+        let by_id: BTreeMap<_, _> = listed.filter(is_name).map(|node| (node.id, named(node))).collect();
+        problems.extend(by_id.into_values());
     }
 }

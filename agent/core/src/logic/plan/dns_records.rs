@@ -41,7 +41,7 @@ impl DnsRecords {
         let made = (state.settings.dns, state.script.applied, login);
         let is_same = self.made == made;
         let is_known = |name: &String| state.dns_names.as_ref().is_some_and(|names| names.contains(name));
-        self.by_name.retain(|name, _| is_same && is_known(name));
+        self.by_name.retain(|name, _| is_same && (is_known(name) || state.is_published_by_function(name)));
         self.made = made;
         is_same
     }

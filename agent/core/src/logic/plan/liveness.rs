@@ -32,6 +32,9 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
     if let Some(gone) = machine_gone(input, node) {
         return (NodeState::Lost, gone.into());
     }
+    if input.observed.departures.contains(node.id) && (input.observed.is_unreachable(node.id) || silent_ms > input.lost_after_ms) {
+        return (NodeState::Lost, "it was stopped".into());
+    }
     if silent_ms > input.lost_after_ms {
         return match node.state {
             // The node has not reported yet, so it may still be starting. If the start takes too long, `machines.rs` replaces the machine

@@ -12,6 +12,8 @@
 //! number. So if five voters fail one after the other, even the last node still has a quorum. The voters that are alive always form a
 //! majority of the chosen set.
 //!
+//! A voter that says that it is about to stop (`departures.rs`) becomes a learner at once, while its vote still counts. It keeps its data.
+//!
 //! If all voters are present and the set has been the same for a while, a clearly better node replaces a voter.
 
 use super::{Call, CallKey, Decision, PlanInput, machines, score, upgrade};
@@ -20,6 +22,7 @@ use disco_model::{
     command::Command,
     ids::{MemberId, NodeId},
     node::{NodeRecord, NodeState, Role},
+    node_image::is_volunteer,
 };
 
 /// How long a lost voter keeps its seat if another node is available to take the seat.
@@ -39,6 +42,10 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
         return;
     }
     let chosen = choose(input, None);
+    let departures = &input.observed.departures;
+    if !departures.is_empty() && (departures.are_gathering(input.now.mono) || !has_heir(input, &chosen)) {
+        return;
+    }
     let stays = chosen.voters.iter().any(|n| n.id == input.me) && machines::must_end(input) != Some(input.me);
     if !stays && chosen.all().any(|n| can_succeed(input, n)) {
         transfer_leadership(input, &chosen, decisions);
@@ -46,6 +53,18 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
         decisions.push(Decision::Change(change));
     }
     give_up_seats(input, &chosen, decisions);
+}
+
+/// Whether a node that may vote is present and does not depart.
+fn has_heir(input: &PlanInput, chosen: &Chosen) -> bool {
+    let mut staying = chosen.all().filter(|n| !input.observed.departures.contains(n.id));
+    staying.any(|n| n.id == input.me || input.can_take_part(n) && input.observed.has_heard(n.id))
+}
+
+/// Whether this leader departs, and has nobody to hand its vote to.
+pub(crate) fn nobody_stays(input: &PlanInput) -> bool {
+    let departures = &input.observed.departures;
+    departures.contains(input.me) && !departures.are_gathering(input.now.mono) && !has_heir(input, &choose(input, None))
 }
 
 /// Leaves the joint configuration. The leader may belong to the old set of voters but not to the new set. This happens if the leader was
@@ -89,6 +108,7 @@ pub fn can_change_role(input: &PlanInput, id: NodeId, role: Role) -> Result<(), 
     let votes = choose(input, Some((id, role))).voters.iter().any(|n| n.id == id);
     match role {
         _ if input.state.is_leaving(node) => Err(format!("node {name} is leaving the cluster")),
+        Role::Manager if is_volunteer(node) => Err(format!("node {name} is a volunteer's, and a manager gets all keys of the cluster")),
         Role::Manager if !votes && !input.is_alive(node) => Err(format!("node {name} is {}", node.state.as_str())),
         Role::Manager if !votes && !input.can_take_part(node) => Err(input.why_apart(node)),
         Role::Manager if !votes => Err(format!("no manager can give its seat to {name}: a person promoted each of them; demote one first")),
@@ -114,6 +134,10 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
         let (wanted, unwanted) = (preference == Some(Role::Manager) && !steps_down, preference == Some(Role::Worker) || steps_down);
         let votes = node.member.is_some_and(|m| input.membership.voters.contains(&m));
         let learns = node.member.is_some_and(|m| input.membership.learners.contains(&m));
+        if input.observed.departures.contains(node.id) {
+            lost_learners.extend((votes || learns).then_some(node));
+            continue;
+        }
         // A node gets its first seat only after the leader has connected to it. Skip this condition when checking an administrator's
         // request, because the request is stored and can take effect later.
         if request.is_none() && node.id != input.me && node.member.is_none() && !input.observed.reach().is_reached(node.id) {
@@ -212,7 +236,8 @@ fn swap<'a>(input: &PlanInput, voters: &[&'a NodeRecord], able: &[&'a NodeRecord
 }
 
 fn can_succeed(input: &PlanInput, node: &NodeRecord) -> bool {
-    node.id != input.me && input.can_take_part(node) && node.member.is_some_and(|m| input.membership.voters.contains(&m))
+    let stays = node.id != input.me && !input.observed.departures.contains(node.id);
+    stays && input.can_take_part(node) && node.member.is_some_and(|m| input.membership.voters.contains(&m))
 }
 
 /// Transfers leadership to a ready voter. Called when this leader is not among the chosen voters, or its machine must end.

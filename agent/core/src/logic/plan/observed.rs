@@ -165,6 +165,7 @@ pub struct Observed {
     /// For each public name, the back-off before the next step of its certificate order.
     orders: BTreeMap<String, Tries>,
     pub(crate) advice: super::advice::Advice,
+    pub(crate) departures: super::departures::Departures,
     pub dns: DnsRecords,
     pub disks: DiskCalls,
     /// The newest kind of command that every node understands, and when this value last changed.

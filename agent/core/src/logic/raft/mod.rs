@@ -77,7 +77,11 @@ pub enum Content {
     Empty,
     Command(Vec<u8>),
     /// The group's membership from this entry on.
-    Membership(Membership),
+    Membership {
+        group: Membership,
+        /// The entry ends a joint configuration.
+        has_new_voters: bool,
+    },
 }
 
 /// The content of one `Ready`, in the order in which its parts must be processed.
@@ -432,7 +436,7 @@ impl Consensus {
                     self.reconfigure(&change)?;
                     output.membership_changed = true;
                     self.reconfigured_at = index;
-                    content = Content::Membership(self.membership());
+                    content = Content::Membership { group: self.membership(), has_new_voters: change.changes.is_empty() };
                 }
             }
             output.committed.push(Committed { index, term, content });

@@ -16,7 +16,7 @@ use disco_model::{
         ALONE_AFTER_MS, ANSWERS_KEPT_MS, JOIN_EXPIRES_AFTER_MS, LOST_AFTER_MS, NOTICE_AFTER_MS, OLDER_PROGRAMS_MS, ORDER_WAITS_MS,
         SET_BACK_AFTER_MS, SWAP_AFTER_MS,
     },
-    node::TaskUsers,
+    node::{OnStop, TaskUsers},
     query::ManagerAddress,
     task::Orders,
     token::TokenRecord,
@@ -54,8 +54,7 @@ pub struct Config {
     /// Where the cluster orders certificates if cluster.js names no authority. `None` means that no authority can reach this cluster, so no
     /// certificates are ordered by default.
     pub authority: Option<CertificateAuthority>,
-    /// Whether this node's tasks end when the daemon is asked to stop; otherwise they keep running.
-    pub on_stop_end_tasks: bool,
+    pub on_stop: OnStop,
     /// Maximum number of clients whose answers the leader remembers. Requests from any further clients get `Busy`.
     pub clients_max: usize,
     /// A larger version or declaration is cut into pieces of this size.

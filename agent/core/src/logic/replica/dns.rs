@@ -15,7 +15,11 @@ use disco_model::{
 
 impl Replica {
     pub(super) fn set_dns(&mut self, name: String, addresses: Vec<IpAddr>) {
-        let (Some(access), Some(leading)) = (dns_access(&self.state, &self.config), &mut self.leading) else { return };
+        let access = match self.state.is_published_by_function(&name) {
+            true => Some(DnsAccess { provider: DnsProvider::Script, login: None, cluster: self.state.cluster }),
+            false => dns_access(&self.state, &self.config),
+        };
+        let (Some(access), Some(leading)) = (access, &mut self.leading) else { return };
         let id = leading.observed.begin(CallKey::Dns, self.now.mono);
         self.outbox.push(Effect::SetDns { id: leading.call_id(id), call: DnsCall { access, name, addresses } });
     }

@@ -285,7 +285,9 @@ impl Replica {
         if let Some(correction) = self.time.correct_clock(&self.state, &self.config, &self.seat, self.now, &mut self.outbox) {
             return self.set_clock_back(correction);
         }
+        let departs = self.departs();
         let Some(leading) = &mut self.leading else { return false };
+        leading.observed.departures.hear(self.config.node, departs, self.now.mono);
         let queued = leading.begin_plan(&self.state, &self.seat, self.now.mono);
         let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
         decisions.extend(

@@ -297,7 +297,6 @@ impl Replica {
             Input::MembersNamed(members, log) => self.handle_members_named(members, log),
             Input::LogSeen(node, log) => self.handle_log_seen(node, log),
             Input::Doubled(by) => self.handle_doubled(by),
-            Input::Seeds(more) => self.config.seeds.extend(more),
             Input::Invited { from, address } => self.monitors.stranded.handle_invitation(from, address),
             Input::CertificateStatus(certificate_status) => self.handle_certificate_status(certificate_status),
             Input::OldProcesses(list) => self.contact.old_processes.set(list),
@@ -430,8 +429,11 @@ impl Replica {
                         );
                     }
                 },
-                Content::Membership(group) => {
+                Content::Membership { group, has_new_voters } => {
                     self.state.seats_taken(|m| group.contains(m));
+                    if has_new_voters {
+                        self.state.voters_changed(&group.voters);
+                    }
                     self.pending.writes.lost_write(entry.index, &mut self.outbox);
                 }
                 Content::Empty => self.pending.writes.lost_write(entry.index, &mut self.outbox),
@@ -449,9 +451,7 @@ impl Replica {
     fn expire(&mut self) {
         self.expire_writes();
         self.expire_reads();
-        if self.stopping.as_ref().is_some_and(|stopping| stopping.is_due(&self.seat, self.tasks.are_ending(), self.now.mono)) {
-            self.outbox.stop(false, "asked to stop".into());
-        }
+        self.stop_if_due();
     }
 }
 

@@ -109,6 +109,7 @@ impl Replica {
         let events = &self.state.events;
         StatusView {
             cluster: self.state.cluster,
+            seeds: self.state.settings.seeds.as_ref().map(|seeds| seeds.at.clone()),
             cluster_name: self.state.name.clone(),
             leader: self.leader_address().map(|(id, _)| id),
             desired_nodes: self.state.desired_nodes,

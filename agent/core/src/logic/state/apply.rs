@@ -300,6 +300,9 @@ impl State {
         if let Some(proxies) = &change.trusted_proxies {
             new.trusted_proxies.clone_from(&proxies.0);
         }
+        if let Some(seeds) = &change.seeds {
+            new.seeds = Some(seeds.clone()).filter(|seeds| !seeds.at.is_empty());
+        }
         new.dns = change.dns.or(new.dns);
         if let Some(url) = &change.notify {
             if !url.is_empty() && !is_web_address(url) {

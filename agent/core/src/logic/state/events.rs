@@ -1,12 +1,21 @@
 //! Records the events that users see. Only the newest `EVENTS_KEPT` are kept.
 
 use super::State;
+use crate::logic::kinds;
 use disco_model::{
     event::{self, Event},
+    ids::MemberId,
     limits::{EVENT_TEXT_BYTES_MAX, EVENTS_KEPT},
 };
 
 impl State {
+    pub(crate) fn voters_changed(&mut self, voters: &[MemberId]) {
+        if self.allows(kinds::MANAGER_EVENTS) {
+            let names: Vec<&str> = voters.iter().filter_map(|seat| Some(self.node_of_member(*seat)?.name.as_str())).collect();
+            self.event("managers.changed", "", &format!("the managers are {}", names.join(", ")));
+        }
+    }
+
     pub(super) fn event(&mut self, name: &str, subject: &str, text: &str) {
         debug_assert!(event::NAMES.split(' ').any(|known| known == name), "scripts cannot wait for `{name}`: add it to `event::NAMES`");
         let text = bounded(text, EVENT_TEXT_BYTES_MAX);

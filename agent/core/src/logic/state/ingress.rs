@@ -19,7 +19,9 @@ impl State {
     /// Whether the node serves the public names of the cluster's services.
     pub(crate) fn serves_public_names(&self, node: NodeId) -> bool {
         let is_labelled = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.labels.contains_key(INGRESS_LABEL));
-        self.nodes.contains_key(&node) && (is_labelled(&node) || !self.nodes.keys().any(is_labelled))
+        // Such a node gets the keys of the certificates, and sees what visitors send.
+        let is_trusted = self.nodes.get(&node).is_some_and(|node| !disco_model::node_image::is_volunteer(node));
+        is_trusted && (is_labelled(&node) || !self.nodes.keys().any(is_labelled))
     }
 
     /// What the node needs to know to serve public names; empty if the node serves none. `open` decrypts a secret.
@@ -99,6 +101,16 @@ impl State {
     /// Whether the cluster sets the DNS records of public names itself.
     pub fn sets_dns(&self) -> bool {
         self.settings.dns.is_some_and(|provider| provider != DnsProvider::People)
+    }
+
+    /// See `Seeds::published`.
+    pub(crate) fn published_name(&self) -> Option<&str> {
+        self.settings.seeds.as_ref()?.published(self.sets_dns())
+    }
+
+    /// Whether this is the place that the function `publish` of the option `seeds` writes to.
+    pub(crate) fn is_published_by_function(&self, name: &str) -> bool {
+        self.settings.seeds.as_ref().is_some_and(|seeds| seeds.has_function && seeds.at == name)
     }
 
     pub(super) fn dns_names_change(&mut self, name: String, is_set: bool) -> Outcome {

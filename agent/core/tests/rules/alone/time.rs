@@ -78,6 +78,7 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl
         certificate_status: Default::default(),
         wall_ms,
         task_users: Default::default(),
+        departs: false,
         lacks_memory_controller: false,
         offer: Default::default(),
         tables: None,

@@ -80,7 +80,7 @@ pub fn config(originate: bool) -> Config {
         has_provider: false,
         pace: Default::default(),
         authority: Some(CertificateAuthority::lets_encrypt()),
-        on_stop_end_tasks: false,
+        on_stop: Default::default(),
         build: Default::default(),
         on_trial: None,
         task_users: TaskUsers::Own,

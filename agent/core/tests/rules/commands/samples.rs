@@ -338,6 +338,7 @@ fn settings(launch: Option<BTreeMap<String, String>>) -> SettingsChange {
         notify: None,
         dns: None,
         network_range: None,
+        seeds: None,
         trusted_proxies: None,
     }
 }
@@ -353,8 +354,9 @@ fn notifying() -> SettingsChange {
 
 fn with_range() -> SettingsChange {
     let trusted_proxies = Some(disco_model::settings::TrustedProxies(Some(super::specs::ranges())));
+    let seeds = Some(disco_model::seeds::Seeds { at: "hub.example.org:5080".into(), has_function: true });
     let nodes = Some(NodeRangeChange(Some(NodeRange { min: 2, max: 5, down_after_ms: 600_000 })));
-    SettingsChange { nodes, trusted_proxies, network_range: Some(disco_model::network::Address(0x0a58_0000)), ..notifying() }
+    SettingsChange { nodes, seeds, trusted_proxies, network_range: Some(disco_model::network::Address(0x0a58_0000)), ..notifying() }
 }
 
 fn token(role: Role) -> Command {

@@ -1,24 +1,46 @@
-//! Resolves seeds, the addresses that a node contacts when it joins a cluster. A seed is an IP address, a host name, or the `file` or
+//! Resolves seeds, at which a node or `disco` looks for the managers. A seed is an IP address, a host name, or the `file` or
 //! `https` URL of a list of further seeds.
 //!
 //! A list has one seed per line; `#` starts a comment. A node that wants to join reads the list again each time it contacts the seeds, so
 //! it picks up changes to the list. An unreadable list is not an error: the other seeds may be enough.
 
-use super::config::seed_address;
-use disco_model::limits::{SEED_LIST_BYTES_MAX, SEEDS_MAX};
+use disco_model::{
+    limits::{SEED_LIST_BYTES_MAX, SEEDS_MAX},
+    seeds::{is_list, seed_address},
+};
 use disco_os::{helpers, plain_file};
-use std::{io::Read, path::Path, time::Duration};
+use std::{
+    io::Read,
+    net::{Ipv6Addr, SocketAddr, ToSocketAddrs},
+    path::Path,
+    time::Duration,
+};
 use ureq::tls::TlsConfig;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether a seed is the URL of a list rather than an address.
-pub(crate) fn is_list(seed: &str) -> bool {
-    seed.contains("://")
+/// Like `addresses`, but with all IP addresses of each name: the first one that accepts a connection may be no manager. A name without
+/// an address stays, so that the attempt to connect says why.
+pub async fn resolve(seeds: &[String]) -> Vec<String> {
+    let mut all: Vec<String> = Vec::new();
+    for address in addresses(seeds).await {
+        let look_up = |name: String| name.to_socket_addrs().map_or(vec![name.clone()], |all| all.map(|one| one.to_string()).collect());
+        let found = if address.parse::<SocketAddr>().is_ok() { vec![address] } else { helpers::unblock(move || look_up(address)).await };
+        add(&mut all, found);
+    }
+    all
+}
+
+fn add(all: &mut Vec<String>, more: Vec<String>) {
+    for address in more {
+        if !all.contains(&address) && all.len() < SEEDS_MAX {
+            all.push(address);
+        }
+    }
 }
 
 /// The first `SEEDS_MAX` addresses, in order and without duplicates.
-pub(super) async fn addresses(seeds: &[String]) -> Vec<String> {
+async fn addresses(seeds: &[String]) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     for seed in seeds {
         let listed = match is_list(seed) {
@@ -28,11 +50,7 @@ pub(super) async fn addresses(seeds: &[String]) -> Vec<String> {
                 Vec::new()
             }),
         };
-        for address in listed {
-            if !all.contains(&address) && all.len() < SEEDS_MAX {
-                all.push(address);
-            }
-        }
+        add(&mut all, listed);
     }
     all
 }
@@ -41,7 +59,8 @@ async fn read(url: &str) -> Result<Vec<String>, String> {
     let place = url.to_owned();
     let text = helpers::unblock(move || fetch(&place, TlsConfig::default())).await?;
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty());
-    lines.map(|line| seed_address(line).ok_or_else(|| format!("`{:.80}` is not host:port", line.escape_debug()))).collect()
+    let lines = lines.map(|line| line.parse::<Ipv6Addr>().map_or(line.to_owned(), |ip| format!("[{ip}]")));
+    lines.map(|line| seed_address(&line).ok_or_else(|| format!("`{:.80}` is not host:port", line.escape_debug()))).collect()
 }
 
 /// `tls`: which certificates to trust for an https URL; by default those that browsers trust.

@@ -1,0 +1,95 @@
+//! Gives a cluster that has never had a cluster.js the project that this node's image carries.
+//!
+//! The leader does it, through its own control.sock, as `disco apply` would. The version comes last, so the next leader repeats an
+//! attempt that was cut short.
+
+use disco_model::{
+    local_files::is_image_name,
+    node_image::{CONTENTS, PROJECT},
+};
+use disco_os::helpers;
+use futures_lite::{StreamExt as _, stream};
+use proto::{
+    Channel, ChannelLimits, Message as _, Spawner,
+    v1::{self, project_write::Change, push_progress::Progress, read_reply, read_request, write_request::Op},
+};
+use std::{
+    fs::{self, File},
+    io::Read as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tonic::Status;
+
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+const PIECE_BYTES: u64 = 64 * 1024;
+
+/// Ends when the cluster has a cluster.js. A worker cannot see that, so it keeps asking.
+pub(super) async fn run(image: Option<PathBuf>, socket: PathBuf, spawner: Spawner) {
+    let Some(folder) = image.map(|image| image.join(PROJECT)).filter(|folder| folder.exists()) else { return };
+    let mut pause = PAUSE_MIN;
+    loop {
+        async_io::Timer::after(pause).await;
+        pause = (pause * 5 / 4).min(PAUSE_MAX);
+        let channel = Channel::unix(spawner.clone(), socket.clone(), ChannelLimits::default());
+        // Boxed, so that a node without an image does not pay for these futures.
+        let Some(status) = Box::pin(status(&channel)).await else { continue };
+        if status.script_version != 0 {
+            return;
+        }
+        if status.leader == Some(status.answered_by)
+            && let Err(error) = Box::pin(apply(&channel, &folder)).await
+        {
+            log::error!("cannot apply the project in {} yet: {}", folder.display(), error.message());
+        }
+    }
+}
+
+async fn status(channel: &Channel) -> Option<v1::Status> {
+    let request = v1::ReadRequest { stale: false, query: Some(read_request::Query::Status(v1::StatusQuery {})) };
+    match channel.admin_client().read(request).await.ok()?.into_inner().result? {
+        read_reply::Result::Status(status) => Some(status),
+        _ => None,
+    }
+}
+
+async fn apply(channel: &Channel, folder: &Path) -> Result<(), Status> {
+    let path = folder.join(CONTENTS);
+    let bytes = helpers::unblock(move || fs::read(path)).await?;
+    let carried = v1::CarriedProject::decode(&bytes[..]).map_err(|error| Status::data_loss(error.to_string()))?;
+    let (client, mut version) = (u64::from_be_bytes(disco_pki::random_bytes()), carried.version.unwrap_or_default());
+    if let Some(admin) = carried.admin {
+        channel.admin_client().issue_admin(v1::IssueAdminRequest { client, sequence: 1, ..admin }).await?;
+    }
+    for (place, name) in carried.archives.into_iter().enumerate() {
+        let digest = push(channel, name.clone(), File::open(folder.join(place.to_string()))?).await?;
+        version.images.extend((!is_image_name(&name)).then_some((name, digest)));
+    }
+    // An administrator may have been faster.
+    if status(channel).await.is_some_and(|status| status.script_version == 0) {
+        let op = Op::Project(v1::ProjectWrite { project: String::new(), change: Some(Change::Apply(version)) });
+        channel.admin_client().write(v1::WriteRequest { client, sequence: 2, op: Some(op) }).await?;
+        log::info!("applied the project of this node's image");
+    }
+    Ok(())
+}
+
+/// Returns the image's digest.
+async fn push(channel: &Channel, name: String, archive: File) -> Result<String, Status> {
+    let read = |archive: File| {
+        let mut data = Vec::new();
+        // After an error, the receiver finds that the archive is not complete.
+        let bytes = (&archive).take(PIECE_BYTES).read_to_end(&mut data).ok()?;
+        (bytes > 0).then(|| (v1::ImagePiece { data, ..Default::default() }, archive))
+    };
+    let rest = stream::unfold(archive, move |archive| helpers::unblock(move || read(archive)));
+    let pieces = stream::once(v1::ImagePiece { name, ..Default::default() }).chain(rest).boxed();
+    let mut replies = channel.admin_client().push_image(pieces).await?.into_inner();
+    while let Some(reply) = replies.message().await? {
+        if let Some(Progress::Done(pushed)) = reply.progress {
+            return Ok(pushed.digest);
+        }
+    }
+    Err(Status::aborted("the push of an image has ended early"))
+}

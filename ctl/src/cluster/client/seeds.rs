@@ -1,0 +1,26 @@
+//! Finds the managers by the cluster's option `seeds`, when none of those that the folder knows has answered.
+//!
+//! A server there need not be in the folder's list, but must prove that it has the key of the folder's CA (decision 0027).
+
+use super::{Client, Endpoint, Key};
+use disco_pki::Expected;
+use proto::{Channel, ChannelLimits};
+
+impl Client {
+    /// Puts the addresses of the seeds before all others. Returns whether there are any.
+    pub(super) async fn turn_to_seeds(&mut self) -> bool {
+        let Key::Certificate(trust, _) = &self.key else { return false };
+        let addresses = disco_provider::seeds::resolve(&self.seeds).await;
+        if addresses.is_empty() {
+            return false;
+        }
+        self.endpoints.retain(|known| !addresses.contains(&known.address));
+        let endpoint = |address: String| {
+            let tls = trust.client_tls(Expected::Manager(None));
+            Endpoint { grpc: Channel::tcp(self.spawner.clone(), address.clone(), tls, ChannelLimits::default()).admin_client(), address }
+        };
+        self.endpoints.splice(..0, addresses.into_iter().map(endpoint));
+        self.good = 0;
+        true
+    }
+}
