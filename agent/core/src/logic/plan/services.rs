@@ -413,7 +413,8 @@ impl<'a> ServicePlan<'a> {
     /// Plans a service that runs one copy on each eligible node.
     fn plan_every_node(&mut self, room: &mut FreeCapacity<'a>) {
         let (state, service) = (self.input.state, self.service);
-        let open: Vec<&NodeRecord> = state.nodes.values().filter(|n| state.takes_tasks(n) && state.is_eligible(n, self.service.spec())).collect();
+        let open: Vec<&NodeRecord> =
+            state.nodes.values().filter(|n| state.takes_tasks(n) && state.is_eligible(n, self.service.spec())).collect();
         let (mut stays, mut leaves) = (self.stays.clone(), self.leaves.clone());
         // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception, because they may return with their tasks.
         let keeps = |t: &&TaskRecord| {

@@ -218,7 +218,9 @@ impl Walker {
             Command::InstanceEnd { operation, .. } => *operation = self.operation(),
             Command::Launch { ordinal, .. } => *ordinal = self.state.next_ordinal + u32::from(one_in(10)),
             Command::NodeDescribe { node, name, .. } => (*node, *name) = (self.node(), format!("n{}", number % 4)),
-            Command::NodeArchitecture { node, .. } | Command::NodeOffer { node, .. } | Command::NodeDocker { node, .. } => *node = self.node(),
+            Command::NodeArchitecture { node, .. } | Command::NodeOffer { node, .. } | Command::NodeDocker { node, .. } => {
+                *node = self.node()
+            }
             Command::NodeUpdate { node, cpus, .. } => (*node, *cpus) = (self.node(), number as u32 % 8),
             Command::NodeRemove(node) if !one_in(4) => *node = NodeId(99),
             Command::NodeRemove(node) | Command::MemberAssign(node) | Command::MemberClear(node) | Command::Leading(node) => {
