@@ -16,8 +16,8 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Projects", &["init", "add", "plan", "apply", "pull", "history", "deploy", "connect", "project"]),
     ("Services", &["run", "cp", "forward", "service", "link", "image"]),
     ("Data", &["backup", "restore", "volume", "secret", "kv"]),
-    ("Watching", &["top", "events", "metrics", "doctor"]),
-    ("The cluster", &["bootstrap", "scale", "upgrade", "recover", "destroy", "node", "instance", "token", "ca"]),
+    ("Watching", &["list", "top", "events", "metrics", "doctor"]),
+    ("The cluster", &["bootstrap", "scale", "upgrade", "recover", "destroy", "node-id", "node", "instance", "token", "ca"]),
     ("Other", &[]),
 ];
 

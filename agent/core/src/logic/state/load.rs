@@ -63,6 +63,7 @@ impl State {
             Some(format!("data of volume {}", old.name))
         };
         let standby = || self.standbys().find(|(_, one)| one.node == node).map(|(_, one)| format!("the standby of volume {}", one.name));
+        let docker = || self.nodes.get(&node)?.docker.as_ref().map(|_| "Docker's containers".to_owned());
         let folder = || {
             let written = |mount: &Mount| match &mount.source {
                 MountSource::Node(path) if !mount.read_only => Some(format!("the written folder {path}")),
@@ -71,7 +72,7 @@ impl State {
             let containers = self.tasks.values().filter(|task| task.node == node).filter_map(|task| self.spec_of(task)?.container.as_ref());
             containers.flat_map(|container| &container.mounts).find_map(written)
         };
-        volume().or_else(copies).or_else(earlier).or_else(standby).or_else(folder)
+        volume().or_else(copies).or_else(earlier).or_else(standby).or_else(docker).or_else(folder)
     }
 }
 
