@@ -54,7 +54,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 let why = "so it needs a node with `docker` in its disco.toml, and sees only Docker's containers";
                 service.shared.notes.warn(&item.place, format!("`{}` mounts {path}, {why}", service.name));
                 // A socket works alike if it is read-only, and then does not count as data that binds the service to its node.
-                volumes.push(format!("{path}:{}:ro", mount.target));
+                volumes.push(json!(format!("{path}:{}:ro", mount.target)));
                 continue;
             }
             path if is_path => service.path(path, &item.place)?,
