@@ -274,7 +274,7 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
 /// was never returned to the kernel.
 struct RunningNode {
     ended: BoxedLocal<Ended>,
-    background: [smol::Task<()>; 5],
+    background: [smol::Task<()>; 4],
 }
 
 impl RunningNode {
@@ -425,9 +425,13 @@ fn begin(
         spawner.0.spawn(keys.clone().renew_when_due(api.clone())),
         spawner.0.spawn(memory::give_back(api.activity.clone())),
         spawner.0.spawn(handle_signals(signals, handle.clone(), config.clone(), program.store.clone())),
-        spawner.0.spawn(first_apply::run(config.image.clone(), config.data_dir.join("control.sock"), spawner.clone())),
     ];
     log::info!("node {} ({}) of cluster {} listens on {}", identity.node, identity.name, identity.cluster, config.listen);
+    let applied = first_apply::run(config.image.clone(), config.data_dir.join("control.sock"), spawner.clone()).boxed_local();
+    let applied = async {
+        applied.await;
+        std::future::pending().await
+    };
     let served = server.serve(spawner);
     let service_manager = ServiceManager::find(clock.now().mono);
     let pump = Pump {
@@ -452,7 +456,7 @@ fn begin(
     };
     let pumped = pump.run();
     // These futures hold values that must stay on one thread, so we combine them instead of spawning them on the executor.
-    let ended = or(or(pumped.boxed_local(), served.boxed_local()), scripted.boxed_local()).boxed_local();
+    let ended = or(or(pumped.boxed_local(), served.boxed_local()), or(scripted.boxed_local(), applied)).boxed_local();
     Ok(RunningNode { ended, background })
 }
 

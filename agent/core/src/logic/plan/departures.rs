@@ -10,7 +10,7 @@ const COUNTS_MS: u64 = 20_000;
 
 /// For each node, when it has said so first and last.
 #[derive(Clone, Debug, Default)]
-pub struct Departures(BTreeMap<NodeId, (u64, u64)>);
+pub(crate) struct Departures(BTreeMap<NodeId, (u64, u64)>);
 
 impl Departures {
     pub(crate) fn hear(&mut self, node: NodeId, departs: bool, now: u64) {
