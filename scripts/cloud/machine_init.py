@@ -486,8 +486,10 @@ def prepare_systemd(environment):
     host's kernel settings, and these units could change them."""
     mount("cgroup2", "/sys/fs/cgroup", "cgroup2")
     mount("tmpfs", "/dev", "tmpfs", MS_NOSUID, "mode=755")
-    for name, minor in (("null", 3), ("zero", 5), ("full", 7), ("random", 8), ("urandom", 9)):
-        os.mknod(f"/dev/{name}", 0o666 | stat.S_IFCHR, os.makedev(1, minor))
+    os.mkdir("/dev/net")
+    devices = {"null": (1, 3), "zero": (1, 5), "full": (1, 7), "random": (1, 8), "urandom": (1, 9), "tty": (5, 0), "net/tun": (10, 200)}
+    for name, numbers in devices.items():
+        os.mknod(f"/dev/{name}", 0o666 | stat.S_IFCHR, os.makedev(*numbers))
         os.chmod(f"/dev/{name}", 0o666)
     os.symlink("/proc/self/fd", "/dev/fd")
     for wants in UNITS[1].glob("*.target.wants"):

@@ -36,11 +36,11 @@ class Forge:
         self.start_https()
         self.start_ssh()
 
-    def certify(self, name: str) -> Path:
-        """Makes NAME.pem and NAME.key for MACHINE. Returns the certificate of their own authority."""
+    def certify(self, name: str, server: str = f"IP:{MACHINE}") -> Path:
+        """Makes NAME.pem and NAME.key for a server. Returns the certificate of their own authority."""
         new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 90"
         run(*f"{new} -subj /CN={name}-ca -keyout ca.key -out {name}-ca.pem".split(), cwd=self.folder)
-        signed = f"-CA {name}-ca.pem -CAkey ca.key -addext subjectAltName=IP:{MACHINE} -addext basicConstraints=critical,CA:FALSE"
+        signed = f"-CA {name}-ca.pem -CAkey ca.key -addext subjectAltName={server} -addext basicConstraints=critical,CA:FALSE"
         run(*f"{new} -subj /CN={name} -keyout {name}.key -out {name}.pem {signed}".split(), cwd=self.folder)
         return self.folder / f"{name}-ca.pem"
 

@@ -16,7 +16,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
-MACHINE, OUTSIDE = "192.0.2.1", "192.0.2.2"  # the name server is on the machine; it knows only outside.test
+MACHINE, OUTSIDE = "192.0.2.1", "192.0.2.2"
+NAMES = {"outside.test": OUTSIDE}  # all that the name server knows; it is on the machine
 PATIENCE = 90  # seconds for something that is expected to happen, on a busy machine
 COMMAND_SECONDS = 300
 
@@ -60,9 +61,12 @@ def answer_names(server: socket.socket) -> None:
     while True:
         query, asker = server.recvfrom(512)
         question = query[12 : query.index(0, 12) + 5]
-        known = question.lower().startswith(b"\x07outside\x04test\x00")
-        found = known and question.endswith(b"\0\1\0\1")
-        record = b"\xc0\x0c\0\1\0\1\0\0\0\1\0\4" + socket.inet_aton(OUTSIDE) if found else b""
+        name, rest = [], question.lower()
+        while size := rest[0]:
+            name, rest = [*name, rest[1 : size + 1].decode("latin-1")], rest[size + 1 :]
+        known = NAMES.get(".".join(name))
+        found = bool(known) and question.endswith(b"\0\1\0\1")
+        record = b"\xc0\x0c\0\1\0\1\0\0\0\1\0\4" + socket.inet_aton(known) if found else b""
         server.sendto(query[:2] + bytes([0x81, 0x80 if known else 0x83, 0, 1, 0, found, 0, 0, 0, 0]) + question + record, asker)
 
 

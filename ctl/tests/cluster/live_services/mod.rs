@@ -1,7 +1,6 @@
 //! Tests the example's service on real nodes: its tasks answer over HTTP, restart, move to other nodes, and are updated.
 
 mod browser;
-mod docs;
 mod exec;
 mod health;
 mod jobs;

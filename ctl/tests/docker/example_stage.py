@@ -1,0 +1,164 @@
+"""Runs the blocks of one page, as `examples` describes it."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import tempfile
+import textwrap
+from contextlib import ExitStack
+from functools import cached_property
+from pathlib import Path
+
+from box import image
+from example_rules import BUILDERS, NODES, Rule
+from forge import Forge, Repo, write_files
+from internet import PYTHON, start_bucket
+from pages import Block, commands, type_in
+from scene import becomes, outcome, same, says
+from shipyard import Yard
+from sites import Sites, listening
+from world import MACHINE, ROOT, Failed, programs, run, start
+
+STAND_IN = {"Cmd": ["sh", "-c", "for port in 80 2368 3000 3306 5432 8000 9000 9091; do httpd -p $port -h /www; done; exec serve"]}
+SERVICE_OPTIONS = ("public", "volumes", "replicas")
+
+
+def scripts(text: str, rule: Rule) -> list[str]:
+    """Completes a piece of JavaScript. Lines that each have an option are alternatives, so each gives a cluster.js."""
+    if "disco.start(" in text:
+        return [text]
+    option = r"new Cluster|\w+: "
+    if all(re.match(option, line) for line in text.splitlines()) and text.count("\n") > 1:
+        return [script for line in text.splitlines() for script in scripts(f"{line}\n", rule)]
+    cluster = 'new Cluster({ name: "example", provider })'
+    if text.startswith("new Cluster"):
+        cluster, text = re.sub(r'name: "\w+"', 'name: "example"', text, count=1), ""
+    elif text.split(":")[0] in SERVICE_OPTIONS:
+        text = f'cluster.service("web", {{ image: "nginx", ports: [80], {text} }});'
+    elif re.match(option, text):
+        cluster, text = cluster.replace("provider", f"provider, {text}"), ""
+    if not re.search(r"^export ", text, re.M):
+        text = f"export function configure(cluster) {{\n{rule.beside}\n{text}}}\n"
+    if not re.search("(function|const) init|export const project", text):
+        text += f'export async function init() {{\nconst provider = await LocalProvider.init({{ name: "local" }});\nreturn {cluster}\n}}\n'
+    return [f"{rule.head}\n{text}"]
+
+
+class Stage:
+    def __init__(self, stack: ExitStack, work: Path, page: str) -> None:
+        self.stack, self.work, self.page, self.known = stack, work, page, set()
+        for name in [name for name in os.environ if name.startswith(("AWS_", "HCLOUD_", "COMPOSE_", "DOCKER_", "SSH_", "DISCO_DIR"))]:
+            del os.environ[name]
+        run("mount", "-t", "tmpfs", "-o", "mode=755", "empty", "/run")  # no example may reach this machine's Docker, or its node
+        if (resolver := Path("/etc/resolv.conf").resolve()).is_relative_to("/run"):
+            write_files(resolver.parent, {resolver.name: f"nameserver {MACHINE}\n"})
+        os.environ.update(PATH=f"{programs()}:{os.environ['PATH']}", DISCO_BUILD_ON="cluster", AWS_EC2_METADATA_DISABLED="true")
+        os.environ.update(TAG="2.1", NPM_TOKEN="token", ACCESS_KEY_ID="ann", SECRET_ACCESS_KEY="any-key-will-do")
+
+    @cached_property
+    def cluster(self) -> Sites:
+        return (Yard if self.page in BUILDERS else Sites)(self.stack, self.work, NODES.get(self.page, 1))
+
+    def disco(self, *words: str, stdin: bytes = b"") -> str:
+        return self.cluster.disco(self.cluster.home, *words, stdin=stdin)
+
+    def provide(self, text: str) -> None:
+        """Makes the images and secrets that the text names."""
+        for name in set(re.findall(r'\bimage: "?(\w[\w./:-]*)', text)) - self.known:
+            self.disco("image", "push", name, stdin=image("box", STAND_IN))
+            self.known.add(name)
+        for name in set(re.findall(r'secret\("([^"]+)"\)', text)):
+            self.disco("secret", "set", name, stdin=b"f00d" if name == "hook" else b"ann:password")
+
+    def apply(self, script: str, rule: Rule) -> None:
+        write_files(self.cluster.home, {"cluster.js": script})
+        self.provide(script)
+        if rule.how == "refused":
+            says(outcome(lambda: self.disco("apply", "--yes") and ""), rule.why)
+            return
+        # A plan with changes ends with 2, like an error.
+        plan = run("sh", "-c", "disco plan 2>&1; [ $? != 1 ]", cwd=self.cluster.home)
+        if re.search("^error", plan, re.M):
+            raise Failed(plan)
+        if rule.how == "planned":
+            return
+        self.disco("apply", "--yes")
+        same("failed scripts", re.findall(r"script\.failed.*", self.disco("events")), [])
+
+    def parse_command(self, line: str) -> None:
+        run("bash", "-nc", line)
+        words = shlex.split(line, comments=True)
+        for path in filter(re.compile("(scripts|ctl)/").match, words):
+            same(f"{path} exists", (ROOT / path).exists(), True)
+        if words[0] == "disco":
+            said = outcome(lambda: run("disco", "--json", *words[1:], cwd=Path(tempfile.mkdtemp(dir=self.work))))
+            if re.search(r'"code": ?"usage"', said):
+                raise Failed(said)
+
+    def parse(self, block: Block, text: str) -> None:
+        if block.language == "js":
+            module = text if re.search("^export ", text, re.M) else f"async function piece() {{\n{text}}}"
+            run("node", "--check", "--input-type=module", stdin=module.encode())
+        elif block.language in ("yaml", "json"):
+            run(PYTHON, "-c", "import sys, yaml; yaml.safe_load(sys.stdin)", stdin=text.encode())
+        else:
+            for line, _ in commands(text):
+                self.parse_command(line)
+
+    def start_node(self, settings: str) -> None:
+        folder = Path(tempfile.mkdtemp(dir=self.work))
+        write_files(folder, {"disco.toml": settings})
+        flags = ["--config", folder / "disco.toml", "--data-dir", folder / "data", "--listen", "127.0.0.1:5999", "--originate"]
+        with ExitStack() as stack:
+            node = start(stack, "discod", *flags, log=folder / "log")
+            becomes("the node listens", lambda: node.poll() is not None or 5999 in listening(node.pid))
+            if node.poll() is not None:
+                raise Failed((folder / "log").read_text())
+
+    def play(self, block: Block, rule: Rule) -> None:
+        text = block.text
+        for printed, own in rule.swap.items():
+            says(text, printed)
+            text = text.replace(printed, own)
+        if rule.equals:
+            same(rule.equals, json.loads((ROOT / rule.equals).read_text()), json.loads(text))
+        if rule.how == "parsed":
+            self.parse(block, text)
+        elif rule.how in ("run", "planned", "refused"):
+            self.run(block, text, rule)
+
+    def run(self, block: Block, text: str, rule: Rule) -> None:
+        home = self.cluster.home
+        write_files(home, rule.files)
+        self.provide("\n".join(rule.files.values()))
+        if rule.bucket:
+            start_bucket(Forge(self.stack, self.work))
+        if rule.repository:
+            repo = Repo(self.cluster.forge, "blog")
+            repo.push(rule.repository)
+            text = re.sub(r'git: "[^"]+"', lambda _: f'git: "{repo.open_https}", ca: {json.dumps(self.cluster.forge.ca.read_text())}', text)
+        if rule.given:
+            self.apply(scripts(rule.given, Rule())[0], Rule())
+        run("bash", "-ec", rule.before, cwd=home)
+        if block.file not in ("", "cluster.js"):
+            write_files(home, {block.file: text})
+            self.provide(text)
+        elif block.language == "js":
+            for script in scripts(text, rule):
+                self.apply(script, rule)
+        elif block.language == "yaml":
+            write_files(home, {"compose.yaml": text if "services:" in text else f"services:\n{textwrap.indent(text, '  ')}"})
+            self.provide(text)
+            self.apply(scripts("cluster.stack(app);", Rule(head='import app from "./compose.yaml";'))[0], rule)
+        elif block.language == "toml":
+            self.start_node(text)
+        elif block.language in ("", "sh", "console"):
+            for line, _ in commands(text):
+                type_in(line, home, until=next((mark for words, mark in rule.until.items() if words in line), ""))
+        else:
+            raise Failed(f"nothing runs a block of `{block.language}`; see `examples --help`")
+        if rule.then:
+            becomes(rule.then, lambda: run("bash", "-ec", rule.then, cwd=home) is not None)
