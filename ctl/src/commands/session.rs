@@ -37,7 +37,9 @@ impl ClusterSession {
 
     /// What this folder declares for the command's project. Empty if that cannot be read: most commands must work while a file is broken.
     pub fn declared(&self) -> Modules {
-        let is_own = modules::project(&Context { project: None, ..self.context.clone() }) == self.project();
+        let mut folder = self.context.clone();
+        folder.project = None;
+        let is_own = modules::project(&folder) == self.project();
         Modules::collect(&self.context).ok().filter(|_| is_own).unwrap_or_default()
     }
 
