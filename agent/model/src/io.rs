@@ -44,6 +44,8 @@ pub struct Clocks {
     pub disk: DiskFacts,
     /// Identifies the sending process, as in `Report`.
     pub boot: u64,
+    /// See `Report::departs`. This way, a new leader knows it at once.
+    pub departs: bool,
     pub state: Option<StateFacts>,
 }
 

@@ -57,6 +57,7 @@ impl Link {
             to_member: to.0,
             wall_ms: clocks.wall_ms,
             boot: clocks.boot,
+            departs: clocks.departs,
             cluster_ms: clocks.cluster_ms,
             disk_slowest_ms: clocks.disk.slowest_ms,
             disk_free: clocks.disk.free,

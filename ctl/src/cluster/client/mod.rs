@@ -74,6 +74,8 @@ pub enum CallError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Remedy {
     Start,
+    /// Like `Start`, in a folder that knows no manager yet.
+    Seeds,
     /// A node can be reached, but the node rejects our certificate, or we reject the node's certificate.
     Certificate,
     /// A manager can be reached, but this folder does not know it.
@@ -95,6 +97,9 @@ impl Remedy {
     fn hint(self) -> &'static str {
         match self {
             Remedy::Start => "`disco bootstrap` starts stopped instances again",
+            Remedy::Seeds => {
+                "start a node; if the name in .disco/seeds does not lead to it from here, write HOST:PORT into .disco/addresses"
+            }
             Remedy::Certificate => {
                 "a folder needs a new certificate after `disco ca rotate` or `disco ca revoke`, or after a year without use: run \
                  `disco ca issue DIR` in a folder that still has access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager"
@@ -210,6 +215,7 @@ pub struct Client {
     outside: bool,
     /// Where to look if no known manager answers.
     seeds: Vec<String>,
+    knows_only_seeds: bool,
 }
 
 impl Client {
@@ -231,7 +237,12 @@ impl Client {
             return Err(Failure::negative(format!("the creation of cluster `{}` was interrupted", cluster.name))
                 .hint("`disco bootstrap` continues; `disco destroy` ends its machines, which in a cloud cost money"));
         };
-        let client = Client { seeds: context.seeds()?, ..Client::with_certificate(&identity, &addresses, spawner)? };
+        let seeds = context.seeds()?;
+        let client = Client {
+            knows_only_seeds: addresses.is_empty() && !seeds.is_empty(),
+            seeds,
+            ..Client::with_certificate(&identity, &addresses, spawner)?
+        };
         Ok(if cluster.is_elsewhere() { client.called_from_outside() } else { client })
     }
 
@@ -262,6 +273,7 @@ impl Client {
             sequence: 0,
             outside: false,
             seeds: Vec::new(),
+            knows_only_seeds: false,
         }
     }
 
@@ -286,6 +298,7 @@ impl Client {
 
     /// The error for a request that no node has answered. `tried`: each address, and why it did not answer.
     pub fn unanswered(&self, tried: Vec<(String, String)>, remedy: Remedy) -> CallError {
+        let remedy = if self.knows_only_seeds { remedy.max(Remedy::Seeds) } else { remedy };
         let remedy = if matches!(self.key, Key::Socket) { Remedy::OtherSocket } else { remedy };
         CallError::Unanswered { tried, remedy }
     }

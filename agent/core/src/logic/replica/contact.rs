@@ -30,8 +30,6 @@ use std::collections::BTreeMap;
 const LEADER_SILENT_MS: u64 = 2_500;
 /// How often a leader sends a report to lost nodes (`returning.rs`).
 const LEADER_ASKS_EVERY_MS: u64 = 3_000;
-/// A new leader must learn of a departure before it chooses voters.
-const DEPARTING_EVERY_MS: u64 = 200;
 /// Stop waiting for the answer to a report after this long.
 const REPORT_FORGOTTEN_AFTER_MS: u64 = 15_000;
 
@@ -305,7 +303,6 @@ impl Replica {
                 let must_warn = self.config.task_users == TaskUsers::Former
                     && self.leader_address().is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
                 let has_news = has_no_state
-                    || self.departs()
                     || must_warn
                     || self.config.lacks_memory_controller && !self.contact.old_processes.is_told(consensus.term())
                     || self.contact.old_processes.is_news(consensus.term())
@@ -331,9 +328,6 @@ impl Replica {
             return;
         }
         self.contact.begin_report(self.leading.is_some(), self.now);
-        if self.departs() && self.leading.is_none() {
-            self.contact.next_report = self.now.mono + DEPARTING_EVERY_MS;
-        }
         let report = Report {
             node: self.config.node,
             boot: self.config.boot,

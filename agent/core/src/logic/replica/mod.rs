@@ -256,6 +256,7 @@ impl Replica {
                 self.time.hear_clocks(from, clocks, &self.state, self.leading.is_some(), self.now.mono);
                 self.monitors.disks.hear(from, clocks.disk, &self.state, self.now.mono);
                 self.monitors.processes.hear(from, clocks.boot, None, &self.state, self.now.mono);
+                self.hear_departure(from, clocks.departs);
                 if self.hear_state(from, clocks.state) {
                     self.handle_raft(from, to, &messages);
                 }

@@ -136,12 +136,7 @@ impl Replica {
             let log = LogFacts { forked_seat: leave_seat, ..self.seat.log_facts(&self.state) };
             return self.outbox.reply(ticket, Answer::Leaderless { members: Vec::new(), log });
         }
-        // Only members count, so that no worker can delay changes of the voters.
-        if let Some(leading) = &mut self.leading {
-            let is_known = leading.observed.departures.contains(reporter);
-            let has_seat = self.state.nodes.get(&reporter).is_some_and(|node| node.member.is_some());
-            leading.observed.departures.hear(reporter, report.departs && (has_seat || is_known), self.now.mono);
-        }
+        self.hear_departure(reporter, report.departs);
         self.check_reported_data(&report);
         if is_recorded {
             self.monitors.moved.confirm_address(reporter);

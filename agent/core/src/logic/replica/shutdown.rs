@@ -5,10 +5,12 @@
 
 use super::{Replica, own_seat::OwnSeat};
 use crate::logic::{plan, raft::Consensus};
-use disco_model::{io::Level, node::OnStop};
+use disco_model::{ids::NodeId, io::Level, node::OnStop};
 
 /// Without a leader for this long, nobody can take a departing node's vote.
 const LEADERLESS_MS: u64 = 2_500;
+/// A departing leader that misses this many heartbeats has found nobody who stays. Further elections would only delay the stop.
+const LAST_HEARTBEATS: u64 = 4;
 
 /// A request to stop that has not been carried out yet.
 pub(super) struct Stopping {
@@ -16,6 +18,8 @@ pub(super) struct Stopping {
     by: u64,
     transfers_leadership: bool,
     departs: bool,
+    /// When this node has last heard its leader, if that departs too.
+    leader_departs_at: Option<u64>,
 }
 
 impl Stopping {
@@ -36,8 +40,8 @@ impl Replica {
         if self.config.on_stop != OnStop::Leave {
             return self.stop_within(ending_ms);
         }
-        self.stopping = Some(Stopping { by: self.now.mono + ending_ms, transfers_leadership: false, departs: true });
-        self.contact.report_at_once();
+        self.stopping =
+            Some(Stopping { by: self.now.mono + ending_ms, transfers_leadership: false, departs: true, leader_departs_at: None });
         self.plan_soon();
     }
 
@@ -45,12 +49,26 @@ impl Replica {
         self.stopping.as_ref().is_some_and(|stopping| stopping.departs)
     }
 
+    pub(super) fn hear_departure(&mut self, node: NodeId, departs: bool) {
+        let seat = self.state.nodes.get(&node).and_then(|node| node.member);
+        if let Some(leading) = &mut self.leading {
+            // Only members count, so that no worker can delay changes of the voters.
+            let departures = &mut leading.observed.departures;
+            departures.hear(node, departs && (seat.is_some() || departures.contains(node)), self.now.mono);
+        }
+        let is_leader = seat.is_some() && seat == self.seat.consensus().and_then(Consensus::leader);
+        if let Some(stopping) = self.stopping.as_mut().filter(|_| is_leader || self.leading.is_some()) {
+            stopping.leader_departs_at = (is_leader && departs).then_some(self.now.mono);
+        }
+    }
+
     pub(super) fn stop_if_due(&mut self) {
         let Some(stopping) = self.stopping.as_ref().filter(|_| !self.outbox.has_stopped()) else { return };
         let group = self.seat.group();
         let votes = self.seat.member().is_some_and(|own| group.voters.contains(&own) || group.outgoing.contains(&own));
         let is_unsettled = || group.pending || group.is_joint() || votes && self.with_plan_input(plan::nobody_stays) != Some(true);
-        let hands_over = stopping.departs && self.contact.leaderless_for_ms(self.now.mono) < LEADERLESS_MS && is_unsettled();
+        let all_go = stopping.leader_departs_at.is_some_and(|at| at + LAST_HEARTBEATS * self.config.timings.heartbeat_ms < self.now.mono);
+        let hands_over = stopping.departs && !all_go && self.contact.leaderless_for_ms(self.now.mono) < LEADERLESS_MS && is_unsettled();
         if !stopping.is_due(&self.seat, hands_over || self.tasks.are_ending(), self.now.mono) {
             return;
         }
@@ -69,7 +87,12 @@ impl Replica {
             consensus.transfer(successor);
         }
         let wait_ms = if successor.is_some() { TRANSFER_MS.max(ending_ms) } else { ending_ms };
-        self.stopping = Some(Stopping { by: self.now.mono + wait_ms, transfers_leadership: successor.is_some(), departs: false });
+        self.stopping = Some(Stopping {
+            by: self.now.mono + wait_ms,
+            transfers_leadership: successor.is_some(),
+            departs: false,
+            leader_departs_at: None,
+        });
     }
 
     pub(super) fn handle_confirmed(&mut self) {

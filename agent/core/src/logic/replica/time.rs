@@ -141,6 +141,7 @@ impl Replica {
     pub(super) fn clocks(&self) -> Clocks {
         let leads = self.leading.is_some();
         Clocks {
+            departs: self.departs(),
             boot: self.config.boot,
             state: self.state_facts(),
             wall_ms: self.now.wall,

@@ -52,7 +52,8 @@ impl Peer for PeerService {
             let to = member(batch.to_member)?;
             let disk = DiskFacts { slowest_ms: batch.disk_slowest_ms, free: batch.disk_free };
             let state = from_proto::records("state", &batch.state)?;
-            let clocks = Clocks { wall_ms: batch.wall_ms, cluster_ms: batch.cluster_ms, disk, boot: batch.boot, state };
+            let clocks =
+                Clocks { wall_ms: batch.wall_ms, cluster_ms: batch.cluster_ms, disk, boot: batch.boot, departs: batch.departs, state };
             self.send_peer_message(Input::Raft { from, to, messages: batch.messages, clocks }).await?;
         }
         Ok(Response::new(Done {}))
