@@ -32,11 +32,15 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
     if needs_bootstrap(&context, spawner).await? {
         // A faulty file must create nothing.
         Modules::collect(&context)?;
-        let is_unused = context.pushed()?.is_none();
+        let is_unused = context.pushed()?.is_none() || context.cluster()?.is_none();
         let mut project = Project::open(context, out, spawner, site_of)?;
         project.consent = Consent { yes: wish.yes, take_over: None };
-        let project = bootstrap::run_scripts(project, false).await?;
-        is_new = is_unused && !project.has_taken_over() && !project.is_restored();
+        if is_unused && !project.has_taken_over() && !project.is_restored() {
+            is_new = !bootstrap::run_scripts(project, false).await?.has_taken_over();
+        } else {
+            // client.js would undo a later `disco scale`.
+            project.kind()?.revive(&mut project).await?;
+        }
     }
     let mut session = ClusterSession::open(global, out, spawner)?;
     // As with `disco bootstrap`, the first services of a cluster need no question.
