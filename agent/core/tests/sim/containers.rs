@@ -170,6 +170,9 @@ impl Volumes {
 
     /// Checks that a new task shares a volume only with tasks of other services, and only if those services still declare the volume.
     fn check_others(&self, state: &State, new: &TaskRecord, volumes: &[u64]) {
+        if volumes.is_empty() {
+            return;
+        }
         let service = &new.service;
         for (number, (user, used)) in self.users.iter().filter(|(number, _)| state.tasks.get(number).is_some_and(|t| !t.seen.state.ended()))
         {

@@ -37,8 +37,10 @@ pub fn play(nodes: u32, seed: u64) {
 
 /// `all` runs on every node and calls `web`. Only `web` changes with the program.
 fn apply(world: &mut World, size: u32, program: &str) {
-    let mut lines = vec!["all every a 1 1 0 0 - 300 -".to_owned(), format!("web {size} {program} 1 {} 0 0 - 300 redis", size.div_ceil(2))];
-    lines.extend((0..8).map(|number| format!("s{number} {size} a 1 1 0 10 - 300 -")));
+    let web = size.div_ceil(5);
+    let mut lines = vec!["all every a 1 1 0 0 - 300 -".to_owned(), format!("web {web} {program} 1 25 0 0 - 300 redis")];
+    lines.push(format!("large {} a 1 1 0 10 - 300 -", 2 * size - web));
+    lines.extend((0..7).map(|number| format!("s{number} {size} a 1 1 0 10 - 300 -")));
     let files = BTreeMap::from([("cluster.js".to_owned(), lines.join(";"))]);
     world.workload.admin.todo.push_back(Op::Command(Command::ModulesPut(files.clone())));
     world.workload.folders.insert(Project::FIRST, files);

@@ -70,20 +70,22 @@ impl<'a> FreeCapacity<'a> {
         let of_guest = |spec: &'a ServiceSpec| Some((spec.network_owner()?, spec.data().find_map(|name| state.volume(name))?.node));
         let guests = state.services.values().filter_map(|service| of_guest(service.spec())).collect();
         let mut room = FreeCapacity { state, guests, tasks: state.tasks.len(), slots: open.map(|n| (n.id, slot(n))).collect(), volumes };
+        let mut weights = BTreeMap::new();
         for task in state.tasks.values() {
-            room.count(task);
+            room.count(task, &mut weights);
         }
         room
     }
 
     /// A task uses its resources until its node reports that it ended, whether the task is wanted or not.
-    fn count(&mut self, task: &'a TaskRecord) {
+    fn count(&mut self, task: &'a TaskRecord, weights: &mut BTreeMap<(&'a str, u64), usize>) {
         let Some(slot) = self.slots.get_mut(&task.node) else { return };
         slot.tasks += 1;
         let state: &'a State = self.state;
         let spec = state.spec_of(task);
         match spec {
-            Some(spec) => slot.orders_bytes += spec.weight(),
+            Some(spec) if task.removed.is_some() => slot.orders_bytes += spec.weight(),
+            Some(spec) => slot.orders_bytes += *weights.entry((&task.service, task.version)).or_insert_with(|| spec.weight()),
             None => slot.is_unclear |= !task.seen.state.ended(),
         }
         if let Some(spec) = spec.filter(|_| !task.seen.state.ended()) {
@@ -296,7 +298,8 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             return Err(format!("each node has {TASKS_PER_NODE_MAX} tasks already"));
         }
-        fit.retain(|s| s.orders_bytes + spec.weight() <= self.state.capacity().orders_bytes);
+        let weight = spec.weight();
+        fit.retain(|s| s.orders_bytes + weight <= self.state.capacity().orders_bytes);
         if fit.is_empty() {
             return Err(format!(
                 "on each node, the commands and environments of all tasks would together exceed {}",

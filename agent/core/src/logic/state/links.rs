@@ -26,8 +26,12 @@ impl State {
             fixed.extend(self.services.values().filter(|service| is_in_docker(service.spec())).map(|service| service.name.as_str()));
         }
         let mut callers: BTreeMap<(&str, &str), BTreeSet<NodeId>> = BTreeMap::new();
+        let calls_here = |spec: &ServiceSpec| {
+            spec.linked().map(|target| self.reached_as(target)).any(|target| fixed.contains(target) || here.contains(target))
+        };
+        let elsewhere = self.services_with(calls_here).into_iter().flat_map(|name| self.tasks_of(name)).filter(|task| task.node != node);
         // A task that is told to stop keeps its links, because it may save its work in another service.
-        for task in self.tasks.values().filter(|task| task.wanted || self.is_alive(task)) {
+        for task in self.tasks.on(node).chain(elsewhere).filter(|task| task.wanted || self.is_alive(task)) {
             let is_fixed = task.seen.attachment.is_none();
             let links = self.spec_of(task).and_then(|spec| spec.links.as_ref());
             for (index, (name, target)) in links.into_iter().flatten().enumerate() {
@@ -91,6 +95,13 @@ impl State {
         let mut targets: BTreeMap<String, Target> = names.into_iter().map(|name| (name.clone(), self.target(name))).collect();
         targets.iter_mut().for_each(|(name, target)| target.public_ports.extend(auth_ports.get(name.as_str()).into_iter().flatten()));
         LinkTable { targets, network, sleepers, ..table }
+    }
+
+    /// The services that have such a spec in any version, also removed ones. This spares a look at the spec of each task.
+    pub(super) fn services_with(&self, is_such: impl Fn(&ServiceSpec) -> bool) -> BTreeSet<&str> {
+        let declared = self.services.values().filter(|service| service.specs.values().any(&is_such)).map(|service| service.name.as_str());
+        let removed = self.tasks.values().filter(|task| matches!(&task.removed, Some(removed) if is_such(&removed.spec)));
+        declared.chain(removed.map(|task| task.service.as_str())).collect()
     }
 
     /// The ids and addresses of the nodes that may connect to this node's tasks, or send packets to it. `table` is this node's link table.

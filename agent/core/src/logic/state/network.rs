@@ -33,7 +33,8 @@ impl State {
         let calls_here = |spec: &ServiceSpec| {
             spec.network_names().any(|name| networks.contains(name)) || spec.linked().any(|target| here.contains(self.reached_as(target)))
         };
-        names.extend(book.holders().filter(|name| !here.is_empty() && self.live_specs(name).into_iter().any(calls_here)));
+        let callers = self.services_with(calls_here);
+        names.extend(book.holders().filter(|name| callers.contains(name) && self.live_specs(name).into_iter().any(calls_here)));
         let (mut members, auth_ports) = (BTreeMap::new(), self.auth_ports());
         for name in names {
             let Some(mut member) = self.member(name, book) else { continue };
