@@ -12,7 +12,7 @@ use disco_model::{
     ids::NodeId,
     io::Input,
     load::{Counters, NodeRange, NodeRangeChange, ReplicaRange},
-    public::Public,
+    public::{Public, PublicName},
     service::{Replicas, ServiceSpec},
     settings::SettingsChange,
 };
@@ -60,15 +60,12 @@ impl World {
 
 pub fn play_in(world: &mut World) {
     world.workload.quiet();
-    world.options.services = true;
-    world.find_tasks(0);
+    (world.options.services, world.workload.quiet) = (true, true);
     let nodes = Some(NodeRangeChange(Some(NodeRange { min: 3, max: 5, down_after_ms: DOWN_AFTER_MS })));
     write(world, keep_machines());
     write(world, Command::Configure(SettingsChange { nodes, ..SettingsChange::default() }));
-    let (cpu_percent, requests) = if world.rng.chance(500) { (Some(50), None) } else { (None, Some(100)) };
-    let range = Replicas::Range(ReplicaRange { min: 1, max: 4, cpu_percent, requests, down_after_ms: DOWN_AFTER_MS });
-    declare(world, "db", "a", Replicas::Count(1));
-    declare(world, "web", "a", range);
+    let measure = if world.rng.chance(500) { "cpu" } else { "requests" };
+    apply(world, "a", measure);
     reach(world, 1, 3);
     world.visitors.per_second = 390;
     reach(world, 4, 5);
@@ -76,7 +73,7 @@ pub fn play_in(world: &mut World) {
     for fault in first..first + 3 {
         match fault % 3 {
             0 => restart_leader(world),
-            1 => declare(world, "web", "b", range),
+            1 => apply(world, "b", measure),
             _ => world.visitors.are_uncounted = true,
         }
         for _ in 0..2 * DOWN_AFTER_MS / 500 {
@@ -94,11 +91,24 @@ pub fn play_in(world: &mut World) {
     assert!(world.cloud.instances.len() == 5, "violation: {} machines were bought for five nodes", world.cloud.instances.len());
 }
 
-/// Each task fills a node.
-fn declare(world: &mut World, name: &str, program: &str, replicas: Replicas) {
-    let public = (name == "web").then(|| Box::new(Public::default()));
-    let spec = ServiceSpec { command: vec![program.into()], replicas, cpus_milli: Some(2_000), public, ..ServiceSpec::default() };
-    write(world, Command::ServiceSet { name: name.into(), spec: Box::new(spec) });
+fn apply(world: &mut World, program: &str, measure: &str) {
+    write(world, Command::ModulesPut([("cluster.js".into(), format!("#load {program} {measure}"))].into()));
+}
+
+/// The services of the modules that `apply` writes. Each task fills a node.
+pub fn services(text: &str) -> Option<BTreeMap<String, ServiceSpec>> {
+    let (program, measure) = text.strip_prefix("#load ")?.split_once(' ')?;
+    let (cpu_percent, requests) = if measure == "cpu" { (Some(50), None) } else { (None, Some(100)) };
+    let replicas = Replicas::Range(ReplicaRange { min: 1, max: 4, cpu_percent, requests, down_after_ms: DOWN_AFTER_MS });
+    let names = vec![PublicName { host: String::new(), path: "/".into() }];
+    let db = ServiceSpec { command: vec!["a".into()], cpus_milli: Some(2_000), ..ServiceSpec::default() };
+    let web = ServiceSpec {
+        command: vec![program.into()],
+        replicas,
+        public: Some(Box::new(Public { names, ..Public::default() })),
+        ..db.clone()
+    };
+    Some([("db".into(), db), ("web".into(), web)].into())
 }
 
 fn state(world: &World) -> Option<&State> {

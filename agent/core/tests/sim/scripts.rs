@@ -98,7 +98,7 @@ fn read_container(text: &str) -> Option<Box<ContainerSpec>> {
 }
 
 fn declaration(text: &str) -> Declaration {
-    let mut services = BTreeMap::new();
+    let mut services = crate::load::services(text).unwrap_or_default();
     for line in text.split(';').filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [name, copies, program, order, parallel, rollback, memory_mib, zone, deadline_s, container] = words[..] else {
