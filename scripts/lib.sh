@@ -69,10 +69,11 @@ build_for_docker_tests() {
     install_missing python3 python3 /bin/busybox busybox-static ip iproute2 nft nftables nsenter util-linux mount mount &&
         cargo build --workspace --bins --locked
 }
-# docker_test NAME ARGUMENT ...: runs one of these tests with the debug build. Root must leave no compiled Python in the clone.
+# docker_test NAME ARGUMENT ...: runs one of these tests with the debug build, or with the programs in the folder `tested`.
+# Root must leave no compiled Python in the clone.
 docker_test() {
-    as_root env PATH="$PATH" TMPDIR="${TMPDIR:-/tmp}" DISCO_TOOLS="$tools" DISCO_BIN="${CARGO_TARGET_DIR:-$root/target}/debug" \
-        DISCO_BEFORE="${DISCO_BEFORE-}" PYTHONDONTWRITEBYTECODE=1 "ctl/tests/docker/$1" "${@:2}"
+    as_root env PATH="$PATH" TMPDIR="${TMPDIR:-/tmp}" DISCO_TOOLS="$tools" DISCO_BIN="${tested:-${CARGO_TARGET_DIR:-$root/target}/debug}" \
+        ${DISCO_DIST:+"DISCO_DIST=$DISCO_DIST"} DISCO_BEFORE="${DISCO_BEFORE-}" PYTHONDONTWRITEBYTECODE=1 "ctl/tests/docker/$1" "${@:2}"
 }
 install_visitors() {
     install_missing curl curl openssl openssl nginx nginx-light haproxy haproxy h2load nghttp2-client chromium chromium node nodejs npm npm &&
