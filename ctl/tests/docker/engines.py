@@ -52,7 +52,8 @@ class Docker(Engine):
         group = work.name  # a control group below ours
         settings = {"data-root": f"{work}/data", "exec-root": "/run/parity", "pidfile": f"{work}/pid", "cgroup-parent": group}
         (work / "daemon.json").write_text(json.dumps(settings))
-        stack.callback(run, "find", "/sys/fs/cgroup", "-ignore_readdir_race", "-depth", "-type", "d", "-name", group, "-delete")
+        remove = ("find", "/sys/fs/cgroup", "-ignore_readdir_race", "-depth", "-type", "d", "-name", group, "-delete")
+        stack.callback(eventually, lambda: run(*remove) == "", 5)  # find fails if a group of another test vanishes meanwhile
         start(stack, "dockerd", "-H", os.environ["DOCKER_HOST"], "--config-file", work / "daemon.json", log=work / "dockerd.log")
         if not eventually(lambda: run("docker", "version")):
             raise Failed((work / "dockerd.log").read_text()[-2000:])
