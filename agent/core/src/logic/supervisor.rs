@@ -180,6 +180,10 @@ impl TaskSupervisor {
                 self.lease.doubt();
                 entry.handle_lapse(now);
             }
+            TaskEvent::Failed { exit, why } if why == HELD => {
+                (entry.held, entry.phase) = (true, Phase::Stopping { failed: false });
+                entry.handle_end(Some(exit), Noted::new(TaskNote::of_exit(exit), ""), false, now);
+            }
             TaskEvent::Failed { why, .. } if why == ASLEEP => entry.handle_asleep(),
             TaskEvent::Failed { exit, why } => {
                 let note = if entry.phase == (Phase::Stopping { failed: true }) { TaskNote::Unhealthy } else { TaskNote::Failed };
@@ -332,8 +336,8 @@ impl TaskSupervisor {
             let Some(entry) = self.entries.get_mut(number) else { continue };
             match (entry.phase, order.hold) {
                 (Phase::Up { .. }, Some(Hold::Stop)) => {
-                    entry.held = true;
-                    entry.stop(*number, None, calls);
+                    entry.stop(*number, Some(HELD.into()), calls);
+                    (entry.held, entry.phase) = (true, Phase::Stopping { failed: false });
                 }
                 (Phase::Up { since, ready }, hold) => {
                     let continues = entry.paused == Some(true) && hold.is_none();
