@@ -66,7 +66,7 @@ impl Replica {
         let Some(stopping) = self.stopping.as_ref().filter(|_| !self.outbox.has_stopped()) else { return };
         let group = self.seat.group();
         let votes = self.seat.member().is_some_and(|own| group.voters.contains(&own) || group.outgoing.contains(&own));
-        let is_unsettled = || group.pending || group.is_joint() || votes && self.with_plan_input(plan::nobody_stays) != Some(true);
+        let is_unsettled = || group.pending || votes && (group.is_joint() || self.with_plan_input(plan::nobody_stays) != Some(true));
         let all_go = stopping.leader_departs_at.is_some_and(|at| at + LAST_HEARTBEATS * self.config.timings.heartbeat_ms < self.now.mono);
         let hands_over = stopping.departs && !all_go && self.contact.leaderless_for_ms(self.now.mono) < LEADERLESS_MS && is_unsettled();
         if !stopping.is_due(&self.seat, hands_over || self.tasks.are_ending(), self.now.mono) {
