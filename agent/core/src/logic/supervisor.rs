@@ -29,6 +29,9 @@ use disco_model::{
 };
 use std::collections::BTreeMap;
 
+/// The runner keeps this reason for a stop, so that the next daemon does not take a held task for one that has finished.
+pub const HELD: &str = "held";
+
 pub use super::task::{BACKOFF_MS_MAX, STEADY_AFTER_MS};
 
 /// The wait after the first failed attempt to fetch an image.

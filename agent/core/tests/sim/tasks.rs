@@ -15,7 +15,7 @@ use crate::{
     sleep::Sleepers,
     world::{Event, World},
 };
-use disco_core::logic::replica::Replica;
+use disco_core::logic::{replica::Replica, supervisor::HELD};
 use disco_model::{
     io::Input,
     link::LinkTable,
@@ -200,13 +200,13 @@ impl World {
                 );
                 if failure.as_deref() == Some(ASLEEP) {
                     self.machines[host].runtime.sleepers.called.remove(&number);
-                } else if failure.is_some() {
+                } else if failure.as_ref().is_some_and(|why| why != HELD) {
                     self.counts.add(Count::TasksUnhealthy);
                 } else if self.replica(host).is_some_and(|r| r.state().tasks.get(&number).is_some_and(|t| t.wanted)) {
                     self.counts.add(Count::TasksHeld);
                 }
                 let Some(pid) = self.machines[host].runtime.running.get(&number).copied() else { return };
-                if failure.is_none() {
+                if failure.as_ref().is_none_or(|why| why == HELD) {
                     self.check_next_image(host, number);
                 }
                 self.counts.add(Count::TasksAskedToEnd);

@@ -52,6 +52,9 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
     }
     let mut session = ClusterSession::open(global, out, spawner)?;
     ps::run(&mut session, &[], false, false).await?;
+    if is_new && session.context.cluster()?.is_some_and(|cluster| cluster.provider == "local") {
+        out.say("a local node has its own address: only a port like `127.0.0.1:8080:80` is at localhost");
+    }
     if !wish.detach && std::io::stdout().is_terminal() {
         out.say("following the logs; Ctrl-C leaves the services running, and `disco stop` stops them");
         let wanted =
