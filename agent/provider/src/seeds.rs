@@ -8,7 +8,7 @@ use disco_model::{
     limits::{SEED_LIST_BYTES_MAX, SEEDS_MAX},
     seeds::{is_list, seed_address},
 };
-use disco_os::{helpers, plain_file};
+use disco_os::{helpers, plain_file, syscall};
 use std::{
     io::Read,
     net::{Ipv6Addr, SocketAddr, ToSocketAddrs},
@@ -29,6 +29,16 @@ pub async fn resolve(seeds: &[String]) -> Vec<String> {
         add(&mut all, found);
     }
     all
+}
+
+/// Whether any seed can be looked up, if only to learn that it does not exist. Otherwise a cluster may hide behind them.
+pub async fn any_answers(seeds: &[String]) -> bool {
+    let answers = |seed: &String| match is_list(seed) {
+        true => fetch(seed, TlsConfig::default()).is_ok_and(|text| parse(&text.unwrap_or_default()).is_ok()),
+        false => seed.parse::<SocketAddr>().is_ok() || seed.rsplit_once(':').is_some_and(|(host, _)| syscall::is_lookup_answered(host)),
+    };
+    let seeds = seeds.to_vec();
+    helpers::unblock(move || seeds.iter().any(answers)).await
 }
 
 fn add(all: &mut Vec<String>, more: Vec<String>) {
@@ -57,27 +67,33 @@ async fn addresses(seeds: &[String]) -> Vec<String> {
 
 async fn read(url: &str) -> Result<Vec<String>, String> {
     let place = url.to_owned();
-    let text = helpers::unblock(move || fetch(&place, TlsConfig::default())).await?;
+    parse(&helpers::unblock(move || fetch(&place, TlsConfig::default())).await?.ok_or("there is no such list")?)
+}
+
+fn parse(text: &str) -> Result<Vec<String>, String> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).filter(|line| !line.is_empty());
     let lines = lines.map(|line| line.parse::<Ipv6Addr>().map_or(line.to_owned(), |ip| format!("[{ip}]")));
     lines.map(|line| seed_address(&line).ok_or_else(|| format!("`{:.80}` is not host:port", line.escape_debug()))).collect()
 }
 
-/// `tls`: which certificates to trust for an https URL; by default those that browsers trust.
-fn fetch(url: &str, tls: TlsConfig) -> Result<String, String> {
+/// `tls`: which certificates to trust for an https URL; by default those that browsers trust. `None`: there is no such list.
+fn fetch(url: &str, tls: TlsConfig) -> Result<Option<String>, String> {
     let mut text = String::new();
     let most = SEED_LIST_BYTES_MAX as u64 + 1;
     if let Some(path) = url.strip_prefix("file://") {
         plain_file::open(Path::new(path)).and_then(|file| file.take(most).read_to_string(&mut text)).map_err(|error| error.to_string())?;
     } else {
         let config = ureq::Agent::config_builder().https_only(true).timeout_global(Some(FETCH_TIMEOUT)).user_agent("disco");
-        let mut answer = config.tls_config(tls).build().new_agent().get(url).call().map_err(|error| error.to_string())?;
+        let mut answer = match config.tls_config(tls).build().new_agent().get(url).call() {
+            Err(ureq::Error::StatusCode(404)) => return Ok(None),
+            answer => answer.map_err(|error| error.to_string())?,
+        };
         answer.body_mut().as_reader().take(most).read_to_string(&mut text).map_err(|error| error.to_string())?;
     }
     if text.len() > SEED_LIST_BYTES_MAX {
         return Err(format!("it is longer than {SEED_LIST_BYTES_MAX} bytes"));
     }
-    Ok(text)
+    Ok(Some(text))
 }
 
 #[cfg(test)]
@@ -126,7 +142,7 @@ mod tests {
     fn a_list_over_https_is_read_completely_or_refused_and_needs_a_trusted_server() {
         let (url, trusting, server) =
             https(vec!["# two\n10.0.0.1\n10.0.0.2:99\n".into(), "x".repeat(SEED_LIST_BYTES_MAX + 1), "10.0.0.3".into()]);
-        assert_eq!(fetch(&url, trusting.clone()), Ok("# two\n10.0.0.1\n10.0.0.2:99\n".into()));
+        assert_eq!(fetch(&url, trusting.clone()), Ok(Some("# two\n10.0.0.1\n10.0.0.2:99\n".into())));
         let too_long = fetch(&url, trusting.clone()).expect_err("a long answer is refused");
         assert!(too_long.contains("longer than"), "{too_long}");
         fetch(&url, TlsConfig::default()).expect_err("the server's certificate is not trusted");
@@ -144,5 +160,9 @@ mod tests {
         assert_eq!(smol::block_on(addresses(&seeds)), ["10.0.0.9:5080", "10.0.0.1:5080", "node.example:99"]);
         std::fs::write(&list, "not an address\n").expect("the disk works");
         assert_eq!(smol::block_on(addresses(&seeds)), ["10.0.0.9:5080"], "a list with a mistake is skipped as a whole");
+        assert!(smol::block_on(any_answers(&seeds)) && !smol::block_on(any_answers(&seeds[1..])));
+        std::fs::write(&list, "").expect("the disk works");
+        assert!(smol::block_on(any_answers(&seeds[1..])), "an empty list says that there is no cluster");
+        assert!(smol::block_on(any_answers(&["localhost:5080".into()])));
     }
 }

@@ -57,6 +57,8 @@ pub(crate) async fn look_around(
         let mut forming = Forming::new(node, config.originate_after_ms, 0);
         let mut has_told = false;
         loop {
+            // A machine may boot before its network is up.
+            let is_blind = image.is_some_and(Image::has_project) && !disco_provider::seeds::any_answers(&config.seeds).await;
             let mut seen = match applicant.round(&config.seeds).await? {
                 Round::In(identity) => return Ok(Formed::Joined(identity)),
                 Round::Out { others, seen, .. } => {
@@ -69,11 +71,10 @@ pub(crate) async fn look_around(
             };
             let now = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
             // Other configurations may list only the other nodes.
-            seen.is_outsider &= image.is_some_and(Image::has_project);
+            seen.is_outsider = is_blind || (seen.is_outsider && image.is_some_and(Image::has_project));
             if seen.is_outsider && now >= config.originate_after_ms && !std::mem::replace(&mut has_told, true) {
-                log::warn!(
-                    "this node waits, and starts no cluster: `seeds` leads to other machines only. To start one, add this node there"
-                );
+                let why = if is_blind { "cannot be looked up" } else { "leads to other machines only. To start one, add this node there" };
+                log::warn!("this node waits, and starts no cluster: `seeds` {why}");
             }
             if forming.looked(&seen, now) == Next::Originate {
                 return Ok(Formed::Originate);

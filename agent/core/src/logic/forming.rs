@@ -23,7 +23,7 @@ pub struct Seen {
     /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at the moment.
     pub formed: bool,
     /// The seeds have addresses, and none of them leads to this node. So no other node would find a cluster that this one creates, and
-    /// the addresses may be those of a cluster that is switched off.
+    /// the addresses may be those of a cluster that is switched off. Also true if the seeds cannot be looked up.
     pub is_outsider: bool,
 }
 

@@ -143,6 +143,20 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
     Ok(found)
 }
 
+/// Whether the resolver finds this host, or knows that it has no address. Std does not tell the latter from a resolver that fails.
+pub fn is_lookup_answered(host: &str) -> bool {
+    let Ok(host) = std::ffi::CString::new(host) else { return false };
+    // SAFETY: all-zero hints are valid, the arguments outlive the call, and the list is freed only if the call has made one.
+    unsafe {
+        let (hints, mut list) = (std::mem::zeroed::<libc::addrinfo>(), std::ptr::null_mut());
+        let code = libc::getaddrinfo(host.as_ptr(), std::ptr::null(), &raw const hints, &raw mut list);
+        if code == 0 {
+            libc::freeaddrinfo(list);
+        }
+        matches!(code, 0 | libc::EAI_NONAME | libc::EAI_NODATA)
+    }
+}
+
 // ---- limits
 
 /// Sets the soft limit of this process; `None` means no limit. The hard limit is unchanged, so the process or a child can raise the soft
