@@ -31,9 +31,9 @@ coded! {
         DockerContainerUnreachable = "docker_container_unreachable" { service: String, container: String, why: String },
         ConnectionTableFull = "connection_table_full" { node: String, max: u64 },
         ProxyFull = "proxy_full" { node: String, max: u64 },
-        /// Without `service`, the callers are visitors.
         LogsNotSent = "logs_not_sent" { node: String, service: String, why: String },
         LogsDropped = "logs_dropped" { node: String, service: String, bytes: u64 },
+        /// Without `service`, the callers are visitors.
         LinkFull = "link_full" { node: String, service: Option<String>, target: String, max: u64 },
         VisitorMemoryFull = "visitor_memory_full" { node: String },
         VisitorFilesFull = "visitor_files_full" { node: String },

@@ -192,6 +192,10 @@ impl Sending {
 
     fn count_dropped(&mut self, bytes: u64) {
         if bytes > 0 {
+            // The count does not outlast this process.
+            if self.dropped.is_none() {
+                log::warn!("output of {} is lost to `logs.to`: {bytes} bytes so far", self.service);
+            }
             self.dropped = Some((Instant::now(), self.dropped.map_or(0, |(_, before)| before) + bytes));
         }
     }

@@ -37,7 +37,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Command> {
     let state = input.state;
     let keeper = state.keeper_for(name, volume)?;
-    let fits = |node: &&NodeRecord| node.id != volume.node && state.takes_tasks(node) && input.can_take_part(node);
+    let fits = |node: &&NodeRecord| node.id != volume.node && state.takes_copies(node) && input.can_take_part(node);
     let node = match keeper {
         Keeper::Node(usual) => {
             let from_usual = state.nodes.range(usual..).chain(&state.nodes).map(|(_, node)| node);

@@ -23,7 +23,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let (Some(addresses), Some(managers)) = (addresses(input), addresses_of(input, published_managers(input))) else { return };
     let (mut wanted, none) = (if state.sets_dns() { state.public_hosts() } else { BTreeSet::new() }, BTreeSet::new());
     wanted.extend(published);
-    let known = state.dns_names.as_ref().unwrap_or(&none);
+    // Without `dns`, earlier names cannot be removed, and must not keep `publish` waiting.
+    let known = state.dns_names.as_ref().filter(|_| state.sets_dns()).unwrap_or(&none);
     let target = |name: &str| match wanted.contains(name) {
         true if published == Some(name) => managers.clone(),
         true => addresses.clone(),

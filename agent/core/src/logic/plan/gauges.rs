@@ -9,6 +9,7 @@ use disco_model::{
     ids::NodeId,
     load::{Counters, ReplicaRange},
     node::{NodeRecord, NodeState},
+    node_image::is_volunteer,
     service::ServiceRecord,
     task::{TaskRecord, TaskState},
     units::cores,
@@ -42,9 +43,9 @@ pub(super) struct Gauge {
     silent: Option<(NodeId, u32)>,
 }
 
-/// The services that follow the load now.
+/// The services that follow the load now. A stopped one keeps its tasks, with their files.
 pub(super) fn following(state: &State) -> impl Iterator<Item = (&ServiceRecord, ReplicaRange)> {
-    let free = state.services.values().filter(|service| service.replicas_by_hand.is_none());
+    let free = state.services.values().filter(|service| service.replicas_by_hand.is_none() && service.halt.is_none());
     free.filter_map(|service| Some((service, service.spec().replica_range()?)))
 }
 
@@ -90,8 +91,9 @@ impl Gauge {
             texts.push(format!("{} cpus", cores(busy_us / 1_000)));
         }
         if let Some(each) = range.requests {
+            // A volunteer gets no visitors, whatever it says.
             let milli = |counters: &Counters| Some(counters.requests.get(&service.name).map_or(0, |count| count.saturating_mul(1_000)));
-            let rates = || measured_nodes(state).map(|node| per_second(readings, node.id, milli));
+            let rates = || measured_nodes(state).filter(|node| !is_volunteer(node)).map(|node| per_second(readings, node.id, milli));
             let rate = rates().flatten().fold(0, u64::saturating_add);
             // One node may get all visitors.
             add(rate, u64::from(each) * 1_000, if rates().any(|rate| rate.is_none()) { count } else { 0 });
@@ -100,7 +102,9 @@ impl Gauge {
         let is_familiar = self.known.replace((range, count)).is_some_and(|before| before.0 == range && before.1 >= count);
         self.peak.record(if is_familiar { kept.min(range.max) } else { count }, now, range.down_after_ms);
         (self.needs, self.load) = ([self.needs[1], need], texts.join(" and "));
-        let matters = |node: &NodeId| range.requests.is_some() || state.tasks_of(&service.name).any(|task| task.node == *node);
+        let matters = |node: &NodeId| {
+            (range.requests.is_some() && !is_volunteer(&state.nodes[node])) || state.tasks_of(&service.name).any(|task| task.node == *node)
+        };
         let silent = measured_nodes(state).map(|node| node.id).filter(|node| !readings[1].contains_key(node)).find(matters);
         self.silent = silent.map(|node| (node, self.silent.map_or(0, |(_, times)| times).saturating_add(1)));
     }

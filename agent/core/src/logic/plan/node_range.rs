@@ -49,7 +49,7 @@ fn resize(input: &PlanInput, range: NodeRange, unplaced: &Unplaced) -> Option<Lo
         return None;
     }
     let retire = || spare_nodes(state, |node| may_end(input, range, node)).first().copied();
-    if present > range.max {
+    if is_above_max(state, range, present) {
         let any = || candidates(state).into_iter().find(|node| may_end(input, range, node)).map(|node| node.id);
         return retire().or_else(any).map(LoadChange::Retire);
     }
@@ -74,11 +74,16 @@ fn finish_retiring(input: &PlanInput, range: NodeRange, node: &NodeRecord, unpla
     let is_short = shortage(state, unplaced).is_some();
     let is_empty = tasks_on(state, node.id).next().is_none();
     let is_stuck = is_short || (!is_empty && waited_ms > DRAIN_MS_MAX);
-    let is_needed = state.desired_nodes > present || state.anchor(node.id).is_some() || (is_stuck && present <= range.max);
+    let is_needed = state.desired_nodes > present || state.anchor(node.id).is_some() || (is_stuck && !is_above_max(state, range, present));
     if is_needed || node.state != NodeState::Draining || state.is_leaving(node) || !may_end(input, range, node) {
         return Some(LoadChange::Keep);
     }
     ((is_empty || is_stuck) && (!state.sets_dns() || waited_ms > DNS_CACHED_MS)).then(|| LoadChange::End(present - 1))
+}
+
+/// Whether `max` was lowered. A node that somebody adds by hand must not end a machine whose tasks need it.
+fn is_above_max(state: &State, range: NodeRange, present: u32) -> bool {
+    present.min(state.desired_nodes) > range.max
 }
 
 /// Whether the machine is about to bring room: it starts, or will be repaired or replaced.
@@ -138,7 +143,7 @@ fn homeless(state: &State, service: &ServiceRecord) -> usize {
     let placed = state.tasks_of(&service.name).filter(|task| task.wanted).filter(has_place).count();
     let missing = if spec.schedule.is_some() { 1 } else { (state.desired(service) as usize).saturating_sub(placed) };
     let is_tied = || spec.network_owner().is_some() || spec.builds_on.is_some() || spec.data().any(|name| state.volume(name).is_some());
-    let waits = || state.is_held_back(service) || state.missing_secret(&service.name, spec).is_some();
+    let waits = || service.halt.is_some() || state.is_held_back(service) || state.missing_secret(&service.name, spec).is_some();
     let suits = || spec.replicas != Replicas::EveryNode && open_machines(state).all(|node| state.is_eligible(node, spec));
     if missing > 0 && suits() && !is_tied() && !waits() { missing } else { 0 }
 }

@@ -284,6 +284,10 @@ impl<'a> FreeCapacity<'a> {
             let labels: Vec<String> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             return Err(format!("no node has the labels {}", labels.join(", ")));
         }
+        fit.retain(|s| spec.deploy.is_none() || !disco_model::node_image::is_volunteer(s.node));
+        if fit.is_empty() {
+            return Err("it gets a deploy certificate, and all suitable nodes are volunteers".into());
+        }
         fit.retain(|s| self.state.is_eligible(s.node, spec));
         if fit.is_empty() {
             return Err("it mounts Docker's socket, and no suitable node has `docker` in its disco.toml".into());

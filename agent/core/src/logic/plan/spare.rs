@@ -42,7 +42,7 @@ pub(super) fn open_machines(state: &State) -> impl Iterator<Item = &NodeRecord> 
 }
 
 pub(super) fn tasks_on(state: &State, node: NodeId) -> impl Iterator<Item = &TaskRecord> {
-    state.tasks.values().filter(move |task| task.node == node && if task.wanted { !is_over(state, task) } else { !task.seen.state.ended() })
+    state.tasks.on(node).filter(move |task| if task.wanted { !is_over(state, task) } else { !task.seen.state.ended() })
 }
 
 /// The machines without data, in the order in which they should end.

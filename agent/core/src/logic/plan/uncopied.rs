@@ -60,8 +60,8 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
         let why = match state.keeper_for(name, volume) {
             Some(keeper) if state.has_repository_for(volume, &keeper) => last_failure(input, volume),
             Some(_) => Some("the cluster has as many repositories as it can keep; `disco volume forget` deletes old ones"),
-            None if state.nodes.values().any(|node| node.offer().lent.disk.is_some()) => {
-                Some("no other node without a `disk` share is ready")
+            None if state.nodes.values().any(|node| state.takes_tasks(node) && !state.takes_copies(node)) => {
+                Some("no other node is ready, and volunteers and nodes with a `disk` share take no copies")
             }
             None => Some("no other node is ready"),
         };

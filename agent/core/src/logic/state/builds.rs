@@ -7,6 +7,7 @@ use disco_model::{
     container::{ContainerSpec, Content, Image},
     limits::NAME_BYTES_MAX,
     node::NodeRecord,
+    node_image::is_volunteer,
     project::Project,
     refusal::Reason,
     script::Declaration,
@@ -110,7 +111,9 @@ impl State {
     /// A project always gets the same node, because its cache is there.
     fn build_node(&self, order: &BuildOrder, options: &BuildOptions) -> Result<&NodeRecord, String> {
         let fits = |node: &&NodeRecord| {
+            // The image of a build runs on the other nodes, too.
             self.takes_tasks(node)
+                && !is_volunteer(node)
                 && node.architecture.as_ref() == Some(&order.architecture)
                 && options.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
                 && options.memory <= Some(node.memory)
@@ -124,7 +127,8 @@ impl State {
             let labels = options.labels.iter().map(|(key, value)| format!(", the label {key}={value}"));
             let needs: String = labels.chain(options.memory.map(|memory| format!(", {} of memory", size(memory)))).collect();
             let architecture = bounded(&order.architecture, NAME_BYTES_MAX);
-            format!("no ready node has the processor {architecture}{needs}; bring one back, or change cluster.builds() or `place` of the service")
+            let but = if self.nodes.values().any(is_volunteer) { " (volunteers do not build)" } else { "" };
+            format!("no ready node has the processor {architecture}{needs}{but}; bring one back, or change cluster.builds() or `place` of the service")
         })
     }
 

@@ -11,6 +11,8 @@ use disco_model::{
     copies::{CopyRecord, EarlierCopy, Keeper, Repository},
     ids::NodeId,
     limits::{COPIES_READ_WITHIN_MS, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
+    node::NodeRecord,
+    node_image::is_volunteer,
     refusal::Reason,
     volume::VolumeRecord,
 };
@@ -151,14 +153,18 @@ impl State {
         self.keeper_with(self.backups_of(name), volume)
     }
 
+    /// Whether the cluster may choose this node for copies. They could fill the share of a lent disk, which stops its tasks. And a
+    /// volunteer must not get the data of services that stay off its node.
+    pub(crate) fn takes_copies(&self, node: &NodeRecord) -> bool {
+        self.takes_tasks(node) && node.offer().lent.disk.is_none() && !is_volunteer(node)
+    }
+
     /// Like `keeper_for`, with these options in force.
     pub(super) fn keeper_with(&self, options: Option<&Backups>, volume: &VolumeRecord) -> Option<Keeper> {
         if let Some(bucket) = options.and_then(|backups| backups.bucket.clone()) {
             return Some(Keeper::Bucket(Box::new(bucket)));
         }
-        // Copies could fill the share of a lent disk, which stops its tasks.
-        let whole = || self.nodes.values().filter(|node| node.offer().lent.disk.is_none());
-        let nodes = || whole().filter(|node| node.id != volume.node && self.takes_tasks(node)).map(|node| node.id);
+        let nodes = || self.nodes.values().filter(|node| node.id != volume.node && self.takes_copies(node)).map(|node| node.id);
         let known = self.copies_elsewhere(volume).filter(|copies| nodes().any(|node| copies.node() == Some(node)));
         let count = |node: &NodeId| self.repositories().filter(|(_, repository)| repository.node() == Some(*node)).count();
         let node = match known.max_by_key(|copies| (copies.is_due, copies.changed_ms)) {

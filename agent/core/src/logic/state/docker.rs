@@ -9,6 +9,7 @@ use disco_model::{
     limits::EVENT_TEXT_BYTES_MAX,
     link::Endpoint,
     node::{NodeRecord, NodeState},
+    node_image::is_volunteer,
     problem::Problem,
     service::ServiceSpec,
 };
@@ -37,7 +38,9 @@ impl State {
 
     /// The command to propose if a node sees something else than its record has.
     pub fn docker_change(&self, id: NodeId, seen: Option<&DockerSeen>) -> Option<Command> {
-        let (node, seen) = (self.nodes.get(&id)?, seen.filter(|_| self.allows(kinds::DOCKER))?);
+        // A volunteer's container with the right name would get the links to a database, or block them.
+        let node = self.nodes.get(&id).filter(|node| !is_volunteer(node))?;
+        let seen = seen.filter(|_| self.allows(kinds::DOCKER))?;
         let container = |name: &String| {
             // A node that begins to watch must not interrupt the links to other nodes while it looks.
             let known = node.docker.as_ref().map_or(Some(ContainerSeen::default()), |docker| docker.containers.get(name).cloned());

@@ -6,7 +6,9 @@ use disco_model::{
     ids::NodeId,
     instance::InstanceDesired,
     load::LoadChange,
+    service::Replicas,
     settings::Settings,
+    task::TaskRecord,
 };
 
 impl State {
@@ -69,10 +71,22 @@ impl State {
                 MountSource::Node(path) if !mount.read_only => Some(format!("the written folder {path}")),
                 _ => None,
             };
-            let containers = self.tasks.values().filter(|task| task.node == node).filter_map(|task| self.spec_of(task)?.container.as_ref());
+            let containers = self.tasks.on(node).filter_map(|task| self.spec_of(task)?.container.as_ref());
             containers.flat_map(|container| &container.mounts).find_map(written)
         };
-        volume().or_else(copies).or_else(earlier).or_else(standby).or_else(docker).or_else(folder)
+        let files = || self.tasks.on(node).find_map(|task| self.files_to_keep(task));
+        volume().or_else(copies).or_else(earlier).or_else(standby).or_else(docker).or_else(folder).or_else(files)
+    }
+
+    /// The task's own files, if they count as data. They do not if its service expects tasks to come and go.
+    fn files_to_keep(&self, task: &TaskRecord) -> Option<String> {
+        let spec = self.spec_of(task).filter(|_| task.wanted && task.has_run())?;
+        let container = spec.container.as_ref()?;
+        if self.services.get(&task.service)?.halt.is_some() {
+            return Some(format!("the files of the stopped service {}", task.service));
+        }
+        let is_fixed = matches!(spec.replicas, Replicas::Count(_)) && spec.schedule.is_none();
+        container.own_data().first().filter(|_| is_fixed).map(|path| format!("{path} of a task of {}", task.service))
     }
 }
 

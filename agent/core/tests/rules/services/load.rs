@@ -1,17 +1,18 @@
 //! Tasks and machines that follow the load.
 
 use super::{
-    cluster::{Cluster, copy, spec},
+    cluster::{Cluster, container, copy, spec},
     volumes::with,
 };
 use crate::codes::refusal;
 use disco_core::logic::{plan::Call, state::Outcome};
 use disco_model::{
-    command::Command,
+    command::{Command, ProjectChange},
     ids::NodeId,
     instance::InstanceState,
     load::{Counters, LoadChange, NodeRange, NodeRangeChange, ReplicaRange},
     node::NodeState,
+    project::Project,
     service::{Replicas, RestartPolicy, Rollout, ServiceSpec},
     settings::SettingsChange,
     volume::VolumeChange,
@@ -210,4 +211,36 @@ fn a_machine_with_a_volume_or_its_copies_stays_even_above_max() {
     }
     cluster.apply(Command::Load(LoadChange::Retire(NodeId(3))));
     assert_eq!(refusal(cluster.apply(Command::Load(LoadChange::End(2)))).0, "stale");
+}
+
+fn stop_web(cluster: &mut Cluster) {
+    let change = ProjectChange::ServicesStop(vec!["web".into()]);
+    assert_eq!(cluster.apply(Command::Project { project: Project::FIRST, change }), Outcome::Done);
+}
+
+#[test]
+fn a_stopped_service_keeps_its_tasks_and_their_machines_and_brings_no_more() {
+    let mut loaded = Loaded::new(web("a", 4));
+    assert_eq!(loaded.under(&[900; 3]), [1, 1, 4]);
+    stop_web(&mut loaded.0);
+    assert_eq!(loaded.under(&[0; 10]), [4; 10]);
+
+    let mut cluster = machines(1);
+    cluster.run("web", ServiceSpec { memory: Some(500 << 20), ..container("a", 3) });
+    stop_web(&mut cluster);
+    wait(&mut cluster, 200);
+    assert_eq!(cluster.state.retiring, None);
+    cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 9 });
+    wait(&mut cluster, 30);
+    assert_eq!(cluster.state.machines().count(), 3);
+}
+
+#[test]
+fn a_node_that_is_added_by_hand_ends_no_needed_machine() {
+    let mut cluster = machines(1);
+    allow(&mut cluster, 1, 3);
+    cluster.add(4);
+    cluster.run("web", sized(600, 4));
+    wait(&mut cluster, 200);
+    assert_eq!((cluster.state.retiring, cluster.state.machines().count()), (None, 3));
 }

@@ -35,3 +35,4 @@ mod sleep;
 mod state;
 mod update_copies;
 mod volumes;
+mod volunteers;

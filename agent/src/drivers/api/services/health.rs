@@ -47,7 +47,7 @@ impl NodeHealth {
         // Tasks keep running without a leader, so the service may still work.
         let Some(Ok(status)) = with_timeout(PATIENCE, self.0.leaders_status(Principal::Admin)).await else { return ServingStatus::Unknown };
         let service = status.services.iter().find(|service| service.name == name);
-        service.map_or(ServingStatus::ServiceUnknown, |service| serving(service.healthy > 0))
+        service.map_or(ServingStatus::ServiceUnknown, |service| serving(service.healthy > 0 && !service.stopped))
     }
 
     async fn reaches_leader(&self) -> bool {
