@@ -28,7 +28,7 @@ use std::{
 };
 
 /// How many tombstones are kept. Those with the lowest ordinals are removed first.
-const TOMBSTONES_KEPT: usize = 64;
+const TOMBSTONES_KEPT: usize = disco_model::limits::NODES_MAX;
 /// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes are kept.
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
 /// Size of one write when a program is copied.
@@ -198,7 +198,12 @@ impl Instances {
         let buried = self.ordinals(".terminated")?;
         for ordinal in buried.iter().take(buried.len().saturating_sub(TOMBSTONES_KEPT)) {
             let path = self.path.join(format!("{}.terminated", id_of(*ordinal)));
-            fs::remove_file(&path).map_err(file("remove", &path))?;
+            // Several instances may end at once.
+            if let Err(error) = fs::remove_file(&path)
+                && error.kind() != ErrorKind::NotFound
+            {
+                return Err(file("remove", &path)(error));
+            }
         }
         Ok(())
     }

@@ -228,8 +228,15 @@ async fn destroy(project: &mut Project) -> Result<(), Failure> {
         if seen.is_empty() {
             return Ok(());
         }
-        for instance in seen {
-            let ended = project.settled()?.provider.terminate(&instance.id);
+        // Ending a node is mostly waiting, so a large cluster ends an eighth at a time.
+        let provider = &*project.settled()?.provider;
+        let end = |some: &[InstanceSeen]| {
+            std::thread::scope(|scope| {
+                let threads: Vec<_> = some.iter().map(|instance| scope.spawn(|| provider.terminate(&instance.id))).collect();
+                threads.into_iter().map(|thread| thread.join().expect("the provider does not panic")).collect::<Vec<_>>()
+            })
+        };
+        for (instance, ended) in seen.iter().zip(seen.chunks(seen.len().div_ceil(8)).flat_map(end)) {
             ended.map_err(|e| {
                 Failure::error(format!("cannot end instance {}", instance.id)).caused_by(&e).hint("run `disco destroy` again")
             })?;
