@@ -49,13 +49,13 @@ impl Counts {
 
 impl Traffic {
     /// `None` if there was no earlier report to compare with.
-    pub fn per_second(&self) -> Option<f64> {
+    pub(crate) fn per_second(&self) -> Option<f64> {
         let rate = |over: Duration| (self.requests as f64 / over.as_secs_f64() * 10.0).round() / 10.0;
         (!self.over.is_zero()).then(|| rate(self.over))
     }
 
     /// `None`: there were no requests.
-    pub fn errors_percent(&self) -> Option<f64> {
+    pub(crate) fn errors_percent(&self) -> Option<f64> {
         (self.requests > 0).then(|| (self.errors as f64 * 1_000.0 / self.requests as f64).round() / 10.0)
     }
 

@@ -11,7 +11,6 @@
 
 mod images;
 mod ops;
-mod watching;
 
 use crate::drivers::{images::Images, inbox::ReplicaHandle};
 use async_channel::{Receiver, Sender};

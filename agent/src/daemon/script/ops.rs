@@ -4,11 +4,15 @@
 use super::{
     NodeFacts,
     images::{self, Registries},
-    is_confined, is_plan, watching,
+    is_confined, is_plan,
 };
 use crate::{
     daemon::telemetry,
-    drivers::{api::Api, images::Images, inbox::ReplicaHandle},
+    drivers::{
+        api::{Api, tasks::watching},
+        images::Images,
+        inbox::ReplicaHandle,
+    },
 };
 use disco_model::{
     command::{Command, ProjectChange},

@@ -275,7 +275,7 @@ impl State {
             new.min_nodes = min;
         }
         new.nodes = change.nodes.map_or(new.nodes, |change| change.0);
-        super::load::check_node_range(&new)?;
+        State::check_node_range(&new)?;
         new.max_launches_per_hour = change.max_launches_per_hour.unwrap_or(new.max_launches_per_hour);
         new.below_min = change.below_min.unwrap_or(new.below_min);
         if let Some(ms) = change.replace_after_ms {

@@ -88,18 +88,18 @@ impl State {
         let is_fixed = matches!(spec.replicas, Replicas::Count(_)) && spec.schedule.is_none();
         container.own_data().first().filter(|_| is_fixed).map(|path| format!("{path} of a task of {}", task.service))
     }
-}
 
-pub(super) fn check_node_range(settings: &Settings) -> Result<(), String> {
-    let Settings { nodes: Some(range), min_nodes, max_nodes, .. } = settings else { return Ok(()) };
-    if range.min == 0 || range.max < range.min {
-        return Err(format!("`nodes` needs 1 <= min <= max, not {} and {}", range.min, range.max));
+    pub(super) fn check_node_range(settings: &Settings) -> Result<(), String> {
+        let Settings { nodes: Some(range), min_nodes, max_nodes, .. } = settings else { return Ok(()) };
+        if range.min == 0 || range.max < range.min {
+            return Err(format!("`nodes` needs 1 <= min <= max, not {} and {}", range.min, range.max));
+        }
+        if range.max > *max_nodes {
+            return Err(format!("`nodes.max` is {}, but `max_nodes` allows {max_nodes} machines: raise `max_nodes`, too", range.max));
+        }
+        if range.min < *min_nodes {
+            return Err(format!("`nodes.min` is {}, but services need {min_nodes} nodes (`min_nodes`): raise `nodes.min`", range.min));
+        }
+        Ok(())
     }
-    if range.max > *max_nodes {
-        return Err(format!("`nodes.max` is {}, but `max_nodes` allows {max_nodes} machines: raise `max_nodes`, too", range.max));
-    }
-    if range.min < *min_nodes {
-        return Err(format!("`nodes.min` is {}, but services need {min_nodes} nodes (`min_nodes`): raise `nodes.min`", range.min));
-    }
-    Ok(())
 }
