@@ -54,6 +54,7 @@ pub async fn run(global: &Global, out: Out, wish: &NodeImage) -> Result<Exit, Fa
             "wrote ca.crt, ca.key, token and disco.toml in {}; keep ca.key secret: anybody who has it can sign certificates of the cluster",
             own.display()
         ));
+        out.say("there is no cluster.js, so the image carries no services; `disco init compose.yaml` writes one for a Compose file");
         out.say("next: set `seeds` in disco.toml, and copy the folder into the machine image");
         return Ok(Exit::Done);
     }
@@ -92,8 +93,13 @@ fn create(folder: &Path) -> Result<(), Failure> {
     made.map_err(|e| Failure::negative(format!("cannot make the folder {}", folder.display())).caused_by(&e))?;
     let authority = Authority::create(ClusterId(u64::from_be_bytes(random_bytes())), now_ms());
     ImageFiles::new(folder).write(&authority.key(), authority.certificate(), &new_token(&authority)).map_err(unwritable(folder))?;
-    write(&folder.join(".gitignore"), "*\n", 0o644)?;
+    hide_from_git(folder)?;
     write(&folder.join(CONFIG), IMAGE_TOML, 0o644)
+}
+
+/// A cluster.js that was written by hand has no .gitignore beside it.
+fn hide_from_git(folder: &Path) -> Result<(), Failure> {
+    write(&folder.join(".gitignore"), "*\n", 0o644)
 }
 
 fn new_token(authority: &Authority) -> String {
@@ -124,6 +130,8 @@ async fn write_with_project(context: &Context, out: Out, folder: &Path, architec
         write(&folder.join(VOLUNTEER_TOKEN), &new_token(&authority), 0o600)?;
     }
     let admin = connect(context, out, &authority, &rehearsed.name, seeds_in(&config))?;
+    context.make_disco()?;
+    hide_from_git(&context.disco())?;
     rehearsed.pack(context, out, &folder.join(PROJECT), architecture, admin).await
 }
 
@@ -178,6 +186,7 @@ fn write_for_volunteers(own: &Path, folder: &Path) -> Result<(), Failure> {
     config.entry("data_dir").or_insert(DATA_DIR.into());
     config.entry("on_stop").or_insert("leave".into());
     fs::create_dir_all(folder).map_err(unwritable(folder))?;
+    hide_from_git(folder)?;
     write(&folder.join(CONFIG), &config.to_string(), 0o644)
 }
 

@@ -87,6 +87,7 @@ fn add(to: &mut File, name: &Path, from: &Path, mode: u32) -> io::Result<()> {
     }
     header(to, name, Kind::Folder, mode | 0o100)?;
     let mut inside = fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    inside.retain(|name| name != ".gitignore");
     inside.sort();
     inside.iter().try_for_each(|one| add(to, &name.join(one), &from.join(one), mode))
 }

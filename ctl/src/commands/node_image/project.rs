@@ -9,7 +9,8 @@ use crate::{
     },
     terminal::{message::Failure, out::Out, text::plain},
 };
-use disco_model::{local_files, local_volumes::Roots, node_image::CONTENTS, project::Project, settings::BelowMin};
+use disco_core::logic::plan::check_first_project;
+use disco_model::{local_files, local_volumes::Roots, node_image::CONTENTS, project::Project, script::Declaration, settings::BelowMin};
 use disco_script::{Declared, Home, HostOps, ScriptHost, ScriptOptions};
 use proto::{Message as _, v1};
 use serde_json::{Value, json};
@@ -93,6 +94,7 @@ impl Rehearsed {
             path,
         };
         let files = LocalFiles::pack(context, out, declaration.missing_files().into_iter().map(wanted).collect(), &mut modules).await?;
+        check(out, declaration.clone(), &modules)?;
         for (name, packed) in files.archives() {
             packed.write(create(&name)?).map_err(unwritable(&new))?;
         }
@@ -108,6 +110,19 @@ impl Rehearsed {
         fs::write(new.join(CONTENTS), carried.encode_to_vec()).map_err(unwritable(&new))?;
         clear(folder).and_then(|()| fs::rename(&new, folder)).map_err(unwritable(folder))
     }
+}
+
+/// Nobody watches when the first node applies the project, so its mistakes must show now. `modules` name the packed files.
+fn check(out: Out, mut declaration: Declaration, modules: &Modules) -> Result<(), Failure> {
+    let refused = |why: String| Failure::negative("the cluster would refuse this project").because(plain(&why));
+    let (list, secrets) = (local_files::FileList::of(&modules.texts), modules.request(&Project::FIRST).secrets);
+    list.resolve(&mut declaration.services, Some(&Default::default()), &BTreeSet::new()).map_err(|why| refused(why.into()))?;
+    let needed: BTreeSet<&str> = declaration.services.values().flat_map(|spec| spec.secrets()).collect();
+    for name in needed.into_iter().filter(|name| secrets.iter().all(|secret| secret.name != *name)) {
+        out.say(format!("warning: the image lacks the secret `{name}`, so its services wait for `disco secret set {name}`"));
+    }
+    check_first_project(declaration).map_err(refused)?.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+    Ok(())
 }
 
 struct EmptyCluster;

@@ -103,7 +103,7 @@ use disco_model::{
     certificate::Certificates,
     codec,
     codec::DecodeError,
-    command::{Joiner, KINDS_BEFORE_CEILING},
+    command::{Joiner, KINDS_BEFORE_CEILING, KINDS_KNOWN},
     event::Event,
     ids::{ClusterId, MemberId, NodeId, OperationId},
     image::PushedImage,
@@ -304,6 +304,11 @@ impl State {
         state.nodes.insert(record.id, record);
         state.update_addresses();
         state
+    }
+
+    /// An empty state with the rules of this release.
+    pub(in crate::logic) fn without_nodes() -> State {
+        State { kinds_in_use: KINDS_KNOWN, kinds_allowed: Some(KINDS_KNOWN), ..State::default() }
     }
 
     pub fn encode(&self) -> Vec<u8> {
