@@ -410,7 +410,7 @@ impl State {
             let (up, coming) = self.count(&service.name);
             let desired = self.desired(service);
             let text = || self.reworded(format!("{up} of {desired} copies run"), format!("{up} of {desired} run"));
-            if service.healthy && up + coming < desired {
+            if service.healthy && service.halt.is_none() && up + coming < desired {
                 changed.push((service.name.clone(), false, text()));
             } else if !service.healthy && up >= desired {
                 changed.push((service.name.clone(), true, text()));

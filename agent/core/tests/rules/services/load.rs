@@ -15,6 +15,7 @@ use disco_model::{
     project::Project,
     service::{Replicas, RestartPolicy, Rollout, ServiceSpec},
     settings::SettingsChange,
+    task::TaskState,
     volume::VolumeChange,
 };
 use std::collections::BTreeMap;
@@ -216,6 +217,17 @@ fn a_machine_with_a_volume_or_its_copies_stays_even_above_max() {
 fn stop_web(cluster: &mut Cluster) {
     let change = ProjectChange::ServicesStop(vec!["web".into()]);
     assert_eq!(cluster.apply(Command::Project { project: Project::FIRST, change }), Outcome::Done);
+}
+
+#[test]
+fn a_service_that_is_being_stopped_is_not_degraded() {
+    let mut cluster = Cluster::new(1);
+    cluster.run("web", spec("a", 1));
+    stop_web(&mut cluster);
+    for state in [TaskState::Stopping, TaskState::Held] {
+        cluster.report(cluster.newest("web").number, state, 0, "");
+    }
+    assert!(cluster.state.events.iter().all(|event| event.name != "service.degraded"));
 }
 
 #[test]
