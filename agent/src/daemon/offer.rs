@@ -23,6 +23,17 @@ pub(super) fn of(config: &Config) -> Offer {
     Offer { lent, room: Share { memory, cpus_milli, disk }, ..Offer::default() }
 }
 
+/// A line at the end of disco.toml may land in `[labels]`. It is no error, because such a label may be meant.
+pub(super) fn warn_of_labels(config: &Config) {
+    for (key, value) in config.labels.iter().filter(|(key, value)| looks_like_share(key, value)) {
+        log::warn!("{key}={value} is a label and limits nothing; for a share, set `{key}` at the top of disco.toml");
+    }
+}
+
+fn looks_like_share(key: &str, value: &str) -> bool {
+    ["memory", "cpus", "disk"].contains(&key) && value.starts_with(|c: char| c.is_ascii_digit())
+}
+
 /// For the node's record, which a leader of an earlier release also reads.
 pub(super) fn memory(offer: &Offer) -> u64 {
     offer.room.memory.unwrap_or_else(machine::memory)
@@ -56,6 +67,12 @@ fn size_of_device(device: &Path) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn only_an_amount_looks_like_a_share() {
+        let labels = [("memory", "2GiB"), ("disk", "ssd"), ("rack", "2")];
+        assert_eq!(labels.map(|(key, value)| super::looks_like_share(key, value)), [true, false, false]);
+    }
+
     #[test]
     fn a_quota_is_a_part_of_its_period() {
         assert_eq!(["150000 100000\n", "max 100000\n", "5 0", ""].map(super::quota_milli), [Some(1500), None, None, None]);

@@ -32,6 +32,7 @@ pub(crate) fn replica_config(
 ) -> Result<replica::Config, ImageError> {
     let identity = saved.identity();
     let seeds = config.seeds.iter().cloned().map(ManagerAddress::unknown);
+    offer::warn_of_labels(config);
     let offer = offer::of(config);
     Ok(replica::Config {
         node: identity.node,

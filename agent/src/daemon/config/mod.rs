@@ -327,6 +327,10 @@ fn from_file(path: &Path, settings: &mut BTreeMap<&'static str, Setting>) -> Res
     }
     for (name, value) in flat {
         let Some(key) = KEYS.iter().find(|key| key.name == name) else {
+            if let Some(key) = KEYS.iter().find(|key| name.strip_prefix("provider.") == Some(key.name)) {
+                let why = format!("`{}` is below [provider]; move it to the top of the file", key.name);
+                return Err(ConfigError::Syntax { path: path.into(), why });
+            }
             let nearest = nearest(&name, KEYS.iter().map(|key| key.name.to_owned()));
             return Err(ConfigError::UnknownKey { key: name, path: path.into(), nearest });
         };

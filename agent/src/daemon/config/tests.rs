@@ -111,6 +111,7 @@ fn an_invalid_setting_is_refused_with_its_name() {
         (&[D], "election_timeout = '1s'", &["unknown key `election_timeout`", "`election_timeout_m"]),
         (&[D], "quorum = 3", &["unknown key `quorum`", "--help"]),
         (&[D], "[provider]\nkind = 'local'\nroots = '/'", &["unknown key `provider.roots`", "`provider.root`"]),
+        (&[D], "[provider]\nmemory = '1GiB'", &["`memory` is below [provider]", "top of the file"]),
         (&[D], "[lables]\na = 'b'", &["unknown key `lables`", "`labels`"]),
         (&[D, "--seed=x"], "", &["unknown flag `--seed`", "`--seeds`"]),
         (&[D, "-x"], "", &["unknown flag `-x`"]),
