@@ -44,7 +44,7 @@ async fn list(session: &mut ClusterSession) -> Result<Exit, Failure> {
 
 async fn why(session: &mut ClusterSession, service: &str, name: &str) -> Result<Exit, Failure> {
     let (project, usage) = (session.project()?, usage(session).await?);
-    let (service, target) = (project.full_name(service), project.full_name(name));
+    let (service, target) = (session.service_name(service).await?, project.full_name(name));
     let status = session.client.status(true).await;
     let found = find(status.as_ref().map_or(&[], |status| &status.services), &usage, &service, name, &target);
     if found.is_empty() {
@@ -96,9 +96,10 @@ fn find<'a>(
 }
 
 async fn change(session: &mut ClusterSession, service: &str, mut links: Vec<v1::LinkChange>, wait: bool) -> Result<Exit, Failure> {
-    let (project, progress) = (session.project()?, Progress::new(session.out));
-    let service = project.full_name(service);
-    links.iter_mut().filter(|link| !link.target.is_empty()).for_each(|link| link.target = project.full_name(&link.target));
+    let (service, progress) = (session.service_name(service).await?, Progress::new(session.out));
+    for link in links.iter_mut().filter(|link| !link.target.is_empty()) {
+        link.target = session.service_name(&link.target).await?;
+    }
     let change = v1::project_write::Change::Links(v1::LinksChange { service: service.clone(), links });
     let reply = session.client.change(&Project::of(&service), change).await;
     let reply = reply.map_err(|error| error.failure(format!("cannot change the links of `{}`", plain(&service))))?;

@@ -25,7 +25,8 @@ pub async fn run(session: &mut ClusterSession, name: &str, image: &str, links: &
     let containers = docker::containers(&mut session.client, &status).await?;
     let (mut spec, mut outside) = (json!({ "image": image }), BTreeMap::<String, Value>::new());
     for link in links {
-        let mut target = link.target.clone();
+        let meant = project.short_name(&session.service_name(&link.target).await?).to_string();
+        let mut target = if service(&meant).is_some() { meant } else { link.target.clone() };
         if service(&target).is_none() {
             let (node, container) = only_one(&containers, &target).map_err(|why| refused(why).hint("`disco list` shows what runs"))?;
             target = target.replace('.', "-");

@@ -34,7 +34,7 @@ pub async fn run(mut session: ClusterSession, name: Option<&str>, stale: bool) -
         rows.push(Row { what, node: &node.name, services });
     }
     if let Some(name) = name {
-        let full = session.project()?.full_name(name);
+        let full = session.service_name(name).await?;
         rows.retain(|row| row.what.name == name || row.what.name == full || row.services.iter().any(|service| service.name == full));
         if rows.is_empty() {
             return Err(Failure::negative(format!("there is no task or container `{}`", plain(name))).hint("`disco list` shows all"));
