@@ -160,7 +160,7 @@ pub async fn changed(
     for (name, source) in plan.local_images.iter().zip(sources) {
         let path = match &source {
             Source::Archive(path) => Some(path.clone()),
-            Source::Built(recipe) => recipe.context(),
+            Source::Built(recipe) => recipe.context().filter(|folder| !folder.exists()).or_else(|| recipe.dockerfile()),
         };
         // A step between the plan and the apply may still make it.
         if let Some(path) = path.filter(|path| !path.exists()) {

@@ -8,6 +8,7 @@ use crate::{
         access::Access,
         identity::{CANNOT_ISSUE, issued},
     },
+    compose::DEFAULTS,
     folder::context::{ClusterFile, Context, read_small},
     terminal::{
         message::{Exit, Failure},
@@ -35,6 +36,8 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str) -> Re
     let project = session.project()?;
     if out.json {
         out.document(&serde_json::json!({ "cluster": access.cluster(), "project": project.to_string() }))?;
+    } else if !context.folder.join("cluster.js").exists() && DEFAULTS.iter().any(|name| context.folder.join(name).is_file()) {
+        out.say(format!("connected to cluster {}: `disco up --project NAME` runs this folder's Compose file there", access.cluster()));
     } else {
         let name = if project.is_first() { "its first project".to_owned() } else { format!("project {project}") };
         out.say(format!("connected to cluster {}: `disco plan` shows what this folder would change in {name}", access.cluster()));
@@ -89,7 +92,8 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, scope: Sco
 
 fn read(file: &str) -> Result<String, Failure> {
     if file != "-" {
-        return read_small(Path::new(file))?.ok_or_else(|| Failure::negative(format!("there is no file {file}")));
+        let line = read_small(Path::new(file)).and_then(|line| line.ok_or_else(|| Failure::negative(format!("there is no file {file}"))));
+        return line.map_err(|e| e.hint("get access from a folder that has it: `disco --dir FOLDER ca issue - | disco connect -`"));
     }
     let mut line = String::new();
     let read = std::io::stdin().lock().take(LINE_BYTES_MAX).read_to_string(&mut line);

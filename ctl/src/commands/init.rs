@@ -100,8 +100,10 @@ pub fn write(global: &Global, out: Out, own: &[(&str, String)], next: &str) -> R
     let paths: Vec<PathBuf> = files.iter().map(|(name, _)| context.folder.join(name)).collect();
     // Check all files before writing the first one, so that a folder in use stays unchanged.
     if let Some(there) = paths.iter().find(|p| p.symlink_metadata().is_ok()) {
+        let all: Vec<&str> =
+            files.iter().map(|(name, _)| *name).filter(|name| context.folder.join(name).symlink_metadata().is_ok()).collect();
         return Err(Failure::negative(format!("{} exists already", there.display()))
-            .hint("`disco init` never overwrites a file; choose another folder with --dir"));
+            .hint(format!("`disco init` never overwrites a file; choose another folder with --dir, or move away {}", all.join(", "))));
     }
     for ((_, text), path) in files.iter().zip(&paths) {
         let write = || -> io::Result<()> { OpenOptions::new().write(true).create_new(true).open(path)?.write_all(text.as_bytes()) };

@@ -55,6 +55,8 @@ pub struct Stack {
     pub file: String,
     /// Each service's name in the project, and its declaration in the form that `cluster.service` expects.
     pub services: Vec<(String, Options<String, Json>)>,
+    /// For services without ports: the port that visitors reach if `cluster.stack()` adds `public`.
+    pub exposed: BTreeMap<String, u16>,
     /// The volumes of the section `volumes` that no other stack can mean: those without `external` and `name`.
     pub private_volumes: Vec<String>,
     /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
@@ -150,6 +152,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let unprotected = declared.iter().flat_map(|service| service.unprotected.iter().map(|why| (full(service), why.clone()))).collect();
     let build_values = declared.iter().flat_map(|service| service.build_values.clone()).collect();
     let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
+    let exposed = declared.iter().filter_map(|service| Some((full(service), service.exposed()?))).collect();
     let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
     let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
     let (file, secrets, warnings) = (file.to_owned(), secrets.into_values(), notes.into_texts());
@@ -158,6 +161,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
         name,
         file,
         services,
+        exposed,
         private_volumes,
         secrets,
         build_values,

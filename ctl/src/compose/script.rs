@@ -19,7 +19,10 @@ pub fn module(stack: &Stack) -> String {
         options.entry("links").or_insert(json!({}));
         services.insert(name, options.into());
     }
-    let value = json!({ "stack": stack.name, "file": stack.file, "services": services });
+    let mut value = json!({ "stack": stack.name, "file": stack.file, "services": services });
+    if !stack.exposed.is_empty() {
+        value["exposed"] = json!(stack.exposed);
+    }
     format!("// Made by `disco` from {}.\nexport default {};\n", stack.file.escape_debug(), object(&value, 0, 0))
 }
 

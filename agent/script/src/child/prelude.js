@@ -205,6 +205,8 @@
       known(`service \`${service}\``, given, native.service_options.split(" "));
       const had = protections(services.get(service));
       services.set(service, with_options(services.get(service), given, (other) => in_stack(other) ?? other));
+      const exposed = stack.exposed?.[service];
+      if (given.public && exposed && !services.get(service).ports) services.set(service, { ...services.get(service), ports: [exposed] });
       if (given.public && protections(services.get(service)) < had) recorded.warnings.push(`\`public\` of \`${name}\` in cluster.stack() replaces routes that ${stack.file} protects with \`password\`, \`allow\`, \`deny\` or \`auth\``);
     }
     return services;

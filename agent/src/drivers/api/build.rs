@@ -102,7 +102,11 @@ impl Build {
         loop {
             Timer::after((since.elapsed() / 8).clamp(LOOK_SOON, LOOK_LATE)).await;
             let status = self.api.leaders_status(Principal::Admin).await?;
-            let service = status.services.iter().find(|service| service.name == self.service).ok_or_else(gone)?;
+            let service = status
+                .services
+                .iter()
+                .find(|service| service.name == self.service)
+                .ok_or_else(|| not_started(&self.service, &status.events))?;
             let news = match service.tasks.first() {
                 Some(task) if task.pid != 0 => return Ok((task.clone(), status)),
                 Some(v1::Task { fetched: Some(_), .. }) => "the node fetches the builder image".into(),
@@ -148,6 +152,12 @@ impl Drop for Build {
         let (api, remove) = (self.api.clone(), Op::ServiceRemove(v1::ServiceName { name: self.service.clone() }));
         self.api.peers.spawner().0.spawn(async move { write(&api, remove).await }).detach();
     }
+}
+
+fn not_started(service: &str, events: &[v1::Event]) -> Status {
+    let task = format!("{service}.");
+    let end = events.iter().find(|event| event.name == "task.exited" && event.subject.starts_with(&task));
+    end.map_or_else(gone, |end| refuse("unavailable", format!("the builder did not start {}", end.text)))
 }
 
 fn gone() -> Status {

@@ -75,7 +75,7 @@ fn stack_with(options: &str, more: &str) -> Result<Declared, String> {
     let source = format!(
         r#"export function configure(cluster) {{
           const web = {{ image: "web", ports: [80], env: {{ A: "1", B: "2", S: secret("s") }}, links: {{ db: "app-db-1" }}, health: {{ command: ["true"], every: "5s" }}, restart: {{ with: ["app-db-1"] }}, {more} }};
-          cluster.stack({{ stack: "app", file: "app.yaml", services: {{ "app-web": web, "app-db-1": {{ image: "db", {more} }} }}, networks: {{}} }}, {options});
+          cluster.stack({{ stack: "app", file: "app.yaml", services: {{ "app-web": web, "app-db-1": {{ image: "db", {more} }} }}, networks: {{}}, exposed: {{ "app-db-1": 81 }} }}, {options});
           cluster.on("image.pushed", () => {{}});
         }}"#
     );
@@ -101,6 +101,14 @@ fn the_second_argument_of_stack_is_merged_into_its_services() {
     ] {
         let error = stack_with(options, "compose: true").expect_err(options);
         assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn public_in_the_second_argument_of_stack_leads_to_the_exposed_port() {
+    for (more, port) in [("", 81), ("ports: [82]", 82)] {
+        let declared = stack_with(&format!("{{ 'db.1': {{ public: 'a.org', {more} }} }}"), "compose: true").expect("it has a port");
+        assert_eq!(declared.declaration.services["app-db-1"].ports[0].port, port);
     }
 }
 

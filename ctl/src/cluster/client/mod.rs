@@ -229,9 +229,12 @@ impl Client {
         }
         let shown = context.folder.display();
         let Some(cluster) = context.cluster()? else {
-            return Err(Failure::negative(format!("there is no cluster in {shown}")).coded(ErrorCode::own("no_cluster")).hint(
-                "`disco up` creates one for a Compose file; otherwise run `disco init`, then `disco bootstrap`; use `--dir` for another folder",
-            ));
+            let hint = if context.folder.join("client.js").exists() {
+                "`disco bootstrap` creates the one that client.js describes; use `--dir` for another folder"
+            } else {
+                "`disco up` creates one for a Compose file; otherwise run `disco init`, then `disco bootstrap`; use `--dir` for another folder"
+            };
+            return Err(Failure::negative(format!("there is no cluster in {shown}")).coded(ErrorCode::own("no_cluster")).hint(hint));
         };
         let (Some(identity), addresses) = (context.identity()?, context.addresses()?) else {
             return Err(Failure::negative(format!("the creation of cluster `{}` was interrupted", cluster.name))

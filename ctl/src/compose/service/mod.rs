@@ -218,6 +218,11 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
 }
 
 impl<'a> Service<'a> {
+    /// The only port in `expose`, if the declaration has no ports.
+    pub fn exposed(&self) -> Option<u16> {
+        ports::only(self).filter(|_| !self.options.contains_key("ports"))
+    }
+
     fn check(&self) -> Result<(), String> {
         for Entry { name, place, value } in self.fields.0.iter().filter(|entry| !entry.name.starts_with("x-")) {
             match FIELDS.iter().find(|(known, _)| known == name) {

@@ -1,6 +1,6 @@
 //! `x-disco`: options of `cluster.service()` inside the Compose file. They are merged as the second argument of `cluster.stack()` is.
 
-use super::{Service, full_name, ports, public};
+use super::{Service, full_name, public};
 use crate::compose::{
     scalar,
     yaml::{Form, Node, Value},
@@ -39,8 +39,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         merge(&mut service.options, option, value);
     }
     if service.options.contains_key("public")
-        && !service.options.contains_key("ports")
-        && let Some(port) = ports::only(service)
+        && let Some(port) = service.exposed()
     {
         public::put_first(service, port);
     }

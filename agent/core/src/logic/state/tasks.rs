@@ -256,9 +256,10 @@ impl State {
             self.run_ended(&service, &now);
             self.mark_volumes_of(now.number);
             let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone());
-            if ended {
+            let is_build = self.services.get(&service).is_some_and(|service| service.spec().builds_on.is_some());
+            // A build that cannot start is removed at once, so only the event keeps the reason.
+            if ended || (is_build && before.state == TaskState::Pending && now.state == TaskState::Failed) {
                 // A build's task that has done its work is killed.
-                let is_build = self.services.get(&service).is_some_and(|service| service.spec().builds_on.is_some());
                 let has_failed = is_build && !matches!(now.exit, Some(Exit::Signal(_)));
                 let how = if awaits_program(&service) && !has_failed { "its program has ended".into() } else { how_it_ended(&now, wanted) };
                 self.event("task.exited", &subject, &format!("on {on}: {how}"));
