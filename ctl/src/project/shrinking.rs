@@ -5,6 +5,7 @@ use crate::{
     terminal::{message::Failure, out::Out, prompt::ask},
 };
 use proto::v1;
+use std::io::{IsTerminal as _, stdin};
 
 /// The nodes with copies among which the leader may have to choose. It ends lost machines first, and then those without any data.
 pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
@@ -24,6 +25,11 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
 pub async fn confirm(out: Out, yes: bool, status: &v1::Status, leaving: &[&v1::Node]) -> Result<(), Failure> {
     let lost = leaving.iter().flat_map(|node| copies_on(status, &node.id).map(|copies| format!("{copies} on {}", node.name)));
     let lost: Vec<String> = lost.collect();
+    // Scripts that were written for earlier releases cannot answer, and have no `--yes`.
+    if !lost.is_empty() && !stdin().is_terminal() {
+        out.say(format!("warning: fewer nodes may delete {}", lost.join(", ")));
+        return Ok(());
+    }
     if lost.is_empty() || ask(out, yes, &format!("Fewer nodes may delete {}. Go on?", lost.join(", "))).await? {
         return Ok(());
     }
