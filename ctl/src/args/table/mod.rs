@@ -321,7 +321,10 @@ pub fn unknown_command(typed: &[String]) -> Failure {
     if let Some(hint) = super::habits::hint(&all) {
         return failure.hint(hint);
     }
-    match nearest(&all, commands().map(|s| s.words.join(" "))) {
+    let names = || commands().map(|s| s.words.join(" "));
+    // Swapped letters are the likeliest slip: `stauts` is as many edits from `start` as from `status`.
+    let is_shuffled = |name: &String| name.len() == all.len() && name.chars().all(|c| name.matches(c).count() == all.matches(c).count());
+    match nearest(&all, names().filter(is_shuffled)).or_else(|| nearest(&all, names())) {
         Some(near) => failure.hint(format!("did you mean `disco {near}`?")),
         None => failure.hint("see `disco --help`"),
     }
