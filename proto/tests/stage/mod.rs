@@ -191,6 +191,10 @@ type Replies = Pin<Box<dyn Stream<Item = Result<ReadReply, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl v1::disco_server::Disco for Echo {
+    async fn machine(&self, _: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+        Ok(Response::new(v1::MachineReply::default()))
+    }
+
     async fn write(&self, _request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteReply>, Status> {
         Ok(Response::new(v1::WriteReply::default()))
     }
@@ -307,6 +311,10 @@ impl v1::join_server::Join for Echo {
 
 #[tonic::async_trait]
 impl v1::peer_server::Peer for Echo {
+    async fn node_machine(&self, _: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
+        Ok(Response::new(v1::MachineReply::default()))
+    }
+
     async fn invite(&self, _: Request<v1::Invitation>) -> Result<Response<v1::Done>, Status> {
         Ok(Response::new(v1::Done {}))
     }
