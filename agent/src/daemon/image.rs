@@ -2,7 +2,7 @@
 //! (`token`). `disco init --image` writes these files. Machines that boot from the same image share the CA, so they trust each other at
 //! once.
 //!
-//! An image with a project (`first_apply.rs`) needs no command at all: its token is for managers, and a second one is for volunteers.
+//! An image with a project (`drivers/api/first_apply.rs`) needs no command at all: its token is for managers, and a second one is for volunteers.
 
 use super::config::Config;
 use disco_model::{

@@ -7,7 +7,6 @@ mod data_dir;
 pub mod detach;
 mod dns;
 mod error_text;
-mod first_apply;
 mod forming;
 mod forwarder;
 mod image;

@@ -10,7 +10,7 @@ use super::{
     config::{Config, ConfigError, Invocation, ProviderConfig, help, manual},
     data_dir::{DataDir, DataDirError, Identity},
     detach::{Detached, detach},
-    error_text, first_apply,
+    error_text,
     forming::{self, Formed},
     image::{Image, ImageError},
     join::{self, Applicant, JoinError},
@@ -427,7 +427,8 @@ fn begin(
         spawner.0.spawn(handle_signals(signals, handle.clone(), config.clone(), program.store.clone())),
     ];
     log::info!("node {} ({}) of cluster {} listens on {}", identity.node, identity.name, identity.cluster, config.listen);
-    let applied = first_apply::run(config.image.clone(), config.data_dir.join("control.sock"), spawner.clone()).boxed_local();
+    let applied =
+        first_apply::run(identity.node, config.image.clone(), config.data_dir.join("control.sock"), spawner.clone()).boxed_local();
     let applied = async {
         applied.await;
         std::future::pending().await

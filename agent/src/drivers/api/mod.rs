@@ -10,6 +10,7 @@ pub mod backup;
 mod build;
 pub mod changes;
 pub mod copies;
+pub(crate) mod first_apply;
 mod images;
 mod machine;
 mod newest;

@@ -4,6 +4,7 @@
 //! attempt that was cut short.
 
 use disco_model::{
+    ids::NodeId,
     local_files::is_image_name,
     node_image::{CONTENTS, PROJECT},
 };
@@ -26,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const PIECE_BYTES: u64 = 64 * 1024;
 
 /// Ends when the cluster has a cluster.js. A worker cannot see that, so it keeps asking.
-pub(super) async fn run(image: Option<PathBuf>, socket: PathBuf, spawner: Spawner) {
+pub(crate) async fn run(node: NodeId, image: Option<PathBuf>, socket: PathBuf, spawner: Spawner) {
     let Some(folder) = image.map(|image| image.join(PROJECT)).filter(|folder| folder.exists()) else { return };
     let mut pause = PAUSE_MIN;
     loop {
@@ -38,7 +39,7 @@ pub(super) async fn run(image: Option<PathBuf>, socket: PathBuf, spawner: Spawne
         if status.script_version != 0 {
             return;
         }
-        if status.leader == Some(status.answered_by)
+        if status.leader == Some(node.to_string())
             && let Err(error) = Box::pin(apply(&channel, &folder)).await
         {
             log::error!("cannot apply the project in {} yet: {}", folder.display(), error.message());
