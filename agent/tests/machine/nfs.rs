@@ -7,7 +7,9 @@ use testkit::daemon::ask;
 
 const TOOLS: &str = r#"set -e; n=$DISCO_TOOLS/nfs; export PATH=$n/sbin:$n/usr/sbin:$PATH LD_LIBRARY_PATH=$n/usr/lib/x86_64-linux-gnu"#;
 const SERVER: &str = "
-ln -s $DISCO_TOOLS/pc/bin/busybox /run/modprobe; echo /run/modprobe >/proc/sys/kernel/modprobe; /run/modprobe nfsd
+ln -s $DISCO_TOOLS/pc/bin/busybox /run/modprobe; echo /run/modprobe >/proc/sys/kernel/modprobe
+# Unlike that of kmod, this modprobe fails if several containers need a module at once.
+for module in nfsd nfsv3 nfsv4; do /run/modprobe $module; done
 mkdir -p /run/export/photos /var/lib/nfs/v4recovery /run/rpcbind; touch /var/lib/nfs/etab /var/lib/nfs/rmtab
 echo old >/run/export/photos/old; ln -s nowhere /run/export/photos/link
 mountpoint -q /proc/fs/nfsd || mount -t nfsd nfsd /proc/fs/nfsd
@@ -23,15 +25,15 @@ pub fn shares() {
     run(&format!("{TOOLS}{SERVER}{START}"));
     push_image();
     let share = "{ nfs: '127.0.0.1:/photos', at: '/p' }";
-    let version_3 = "{ nfs: 'localhost:/run/export/photos', at: '/p', options: 'vers=3,nolock,soft,noatime', read_only: true }";
-    let writer = service("writer", share, "exec 3>>/p/new; cat /p/old >&3; sync /p/new; while sleep 1; do echo more >&3; done");
+    let version_3 = "{ nfs: 'localhost:/run/export/photos', at: '/p', options: 'vers=3,nolock,noac,noatime', read_only: true }";
+    let writer = service("writer", share, "exec 3>>/p/new; cat /p/old >&3; while echo more >&3; do sync /p/new; sleep 1; done");
     let refused = [
         ("path", "{ nfs: '127.0.0.1:/none', at: '/p' }".into(), "does the server export this path"),
         ("option", "{ nfs: '127.0.0.1:/photos', at: '/p', options: 'fast' }".into(), "the option `fast`"),
         ("link", format!("{share}, '/run/image:/p/link:ro'"), "a link on an NFS share"),
     ];
     let wrong: String = refused.iter().map(|(name, volumes, _)| service(name, volumes, "true")).collect();
-    let reader = service("reader", version_3, "until grep old /p/new; do sleep 1; done; ! rm /p/old && test -S /run/disco/keys.sock");
+    let reader = service("reader", version_3, "until grep more /p/new; do sleep 1; done; ! rm /p/old && test -S /run/disco/keys.sock");
     INSTALLED.configure(&format!("{writer}{reader}{wrong}"));
     wait_for("reader", |task| task.state == "exited");
     for (name, _, why) in refused {
