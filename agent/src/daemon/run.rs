@@ -30,6 +30,7 @@ use super::{
     upgrade::{self, Program, with_own_program},
 };
 use crate::drivers::{
+    api::first_apply,
     api::{Api, KeySockets},
     docker::DockerWatch,
     images,
