@@ -1,6 +1,6 @@
 //! Containers that a node's Docker runs. Disco lists them and links to them, but never starts or stops one.
 
-use super::{container::MountSource, ids::TaskNumber, service::ServiceSpec};
+use super::ids::TaskNumber;
 use alloc::{
     collections::{BTreeMap, BTreeSet},
     string::String,
@@ -94,16 +94,4 @@ pub fn is_container_name(name: &str) -> bool {
 
 pub fn is_socket(path: &str) -> bool {
     path.ends_with("/docker.sock") || path.ends_with("/podman.sock")
-}
-
-impl ServiceSpec {
-    /// Whether the service has no tasks, and stands for an address or for a container of Docker.
-    pub fn is_external(&self) -> bool {
-        self.external.is_some() || self.docker.is_some()
-    }
-
-    pub fn mounts_docker_socket(&self) -> bool {
-        let mut mounts = self.container.iter().flat_map(|container| &container.mounts);
-        mounts.any(|mount| matches!(&mount.source, MountSource::Node(path) if is_socket(path)))
-    }
 }

@@ -4,7 +4,7 @@ use super::{
     codec,
     container::{ContainerSpec, Content, MountSource},
     deploy_record::{DeployRecord, Source},
-    docker::DockerTarget,
+    docker::{DockerTarget, is_socket},
     health::{Check, Health, Milestone},
     ids::{NodeId, TaskNumber},
     key_socket::KeyAccess,
@@ -477,6 +477,16 @@ impl ServiceSpec {
         let mut spec = self.clone();
         spec.container.iter_mut().for_each(|container| container.image_volumes = None);
         spec
+    }
+
+    /// Whether the service has no tasks, and stands for an address or for a container of Docker.
+    pub fn is_external(&self) -> bool {
+        self.external.is_some() || self.docker.is_some()
+    }
+
+    pub fn mounts_docker_socket(&self) -> bool {
+        let mut mounts = self.container.iter().flat_map(|container| &container.mounts);
+        mounts.any(|mount| matches!(&mount.source, MountSource::Node(path) if is_socket(path)))
     }
 }
 

@@ -184,11 +184,6 @@ fn cap(tasks: &Path, share: Share) -> bool {
     set("memory.max", share.memory.map(|bytes| bytes.to_string())) & set("cpu.max", share.cpus_milli.map(quota))
 }
 
-/// For the daemon: the group in which the runner makes the node's group. `has_scope`: the service manager starts the runner.
-pub fn of_tasks(has_scope: bool) -> Option<PathBuf> {
-    if has_scope { crate::scope::Scope::find().map(|scope| scope.folder().to_owned()) } else { own() }
-}
-
 fn name_of(node: NodeId) -> String {
     format!("disco-{node}")
 }

@@ -53,6 +53,7 @@ mod watch;
 
 pub use disco_model::runner::RUNNER_PID;
 pub use recorded::end_recorded;
+pub use scope::group_of_tasks;
 
 use self::{
     cgroup::Cgroups,

@@ -13,6 +13,11 @@ use std::{
 
 const UNIT: &str = "disco-tasks.scope";
 
+/// For the daemon: the group in which the runner makes the node's group. `has_scope`: the service manager starts the runner.
+pub fn group_of_tasks(has_scope: bool) -> Option<PathBuf> {
+    if has_scope { Scope::find().map(|scope| scope.folder().to_owned()) } else { cgroup::own() }
+}
+
 #[derive(Debug)]
 pub struct Scope {
     folder: PathBuf,

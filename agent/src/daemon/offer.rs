@@ -3,12 +3,11 @@
 use super::config::Config;
 use disco_model::share::{Offer, Share};
 use disco_os::{machine, room};
-use disco_runner::cgroup;
 use std::{fs, path::Path};
 
 pub(super) fn of(config: &Config) -> Offer {
     let lent = config.share;
-    let group = cgroup::of_tasks(config.runner.is_some());
+    let group = disco_runner::group_of_tasks(config.runner.is_some());
     let groups = || group.iter().flat_map(|group| group.ancestors());
     let of_v1 = config.runner.is_none().then(memory_of_v1).flatten();
     let memory = groups().filter_map(|group| number(&group.join("memory.max"))).chain(of_v1).chain(lent.memory).min();

@@ -1,6 +1,8 @@
 //! What a node's machine has beside the cluster: its addresses, and the containers of its Docker.
 
 use super::Api;
+use crate::drivers::docker::list::{Container, Port};
+use disco_model::docker::ContainerAddress;
 use disco_model::limits::WIRE_MESSAGE_BYTES_MAX;
 use disco_os::syscall;
 use proto::{Message, v1, wire::refusal::refuse, with_timeout};
@@ -32,7 +34,7 @@ pub(super) fn here(api: &Api, asked: &v1::MachineRequest) -> Result<v1::MachineR
     let mut reply = v1::MachineReply { node: api.node.to_string(), addresses: addresses.collect(), ..Default::default() };
     let Some((docker, after)) = api.docker.as_ref().zip(asked.containers_after.as_ref()) else { return Ok(reply) };
     let (containers, trouble) = docker.containers();
-    let (mut left, mut bytes) = (containers.into_iter().filter(|container| container.name > *after), 0);
+    let (mut left, mut bytes) = (containers.into_iter().filter(|container| container.name > *after).map(shown), 0);
     while bytes < PAGE_BYTES
         && let Some(container) = left.next()
     {
@@ -40,4 +42,14 @@ pub(super) fn here(api: &Api, asked: &v1::MachineRequest) -> Result<v1::MachineR
         reply.containers.push(container);
     }
     Ok(v1::MachineReply { has_more: left.next().is_some(), docker_trouble: trouble, ..reply })
+}
+
+fn shown(Container { name, id, image, state, ports, address }: Container) -> v1::DockerContainer {
+    let port = |port: Port| v1::ContainerPort {
+        port: port.private_port.into(),
+        published: port.public_port.map(u32::from),
+        protocol: port.r#type,
+    };
+    let ip = if let Some(ContainerAddress::Ip(ip)) = address { ip } else { String::new() };
+    v1::DockerContainer { name, id, image, state, ip, ports: ports.into_iter().map(port).collect() }
 }

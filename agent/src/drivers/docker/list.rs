@@ -1,15 +1,19 @@
 //! Reads Docker's answer to `GET /containers/json`. Commands, labels and mounts are skipped: they may have secrets.
 
 use disco_model::docker::{ContainerAddress, ContainerSeen, EXPOSED_PORTS_MAX, Presence};
-use proto::v1;
 use serde::Deserialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
-pub(super) struct Container {
-    pub shown: v1::DockerContainer,
+#[derive(Clone)]
+pub(crate) struct Container {
+    pub name: String,
+    pub id: String,
+    pub image: String,
+    pub state: String,
+    pub ports: Vec<Port>,
     pub address: Option<ContainerAddress>,
 }
 
@@ -26,12 +30,12 @@ struct Listed {
     network_settings: Option<NetworkSettings>,
 }
 
-#[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(rename_all = "PascalCase")]
-struct Port {
-    private_port: u16,
-    public_port: Option<u16>,
-    r#type: String,
+pub(crate) struct Port {
+    pub private_port: u16,
+    pub public_port: Option<u16>,
+    pub r#type: String,
 }
 
 #[derive(Deserialize)]
@@ -63,20 +67,15 @@ pub(super) fn read(json: &[u8]) -> serde_json::Result<BTreeMap<String, Container
             None => Some(listed),
         };
         let address = owner.filter(|_| runs(&listed.state)).and_then(Listed::address);
-        let port = |port: &Port| v1::ContainerPort {
-            port: port.private_port.into(),
-            published: port.public_port.map(u32::from),
-            protocol: port.r#type.clone(),
-        };
-        let shown = v1::DockerContainer {
+        let container = Container {
             name: listed.name().to_owned(),
             id: listed.id.clone(),
             image: listed.image.clone(),
             state: listed.state.clone(),
-            ip: if let Some(ContainerAddress::Ip(ip)) = &address { ip.clone() } else { String::new() },
-            ports: listed.ports.iter().flatten().map(port).collect(),
+            ports: listed.ports.iter().flatten().cloned().collect(),
+            address,
         };
-        (shown.name.clone(), Container { shown, address })
+        (container.name.clone(), container)
     };
     Ok(all.iter().map(container).collect())
 }
@@ -111,10 +110,10 @@ impl Container {
     pub(super) fn seen(&self) -> ContainerSeen {
         let presence = match self.address {
             Some(_) => Presence::Running,
-            None if runs(&self.shown.state) => Presence::WithoutAddress,
+            None if runs(&self.state) => Presence::WithoutAddress,
             None => Presence::Stopped,
         };
-        let tcp = self.shown.ports.iter().filter(|port| port.protocol == "tcp");
-        ContainerSeen { presence, ports: tcp.map(|port| port.port as u16).take(EXPOSED_PORTS_MAX).collect() }
+        let tcp = self.ports.iter().filter(|port| port.r#type == "tcp");
+        ContainerSeen { presence, ports: tcp.map(|port| port.private_port).take(EXPOSED_PORTS_MAX).collect() }
     }
 }

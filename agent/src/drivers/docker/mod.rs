@@ -3,7 +3,7 @@
 //! The replica learns about the containers that services name. Their addresses go straight into this node's link table, so links follow a
 //! restart without a leader.
 
-mod list;
+pub(crate) mod list;
 
 use self::list::Container;
 use super::inbox::ReplicaHandle;
@@ -18,7 +18,7 @@ use disco_model::{
 use disco_net::links::Links;
 use disco_os::{frame, helpers, resident};
 use futures_lite::{AsyncReadExt, FutureExt};
-use proto::{v1, with_timeout};
+use proto::with_timeout;
 use smol::Async;
 use std::{
     collections::BTreeMap,
@@ -69,11 +69,11 @@ impl DockerWatch {
     }
 
     /// The last list, and why it may be old. Also asks Docker for a new one.
-    pub(crate) fn containers(&self) -> (Vec<v1::DockerContainer>, Option<String>) {
+    pub(crate) fn containers(&self) -> (Vec<Container>, Option<String>) {
         let _ = self.due.0.try_send(());
         let known = self.known();
         let trouble = known.trouble.clone().or_else(|| known.containers.is_none().then(|| "it has not answered yet".into()));
-        (known.containers.iter().flatten().map(|(_, container)| container.shown.clone()).collect(), trouble)
+        (known.containers.iter().flatten().map(|(_, container)| container.clone()).collect(), trouble)
     }
 
     /// Runs for ever.
