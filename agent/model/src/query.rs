@@ -419,6 +419,8 @@ pub struct StatusView {
     pub problems: Vec<Problem>,
     /// Information for users that is not a problem.
     pub notes: Vec<String>,
+    /// There is a bucket for backups, and the leader has not stored all pushed images in it.
+    pub bucket_lacks_images: bool,
     pub answered_by: NodeId,
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,

@@ -12,6 +12,7 @@ use crate::script::ops::Ops;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::Out;
 use crate::terminal::prompt::ask;
+use crate::terminal::text::plain;
 use proto::{Spawner, v1};
 use std::time::Duration;
 
@@ -33,6 +34,14 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Res
             .map_or_else(|| "all data, with all volumes (the cluster does not answer, so their names are unknown)".into(), all_data);
         left = runs_on(&mut project, status.as_ref())?;
         left.iter().for_each(|line| out.say(line));
+        if let Some(status) = status.as_ref().filter(|status| status.bucket_lacks_images) {
+            let names: Vec<&str> = status.images.iter().map(|image| image.name.as_str()).collect();
+            out.say(format!(
+                "warning: the bucket may lack these images and files, so a restore needs their sources: {}",
+                plain(&names.join(", "))
+            ));
+            out.say("`disco status` says why they are not stored yet");
+        }
         let question = format!("Destroy cluster `{name}` in {}, every instance and {data}?", context.folder.display());
         if !ask(out, yes, &question).await? {
             return Err(Failure::negative("nothing was destroyed"));

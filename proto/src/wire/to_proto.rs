@@ -187,6 +187,7 @@ pub fn status(view: StatusView) -> v1::Status {
         problems,
         problem_codes: view.problems.iter().map(|problem| problem.coded().into()).collect(),
         notes: view.notes,
+        bucket_lacks_images: view.bucket_lacks_images,
         answered_by: view.answered_by.to_string(),
         voters: voters.into_iter().map(|member| member.0).collect(),
         learners: view.learners.into_iter().map(|member| member.0).collect(),

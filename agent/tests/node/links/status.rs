@@ -82,6 +82,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {
         seeds: None,
+        bucket_lacks_images: false,
         ending_tasks: 0,
         provider: Default::default(),
         cluster: ClusterId(1),

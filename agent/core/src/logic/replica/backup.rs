@@ -55,10 +55,16 @@ impl Uploads {
         }
     }
 
+    pub(super) fn lacks_images(&self, state: &State) -> bool {
+        backup_bucket(state).is_some()
+            && state.pushed_images().next().is_some()
+            && self.stored.is_none_or(|(_, images)| images != images_mark(state))
+    }
+
     pub(super) fn note(&self, state: &State) -> Option<String> {
         let bucket = backup_bucket(state).filter(|_| has_backup_key(state) && self.failure.is_none())?;
-        let is_behind = state.pushed_images().next().is_some() && self.stored.is_none_or(|(_, images)| images != images_mark(state));
-        is_behind.then(|| format!("s3://{} may not have all pushed images and files yet; the leader is storing them", bucket.path))
+        self.lacks_images(state)
+            .then(|| format!("s3://{} may not have all pushed images and files yet; the leader is storing them", bucket.path))
     }
 
     pub(super) fn problem(&self, state: &State) -> Option<Problem> {

@@ -122,6 +122,7 @@ impl Replica {
             term: self.seat.consensus().map_or(0, |c| c.term()),
             problems: Vec::new(),
             notes: Vec::new(),
+            bucket_lacks_images: self.leading.as_ref().is_some_and(|leading| leading.uploads.lacks_images(&self.state)),
             answered_by: self.config.node,
             // Until the group leaves a joint configuration, it cannot decide anything without the old voters.
             voters: if group.is_joint() { group.outgoing } else { group.voters },

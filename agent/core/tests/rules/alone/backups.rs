@@ -140,7 +140,9 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
         Command::ImageSet { name: "app:1".into(), digest: disco_model::digest::Digest::new([1; 32]), bytes: 1, architectures: None };
     world.ask(Principal::Admin, Op::Command(image));
     assert!(world.status(Query::Status).notes[0].contains("may not have all pushed images"));
+    assert!(world.status(Query::Status).bucket_lacks_images);
     assert!(upload(&mut world, 60_000, Ok(())) && world.status(Query::Status).notes.is_empty());
+    assert!(!world.status(Query::Status).bucket_lacks_images);
 }
 
 #[test]
