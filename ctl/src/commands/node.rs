@@ -93,6 +93,11 @@ async fn drain(mut session: ClusterSession, wanted: &str, off: bool, wait: bool)
     if off {
         return session.changed(&reply, format!("node {} takes tasks again", node.name));
     }
+    for service in status.services.iter().filter(|service| service.stopped && !service.image.is_empty()) {
+        for task in service.tasks.iter().filter(|task| task.wanted && task.node == node.id) {
+            session.out.say(format!("warning: the stopped container {} loses its files outside of volumes when it moves", plain(&task.id)));
+        }
+    }
     let ends = format!("`disco node drain {} --off` lets it take tasks again", node.name);
     if !wait {
         return session.changed(&reply, format!("node {} is draining: its tasks move to other nodes; {ends}", node.name));
