@@ -1,6 +1,7 @@
 //! The guard for each file that a project names. A project may come from somebody else, and what it reads goes to a cluster.
 
 use super::files::read_whole;
+use disco_model::node_image::VOLUNTEER;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ pub const IMAGE: &str = "image";
 
 /// Whether this is a folder with keys of a cluster, which no build and no container may get.
 pub fn has_keys(path: &Path) -> bool {
-    path.ends_with(OWN) || path.ends_with(IMAGE) && ["ca.key", "token"].iter().all(|name| path.join(name).exists())
+    let has = |name: &str| path.join(name).exists();
+    path.ends_with(OWN) || path.ends_with(IMAGE) && has("ca.key") && has("token") || path.ends_with(VOLUNTEER) && has("disco.toml")
 }
 
 /// Follows all links in `path`, and returns where it really is if that is outside of the project's `folder`. The user must be told then.
@@ -27,8 +29,9 @@ pub fn outside(folder: &Path, path: &Path) -> io::Result<Option<PathBuf>> {
     if is_own || real.components().any(|part| part.as_os_str() == OWN) {
         return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {OWN}/, which holds the keys of a cluster")));
     }
-    if real.ancestors().any(has_keys) {
-        return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {IMAGE}/, which holds the keys of a cluster")));
+    if let Some(keys) = real.ancestors().find(|around| has_keys(around)) {
+        let name = keys.file_name().unwrap_or_default().to_string_lossy();
+        return Err(io::Error::new(ErrorKind::PermissionDenied, format!("it leads into {name}/, which holds the keys of a cluster")));
     }
     Ok(Some(real).filter(|real| !real.starts_with(folder)))
 }
@@ -59,7 +62,7 @@ mod tests {
     fn keys_are_refused_and_other_files_outside_are_named() {
         let top = tempfile::tempdir().unwrap();
         let top = top.path().canonicalize().unwrap();
-        for file in ["app/own.env", "keys/admin.key", "other/.disco/admin.key", "shared.env"] {
+        for file in ["app/own.env", "keys/admin.key", "other/.disco/admin.key", "shared.env", "app/volunteer/disco.toml"] {
             fs::create_dir_all(top.join(file).parent().unwrap()).and_then(|()| fs::write(top.join(file), "")).unwrap();
         }
         for (link, target) in [(OWN, "../keys"), ("up", ".."), ("key", "../other/.disco/admin.key")] {
@@ -70,7 +73,7 @@ mod tests {
         for path in ["../shared.env", "up/shared.env"] {
             assert_eq!(outside(path), Ok(Some(top.join("shared.env"))), "{path}");
         }
-        for path in [".disco/admin.key", "../keys/admin.key", "key"] {
+        for path in [".disco/admin.key", "../keys/admin.key", "key", "volunteer/disco.toml"] {
             assert_eq!(outside(path), Err(ErrorKind::PermissionDenied), "{path}");
         }
     }
