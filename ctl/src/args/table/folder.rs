@@ -11,6 +11,8 @@ pub struct NodeImage {
     pub oci: bool,
     /// `None`: that of this machine.
     pub architecture: Option<String>,
+    /// `--provider` was given. It has no effect, but scripts may pass it.
+    pub names_provider: bool,
 }
 
 const ARCH: Flag = Flag {
@@ -77,8 +79,12 @@ disco.toml and this folder's project for the image of a node; a second call rene
         parse: |w| {
             let (image, provider) = (w.switch("image"), w.value("provider").unwrap_or("local").to_owned());
             let (compose, eject) = (compose_files(w)?, w.switch("eject"));
-            let wish =
-                NodeImage { volunteer: w.switch("volunteer"), oci: w.switch("oci"), architecture: w.value("arch").map(str::to_owned) };
+            let wish = NodeImage {
+                volunteer: w.switch("volunteer"),
+                oci: w.switch("oci"),
+                architecture: w.value("arch").map(str::to_owned),
+                names_provider: image && w.value("provider").is_some(),
+            };
             match compose {
                 None if eject => Err(Failure::error("--eject needs a Compose file").hint("name it: `disco init compose.yaml --eject`")),
                 Some(_) if image => Err(Failure::error("--image takes no Compose file")),

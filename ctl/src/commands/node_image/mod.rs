@@ -48,7 +48,11 @@ seeds = []
 pub async fn run(global: &Global, out: Out, wish: &NodeImage) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let own = context.folder.join(IMAGE);
-    if !Modules::are_there(&context) && *wish == NodeImage::default() {
+    if wish.names_provider {
+        out.say("warning: --provider has no effect with --image: you start the machines of an image yourself");
+    }
+    let is_plain = !wish.volunteer && !wish.oci && wish.architecture.is_none();
+    if is_plain && !Modules::are_there(&context) {
         create(&own)?;
         out.say(format!(
             "wrote ca.crt, ca.key, token and disco.toml in {}; keep ca.key secret: anybody who has it can sign certificates of the cluster",
