@@ -28,6 +28,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// A stream that stayed open for this long counts as healthy. When such a stream breaks, the pause is reset to its minimum.
 const HEALTHY: Duration = Duration::from_secs(1);
+/// The same reason is logged again only after a stream of this age. A call to a machine that is off takes seconds to fail.
+const LOG_AGAIN: Duration = Duration::from_secs(30);
 
 /// The connection to one node. Dropping it closes the stream.
 pub(super) struct Link {
@@ -109,6 +111,8 @@ impl Carrier {
             let why = ended.err().map_or_else(|| "the node ended the stream".to_owned(), |status| status.message().to_owned());
             if started.elapsed() > HEALTHY {
                 pause = PAUSE_MIN;
+            }
+            if started.elapsed() > LOG_AGAIN {
                 last_reason.clear();
             }
             if why != last_reason {
