@@ -95,7 +95,7 @@ async fn rollback(mut session: ClusterSession, name: String, wait: bool) -> Resu
         op,
         wait,
         &format!("cannot roll back service `{name}`"),
-        &format!("service {name} runs its previous version again"),
+        &format!("service {name} has its previous version again"),
     )
     .await
 }

@@ -109,6 +109,10 @@ impl Failure {
         self.coded(ErrorCode { code: "not_found".into(), reason: reason.map(|reason| reason.coded()) })
     }
 
+    pub fn is_not_found(&self) -> bool {
+        self.code.as_ref().is_some_and(|code| code.code == "not_found")
+    }
+
     /// Adds the cause and the code of a failed call.
     pub fn because_of(self, status: &tonic::Status) -> Failure {
         self.because(status.message()).coded(ErrorCode::of(status))

@@ -18,7 +18,10 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
         // Only the Compose files say which volumes are meant.
         Modules::collect(&session.context)?;
     }
-    let status = chosen::status(&mut session, typed, false).await?;
+    let status = chosen::status(&mut session, typed, false).await.map_err(|failure| {
+        let way = "`disco service ls` lists the services; for the volumes of a removed one, use `disco volume ls` and `disco volume rm`";
+        if with_volumes && failure.is_not_found() { failure.hint(way) } else { failure }
+    })?;
     let names = chosen::names(&status);
     let is_concerned = |volume: &&v1::Volume| {
         volume.used_by.iter().any(|user| names.contains(user))
