@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use disco_model::duration::duration_ms;
+use disco_model::{duration::duration_ms, spelling::nearest};
 use serde_json::{Map, Value};
 
 /// Ten years. A longer duration is assumed to be a mistake.
@@ -29,7 +29,9 @@ impl<'a> Fields<'a> {
                 return Err(format!("there is no `{path}{field}`: {instead}"));
             }
             if !known.contains(&field.as_str()) {
-                return Err(format!("{} has no field `{}` (it knows {})", what(), cut(field), known.join(", ")));
+                let near = nearest(field, known.iter().copied().map(String::from));
+                let question = near.map(|near| format!("; did you mean `{near}`?")).unwrap_or_default();
+                return Err(format!("{} has no field `{}` (it knows {}){question}", what(), cut(field), known.join(", ")));
             }
         }
         Ok(Fields { values, path: path.to_owned() })

@@ -196,6 +196,7 @@ mod tests {
             (json!({ "command": [] }), "`command` must have 1 to 128 parts; the first one is the program"),
             (json!({ "command": ["web", 8080] }), "`command[1]` must be a string, not 8080"),
             (json!({ "command": ["a\u{0}b"] }), "`command[0]` contains a NUL character"),
+            (with(&json!({ "port": 80 })), "did you mean `ports`?"),
             (with(&json!({ "replica": 3 })), "the spec has no field `replica` (it knows command, cwd,"),
             (with(&json!({ "replicas": 2.5 })), "`replicas` must be a whole number from 0 to 4096, or \"every-node\", not 2.5"),
             (with(&json!({ "replicas": -1 })), "`replicas` must be"),
