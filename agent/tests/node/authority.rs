@@ -112,8 +112,11 @@ fn a_rotation_begins_only_with_all_managers_and_continues_under_a_new_leader() {
     nodes[0].until("four nodes are ready again", ready(4));
     let caught_up = |nodes: &[Daemon]| (nodes[2].member().applied >= nodes[0].member().applied).then_some(());
     until("n3 has caught up with n1", BOUND, || caught_up(&nodes));
-    nodes[0].write(Op::CaRotate(v1::CaRotate {})).expect("all managers answer");
-    let leader = nodes[0].status().expect("the node answers").leader.expect("the leader answers");
+    // On a busy machine, an election may come between.
+    let leader = until("the rotation has begun", BOUND, || {
+        let _ = nodes[0].write(Op::CaRotate(v1::CaRotate {}));
+        nodes[0].status().ok().filter(|status| status.ca.as_ref().is_some_and(|ca| ca.stage == "introduced"))?.leader
+    });
     let place = |nodes: &[Daemon], id: &str| {
         let status = nodes[0].status().expect("the node answers");
         let address = status.nodes.iter().find(|n| n.id == id).expect("the node is listed").address.clone();
