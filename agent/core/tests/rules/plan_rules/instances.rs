@@ -161,8 +161,8 @@ fn lists_of_an_hour(pace: Pace, silent: Option<u64>) -> Vec<u64> {
 #[test]
 fn an_hour_with_a_silent_node_takes_few_requests_and_the_first_list_comes_soon() {
     for (pace, page, calm, first_ms) in [(Pace::Cloud, 100, 239, 2_000), (Pace::Script, 50, 11, 6_000)] {
-        // The pages of EC2 or Hetzner for the largest cluster, and one more request for a silent machine that the list lacks.
-        let requests_a_list = disco_model::limits::NODES_MAX.div_ceil(page) + 1;
+        // The pages of EC2 or Hetzner for the largest cluster. A script asks once more for a silent machine that the list lacks.
+        let requests_a_list = disco_model::limits::NODES_MAX.div_ceil(page) + usize::from(pace == Pace::Script);
         assert_eq!(lists_of_an_hour(pace, None).len(), calm, "{pace:?}");
         let lists = lists_of_an_hour(pace, Some(3));
         println!("{pace:?}: {} lists, {} requests", lists.len(), lists.len() * requests_a_list);
