@@ -151,7 +151,7 @@ pub fn process_started(pid: u32) -> Option<u64> {
 
 /// Blocks these signals, so that they no longer end the process, and returns a descriptor from which [`next_signal`] reads
 /// them. Each signal arrives as a `signalfd_siginfo` of 128 bytes, and the first four bytes hold the signal's number. Call this before the
-/// first thread starts, so that all threads inherit the mask. Child processes inherit the mask too, so start them with [`prepare_child`],
+/// first thread starts, so that all threads inherit the mask. Child processes inherit the mask too, so start them with `prepare_child`,
 /// which resets it. The descriptor is non-blocking and close-on-exec.
 ///
 /// # Errors
