@@ -76,7 +76,7 @@ pub fn is_declared(context: &Context, given: &ComposeFiles) -> Result<bool, Fail
 fn reading(context: &Context, given: &ComposeFiles) -> Result<Reading, Failure> {
     let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
     let (merge, env_files) = (given.merge.as_deref().map(paths).transpose()?, paths(&given.env_files)?);
-    Ok(Reading { name: Naming::New, merge, env_files, traefik: true })
+    Ok(Reading { name: Naming::New, merge, env_files, traefik: true, at_localhost: given.at_localhost })
 }
 
 /// Writes the files of an example, with the services of the Compose file.
@@ -219,10 +219,14 @@ mod tests {
             fs::write(dir.path().join(name), text).unwrap();
         }
         let out = Out { json: false, paint: Paint::off() };
-        let files =
-            ComposeFiles { first: "compose.yaml".into(), merge: Some(vec!["prod.yaml".into()]), env_files: vec!["../prod.env".into()] };
+        let files = ComposeFiles {
+            first: "compose.yaml".into(),
+            merge: Some(vec!["prod.yaml".into()]),
+            env_files: vec!["../prod.env".into()],
+            at_localhost: false,
+        };
         init(&at("static"), out, "local", &files, false).unwrap();
-        let other = ComposeFiles { first: "a\"b.yaml".into(), merge: None, env_files: Vec::new() };
+        let other = ComposeFiles { first: "a\"b.yaml".into(), merge: None, env_files: Vec::new(), at_localhost: false };
         run(&at("static"), out, &other, false).unwrap();
         assert_eq!(run(&at("static"), out, &other, false).unwrap_err().what(), "cluster.js has the stack `blog` already");
         fs::rename(dir.path().join("static"), dir.path().join("moved")).unwrap();

@@ -144,6 +144,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
         active,
         left_out,
         traefik,
+        at_localhost: reading.at_localhost,
         notes: &notes,
         secrets: &secrets,
     };

@@ -16,6 +16,8 @@ pub struct Reading {
     pub env_files: Vec<String>,
     /// Whether Traefik's labels make services public.
     pub traefik: bool,
+    /// Whether published ports that name no address are open at 127.0.0.1 alone.
+    pub at_localhost: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,7 +44,13 @@ impl Reading {
                 "env_file" => reading.env_files = paths(),
                 "labels" if value == "traefik" => reading.traefik = true,
                 "labels" => return Err(format!("`labels` can only be \"traefik\", not `{value}`")),
-                _ => return Err(format!("the import of a Compose file has no attribute `{key}`, only name, merge, env_file, labels")),
+                "ports" if value == "localhost" => reading.at_localhost = true,
+                "ports" => return Err(format!("`ports` can only be \"localhost\", not `{value}`")),
+                _ => {
+                    return Err(format!(
+                        "the import of a Compose file has no attribute `{key}`, only name, merge, env_file, labels, ports"
+                    ));
+                }
             }
         }
         Ok(reading)
@@ -56,6 +64,7 @@ impl Reading {
             ("merge", self.merge.as_ref().map(joined)),
             ("env_file", (!self.env_files.is_empty()).then(|| joined(&self.env_files))),
             ("labels", self.traefik.then(|| "traefik".to_owned())),
+            ("ports", self.at_localhost.then(|| "localhost".to_owned())),
         ];
         let attributes = attributes.into_iter().filter_map(|(key, value)| Some(format!("{key}: {}", Json::from(value?))));
         format!("with {{ {} }}", attributes.collect::<Vec<_>>().join(", "))

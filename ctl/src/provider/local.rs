@@ -59,8 +59,7 @@ impl Site for Local {
         let disk_free = room::size(&context.folder).ok().map(|(_, free)| free);
         let mut found = Facts { disk_free, ..Facts::of_this_machine() }.findings(THIS_MACHINE);
         found.extend(context.discod().err().map(|failure| Finding::stop("program", failure)));
-        #[cfg(target_os = "linux")]
-        found.extend(needs_root());
+        found.extend(check_containers().err().map(|failure| Finding::warning("needs_root", failure)));
         found
     }
 
@@ -90,13 +89,18 @@ impl Site for Local {
     }
 }
 
-#[cfg(target_os = "linux")]
-fn needs_root() -> Option<Finding> {
-    use disco_os::{syscall, user_namespace};
-    // Both reasons name the command that helps.
-    let why = user_namespace::forbidden().or_else(|| user_namespace::Ids::find().err().map(String::from));
-    let why = why.filter(|_| syscall::effective_uid() != 0)?;
-    Some(Finding::warning("needs_root", Failure::negative("you cannot run containers here").hint(why)))
+/// Fails if a local node of this user could not run containers.
+pub fn check_containers() -> Result<(), Failure> {
+    #[cfg(target_os = "linux")]
+    {
+        use disco_os::{syscall, user_namespace};
+        // Both reasons name the command that helps.
+        let why = user_namespace::forbidden().or_else(|| user_namespace::Ids::find().err().map(String::from));
+        if let Some(why) = why.filter(|_| syscall::effective_uid() != 0) {
+            return Err(Failure::negative("you cannot run containers here").hint(why));
+        }
+    }
+    Ok(())
 }
 
 fn nothing_to_do(project: &Project, verb: &str, why: &str) -> Result<(), Failure> {

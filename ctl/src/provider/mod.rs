@@ -3,7 +3,7 @@
 pub mod aws;
 mod hosts;
 mod inventory;
-mod local;
+pub mod local;
 mod ownership;
 mod revive;
 mod script;

@@ -229,7 +229,12 @@ fn compose_files(words: &ParsedArguments) -> Result<Option<ComposeFiles>, Failur
 pub(super) fn typed_files(words: &ParsedArguments) -> ComposeFiles {
     let (flagged, env_files) = (words.values("file"), words.values("env-file").to_vec());
     let mut all = words.operand(0).map(str::to_owned).into_iter().chain(flagged.iter().cloned());
-    ComposeFiles { first: all.next().unwrap_or_default(), merge: (!flagged.is_empty()).then(|| all.collect()), env_files }
+    ComposeFiles {
+        first: all.next().unwrap_or_default(),
+        merge: (!flagged.is_empty()).then(|| all.collect()),
+        env_files,
+        at_localhost: false,
+    }
 }
 
 #[cfg(test)]
@@ -238,7 +243,7 @@ mod tests {
     use crate::args::tests::each_line_means;
 
     fn files(first: &str) -> ComposeFiles {
-        ComposeFiles { first: first.into(), merge: None, env_files: Vec::new() }
+        ComposeFiles { first: first.into(), merge: None, env_files: Vec::new(), at_localhost: false }
     }
 
     #[test]

@@ -182,6 +182,8 @@ pub struct ComposeFiles {
     /// The other files. `None`: there was no `-f`.
     pub merge: Option<Vec<String>>,
     pub env_files: Vec<String>,
+    /// See `Reading::at_localhost`. `disco up` sets it for a node on this machine.
+    pub at_localhost: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use crate::{
     compose::DEFAULTS,
     folder::{context::Context, modules::Modules},
     project::{Project, take_over::Consent},
-    provider::site_of,
+    provider::{local, site_of},
     render::plan::is_weighty,
     script::hooks::Script,
     terminal::{
@@ -52,9 +52,6 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
     }
     let mut session = ClusterSession::open(global, out, spawner)?;
     ps::run(&mut session, &[], false, false).await?;
-    if is_new && session.context.cluster()?.is_some_and(|cluster| cluster.provider == "local") {
-        out.say("a local node has its own address: only a port like `127.0.0.1:8080:80` is at localhost");
-    }
     if !wish.detach && std::io::stdout().is_terminal() {
         out.say("following the logs; Ctrl-C leaves the services running, and `disco stop` stops them");
         let wanted =
@@ -102,6 +99,8 @@ fn prepare_folder(global: &Global, context: &Context, out: Out, mut given: Compo
     let next = if global.project.is_some() {
         "the services start"
     } else {
+        local::check_containers()?;
+        given.at_localhost = true;
         "a node starts on this machine; `disco destroy` ends it and deletes its data"
     };
     add::write_with_stack(global, out, files, next, &given, false).map(drop)

@@ -160,6 +160,8 @@ pub struct Shared<'a> {
     /// The side services whose work Disco does.
     pub left_out: BTreeSet<String>,
     pub traefik: Traefik,
+    /// See `Reading::at_localhost`.
+    pub at_localhost: bool,
     pub notes: &'a Notes,
     pub secrets: &'a Secrets,
 }

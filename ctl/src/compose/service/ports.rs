@@ -5,7 +5,7 @@ use crate::compose::yaml::{Node, Place, Value};
 use disco_model::limits::PORTS_PER_SERVICE_MAX;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 
 /// What a port takes in a declaration.
@@ -49,6 +49,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         if !is_kept(service, &entry, at) {
             continue;
         }
+        let is_local = service.shared.at_localhost && entry.outside.is_some() && !service.is_on_host();
+        let at = at.or(is_local.then_some(Ipv4Addr::LOCALHOST.into()));
         let (inside, outside) = (entry.inside.clone(), entry.outside.clone());
         // For one port, Docker takes a free one of the range. We take the first.
         if inside.len() > 1 && outside.as_ref().is_some_and(|outside| outside.len() != inside.len()) {
