@@ -259,7 +259,8 @@ tasks_at() {
 # pack_folder FOLDER NAME...: prints a tar archive that is the same for the same files.
 pack_folder() { tar -c -C "$1" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 "${@:2}"; }
 
-# conda_tool PROGRAM: puts this program from conda-forge into PATH. Without micromamba it says so and fails, and in CI it ends the script.
+# conda_tool PROGRAM [PACKAGE]: puts this program from conda-forge into PATH. Without micromamba it says so and fails, and in CI it ends the
+# script.
 conda_tool() {
     PATH=$PATH:$tools/$1/bin
     ! command -v "$1" >/dev/null || return 0
@@ -268,7 +269,7 @@ conda_tool() {
         say "NOT TESTED: there is no $1, and no micromamba to install it"
         return 1
     fi
-    micromamba create -q -y -p "$tools/$1" -c conda-forge "$1" >&2 || die "cannot install $1"
+    micromamba create -q -y -p "$tools/$1" -c conda-forge "${2:-$1}" >&2 || die "cannot install $1"
 }
 
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo -n "$@"; fi; }
