@@ -59,6 +59,7 @@ pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<C
 /// As [`check`].
 pub fn read_back(place: &mut dyn Place, secret: &Secret, snapshot: Option<&str>, share: Option<&Share>) -> Result<Checked, Error> {
     let mut files = share.map(|share| share.files(place)).transpose()?.unwrap_or_default();
+    place.will_process(files.values().sum());
     let mut checked = Checked { files: 0, bytes: 0 };
     if let Some(snapshot) = snapshot {
         let mut repository = Repository::open(place, secret)?;
@@ -112,6 +113,12 @@ impl Check<'_, '_> {
         let mut order: Vec<u32> =
             (0..).zip(needed).filter_map(|(position, kind)| (kind == Some(BlobKind::Data)).then_some(position)).collect();
         order.sort_unstable_by_key(|position| repository.index.order(*position as usize));
+        for position in &order {
+            let (pack, blob) = repository.locate(*position as usize)?;
+            if !files.contains_key(&pack_name(&pack)) {
+                repository.place.will_process(blob.length.into());
+            }
+        }
         let (mut current, mut whole) = (None, None::<Whole>);
         for position in order {
             let (pack, blob) = repository.locate(position as usize)?;
@@ -121,7 +128,10 @@ impl Check<'_, '_> {
             }
             match &mut whole {
                 Some(whole) => whole.verify(&mut repository, &blob)?,
-                None => drop(repository.blob(position as usize, BlobKind::Data)?),
+                None => {
+                    repository.blob(position as usize, BlobKind::Data)?;
+                    repository.place.has_processed(blob.length.into());
+                }
             }
             checked.bytes += blob.plain_length();
         }
@@ -180,6 +190,7 @@ impl Whole {
             if self.piece.is_empty() {
                 return Err(damaged(&self.name, "it is too short"));
             }
+            place.has_processed(self.piece.len() as u64);
             self.digest.update(&self.piece);
         }
     }

@@ -34,6 +34,12 @@ pub trait Place {
     /// # Errors
     /// The place failed, or cannot be reached.
     fn delete(&mut self, name: &str) -> io::Result<()>;
+
+    /// For a progress bar: there is this much more work. A copy does not know its size beforehand, and does not call this.
+    fn will_process(&mut self, _bytes: u64) {}
+
+    /// This much more work is done. Like the other methods, it is not called while services are paused.
+    fn has_processed(&mut self, _bytes: u64) {}
 }
 
 /// Whether `name` is a valid name for a file of a repository. The valid names are `config`, `index/DIGEST`, `keys/DIGEST`, `locks/DIGEST`,

@@ -113,6 +113,9 @@ impl Walk<'_, '_> {
             }
             (NodeKind::File, Some(old)) if self.is_unchanged(&old.about, &entry.about) => {
                 (entry.attributes, entry.pieces) = (old.attributes, old.pieces);
+                if self.is_first {
+                    self.repository.place.has_processed(entry.about.size);
+                }
             }
             (NodeKind::File, old) => {
                 let Some(file) = open(folder, &entry.name, OFlags::NONBLOCK).map_err(|error| self.failed(error))? else { return Ok(()) };
@@ -148,7 +151,11 @@ impl Walk<'_, '_> {
         let old = old.filter(|_| !self.is_first).unwrap_or_default();
         let Some(pause) = &mut self.pause else {
             let pieces = chunker.fingerprints.compare(file, entry.about.size, &old, &mut || ()).map_err(failed)?;
-            return chunker.read(file, entry.average, &pieces, &mut |chunk| packs.store(repository, BlobKind::Data, chunk), &failed);
+            let mut store = |chunk: &[u8]| {
+                repository.place.has_processed(chunk.len() as u64);
+                packs.store(repository, BlobKind::Data, chunk)
+            };
+            return chunker.read(file, entry.average, &pieces, &mut store, &failed);
         };
         entry.is_cloned = held.try_clone(folder, file, entry.about.size);
         if entry.is_cloned {

@@ -10,6 +10,7 @@ use super::{
     comparison::StateFacts,
     container::Image,
     copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep},
+    copy_progress::CopyProgress,
     disk::{DiskAnswer, DiskCall, DiskOrder},
     dns::DnsCall,
     docker::DockerSeen,
@@ -145,6 +146,12 @@ pub enum Input {
     VolumeDeleted {
         number: u64,
         ok: bool,
+    },
+    /// News of an `Effect::CopyVolume` that is under way.
+    CopyAdvanced {
+        /// The volume's number; in a move, that of the new volume.
+        volume: u64,
+        progress: CopyProgress,
     },
     /// Answer to `Effect::CopyVolume`.
     VolumeCopied {

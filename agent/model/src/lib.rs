@@ -22,6 +22,7 @@ pub mod comparison;
 mod compat;
 pub mod container;
 pub mod copies;
+pub mod copy_progress;
 mod copy_record;
 pub mod deploy;
 mod deploy_record;

@@ -132,7 +132,7 @@ pub const PROGRAM_BYTES_MAX: u64 = 256 * 1024 * 1024;
 pub const ARTIFACT_FETCHES_MAX: usize = 4;
 pub const ARTIFACT_FETCH_MS_MAX: u64 = 300_000;
 
-/// Maximum number of connections from members and administrators that a node serves at once.
+/// Maximum number of connections from members and administrators that a node serves at once, and two more for each other node.
 pub const CONNECTIONS_MAX: usize = 64;
 /// Further connections for each other node that a node knows: one for its reports, and one for its calls.
 pub const CONNECTIONS_PER_NODE: usize = 2;

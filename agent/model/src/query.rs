@@ -6,6 +6,7 @@ use super::{
     backup::PlainBackup,
     certificate::CertificateView,
     command::Command,
+    copy_progress::CopyProgress,
     digest::Digest,
     disk::{DiskRecord, WantedDisks},
     event::Event,
@@ -427,6 +428,8 @@ pub struct StatusView {
     pub services: Vec<ServiceView>,
     /// How many tasks of removed services have not ended yet.
     pub ending_tasks: u32,
+    /// With the full name of each volume.
+    pub copying: Vec<(String, CopyProgress)>,
     /// The first project comes first.
     pub projects: Vec<ProjectView>,
     pub rotation: Option<RotationView>,

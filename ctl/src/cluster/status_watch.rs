@@ -15,6 +15,8 @@ pub const QUIET: Duration = Duration::from_millis(250);
 /// If no new status arrives for this long, an ordinary read checks whether the cluster still answers. The stream alone cannot show this: a
 /// node that hangs or has lost the leader sends nothing, just like a node with no changes to report.
 const SILENT_MAX: Duration = Duration::from_secs(3);
+/// The same while a volume is copied, because its progress is no change that a node would send.
+const SILENT_MAX_COPYING: Duration = Duration::from_millis(750);
 /// The time limit for opening a stream. A node refuses a new stream if it already serves its maximum number of streams. In that case,
 /// `disco` polls the status at about this interval.
 const OPEN_MAX: Duration = Duration::from_secs(1);
@@ -41,7 +43,7 @@ impl StatusWatch {
                 let status = client.status(false).await?;
                 // If the read shows a change that the stream has not sent, open a new stream. This is harmless if the old stream was merely
                 // slower than the read.
-                if last.is_some_and(|last| last != status) {
+                if last.is_some_and(|last| v1::Status { copying: status.copying.clone(), ..last } != status) {
                     self.stream = None;
                 }
                 self.heard = Some(Instant::now());
@@ -59,8 +61,9 @@ impl StatusWatch {
                 None => return Sent::Unknown,
             },
         };
+        let silent_max = if self.last.as_ref().is_some_and(|last| !last.copying.is_empty()) { SILENT_MAX_COPYING } else { SILENT_MAX };
         match with_timeout(QUIET, stream.message()).await {
-            None if self.heard.is_some_and(|heard| heard.elapsed() < SILENT_MAX) => Sent::Nothing,
+            None if self.heard.is_some_and(|heard| heard.elapsed() < silent_max) => Sent::Nothing,
             None => Sent::Unknown,
             Some(Ok(Some(v1::ReadReply { result: Some(read_reply::Result::Status(status)), .. }))) => {
                 self.heard = Some(Instant::now());

@@ -66,7 +66,7 @@ pub async fn make(session: &mut ClusterSession, name: &str, to: Option<&str>, ac
             if !std::mem::replace(&mut told, true) {
                 progress.line(format!("{full} is being copied to {}{}", keeper_of(due, status), pause.as_deref().unwrap_or_default()));
             }
-            meter.show(&format!("copying {full}"), None);
+            volumes::show_progress(&meter, status, "copying", &[&full]);
             continue;
         }
         // The copy may have finished before this process saw it in progress. In that case `waits_for` is `None`, so use the most recently
@@ -193,7 +193,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         // While its data arrives, the new volume is listed among the removed volumes, with a deletion time after its creation time. If the
         // transfer fails, the cluster deletes the data at once, and the condition below becomes false.
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
-            meter.show(&format!("restoring {name}"), None);
+            volumes::show_progress(&meter, status, "restoring", &[&name]);
             continue;
         }
         let now = status.volumes.iter().chain(&status.left_copies).find(|now| now.name == volume.name).unwrap_or(volume);

@@ -16,7 +16,7 @@ use crate::{
     },
     project::{Project, disks, load, ports, restore::Restored, take_over::Consent},
     provider::site_of,
-    render::volumes::{copies, disk_problem, doubt, newest, numbered},
+    render::volumes::{copies, disk_problem, doubt, newest, numbered, show_progress},
     script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
@@ -93,7 +93,9 @@ async fn send_images(project: &mut Project, backup: &Restored) -> Result<(), Fai
     let images = backup.state.images_to_back_up();
     let mut wanted: Vec<_> = images.iter().filter_map(|image| Some((image.name.as_str(), image.digest?))).collect();
     send_stored(project, backup, &mut wanted).await?;
-    if backup.images.is_none() || wanted.len() < images.len() {
+    // The folder's images may need a long build, which is of no use for an image that no service runs, like the builder's.
+    let mut missing = images.iter().filter(|image| image.digest.is_none_or(|digest| !wanted.contains(&(&image.name, digest))));
+    if backup.images.is_none() || missing.any(|image| !backup.state.users_of_image(&image.name).is_empty()) {
         if let Err(failure) = send_local(project).await {
             project.out.say(format!("warning: {}", failure.in_one_line()));
         }
@@ -173,7 +175,7 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
             }
             return Ok(status.clone());
         }
-        meter.show(&format!("restoring {}", arriving(status).map(|volume| volume.name.as_str()).collect::<Vec<_>>().join(", ")), None);
+        show_progress(&meter, status, "restoring", &Vec::from_iter(arriving(status).map(|volume| volume.name.as_str())));
         if let Some(problem) = stuck_disk(status) {
             return Err(Failure::negative(CANNOT).because(plain(problem)));
         }

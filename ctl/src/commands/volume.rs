@@ -346,7 +346,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
         if std::mem::replace(&mut told, step.clone()) != step {
             progress.line(format!("{name} {step}"));
         }
-        meter.show(&format!("moving {name}"), None);
+        screen::show_progress(&meter, status, "moving", &[name]);
     }
 }
 

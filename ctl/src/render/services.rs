@@ -87,12 +87,11 @@ fn is_done(service: &v1::Service) -> bool {
 
 /// The addresses of the running, healthy tasks. If the service declares several ports, only the lowest declared port is shown.
 fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
-    let first = |task: &v1::Task| task.ports.iter().min_by_key(|(declared, _)| **declared).map(|(_, port)| *port);
     let mut all: Vec<String> = service
         .tasks
         .iter()
         .filter(|t| t.wanted && t.state == "running" && is_healthy(t, nodes))
-        .filter_map(|task| Some(format!("{}:{}", task.address, first(task)?)))
+        .filter_map(|task| task.ports.iter().min().map(|port| address_of(task, port)))
         .collect();
     all.sort();
     let more = all.len().saturating_sub(ADDRESSES_SHOWN);
@@ -249,7 +248,15 @@ pub fn name_of<'a>(id: &'a str, nodes: &'a [v1::Node]) -> &'a str {
 fn ports(task: &v1::Task) -> String {
     let mut all: Vec<_> = task.ports.iter().collect();
     all.sort();
-    all.into_iter().map(|(declared, port)| format!("{declared}={}:{port}", task.address)).collect::<Vec<_>>().join(" ")
+    all.into_iter().map(|port| format!("{}={}", port.0, address_of(task, port))).collect::<Vec<_>>().join(" ")
+}
+
+/// Where an entry of the task's `ports` is open.
+fn address_of(task: &v1::Task, (declared, port): (&u32, &u32)) -> String {
+    match task.ports_at.get(declared) {
+        Some(at) if at.contains(':') => format!("[{at}]:{port}"),
+        at => format!("{}:{port}", at.unwrap_or(&task.address)),
+    }
 }
 
 fn trouble(task: &v1::Task) -> String {

@@ -3,11 +3,23 @@
 use super::services::name_of;
 use crate::terminal::{
     local_time,
+    meter::Meter,
     table::Table,
     text::{Paint, age, short, size},
 };
 use disco_model::{copies::restore_command, disk::DiskStep, problem::Problem, units::duration};
 use proto::v1;
+
+/// Shows how far the work on one of these volumes has come, or only `verb` and the names while the leader does not say.
+pub fn show_progress(meter: &Meter, status: &v1::Status, verb: &str, names: &[&str]) {
+    match status.copying.iter().find(|work| names.contains(&work.volume.as_str())) {
+        Some(v1::VolumeProgress { volume, stage, done_bytes, bytes }) => {
+            let of = if bytes >= done_bytes { format!(" of {}", size(*bytes)) } else { String::new() };
+            meter.show(&format!("{stage} {volume}: {}{of}", size(*done_bytes)), Some((*done_bytes, *bytes)));
+        }
+        None => meter.show(&format!("{verb} {}", names.join(", ")), None),
+    }
+}
 
 /// A table with one line for each volume.
 pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {

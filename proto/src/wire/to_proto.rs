@@ -8,6 +8,7 @@ use disco_model::{
     codec,
     container::Image,
     copies::{MoveStep, Repository},
+    copy_progress::CopyProgress,
     disk::DiskRecord,
     event::Event,
     ids::{ClusterId, MemberId, NodeId},
@@ -194,6 +195,7 @@ pub fn status(view: StatusView) -> v1::Status {
         open_ports: Some(open_ports(open_port::open_ports(view.services.iter().map(|service| service.record.spec())))),
         services: view.services.into_iter().map(|service| self::service(service, &places)).collect(),
         ending_tasks: view.ending_tasks,
+        copying: view.copying.into_iter().map(copy_progress).collect(),
         script_version: first.version,
         script_applied: first.applied,
         script_error: first.error,
@@ -378,6 +380,10 @@ fn run(service: &str, run: &Run) -> v1::Run {
     v1::Run { task: format!("{service}.{}", run.task.0), due_ms: run.due_ms, ended_ms, failure: failure.unwrap_or_default() }
 }
 
+fn copy_progress((volume, CopyProgress { stage, done_bytes, bytes }): (String, CopyProgress)) -> v1::VolumeProgress {
+    v1::VolumeProgress { volume, stage: stage.as_str().into(), done_bytes, bytes }
+}
+
 fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Task {
     let is_asleep = specs.get(&record.version).is_some_and(|spec| record.seen.is_asleep(spec));
     let place = places.get(&record.node);
@@ -387,7 +393,10 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
         Some(Exit::Signal(signal)) => (None, Some(signal)),
         Some(Exit::Unknown) | None => (None, None),
     };
+    let declared = specs.get(&record.version).into_iter().flat_map(|spec| &spec.ports);
+    let shown = declared.filter(|port| port.public == record.seen.ports.get(&port.port).copied());
     v1::Task {
+        ports_at: shown.filter_map(|port| Some((port.port.into(), port.at.clone()?))).collect(),
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
         id: format!("{}.{}", record.service, record.number.0),
         ip: record.address.map(|address| address.to_string()).unwrap_or_default(),

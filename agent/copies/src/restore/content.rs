@@ -43,6 +43,7 @@ pub(super) fn write(
             }
             replace(file, offset, old.as_deref(), &new).map_err(failed)?;
         }
+        repository.place.has_processed(chunk.length);
         if old.is_some() {
             [offset, offset + chunk.length].into_iter().try_for_each(|edge| free_edge(file, edge, size)).map_err(failed)?;
         }

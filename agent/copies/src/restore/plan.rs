@@ -130,6 +130,9 @@ impl Plan<'_, '_, '_> {
             entry.mark(false);
         }
         self.unmarked += room::unmarked(&entry);
+        if entry.first.is_none() {
+            self.repository.place.will_process(entry.chunks.iter().filter(|chunk| !chunk.is_there).map(|chunk| chunk.length).sum());
+        }
         self.list.push(&entry)
     }
 }

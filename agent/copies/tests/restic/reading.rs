@@ -25,6 +25,12 @@ struct Metered {
     folder: Folder,
     bytes: u64,
     reads_left: u32,
+    announced: u64,
+    processed: u64,
+}
+
+fn metered(folder: &Folder, reads_left: u32) -> Metered {
+    Metered { folder: folder.clone(), bytes: 0, reads_left, announced: 0, processed: 0 }
 }
 
 impl Place for Metered {
@@ -44,6 +50,12 @@ impl Place for Metered {
     }
     fn delete(&mut self, name: &str) -> io::Result<()> {
         self.folder.delete(name)
+    }
+    fn will_process(&mut self, bytes: u64) {
+        self.announced += bytes;
+    }
+    fn has_processed(&mut self, bytes: u64) {
+        self.processed += bytes;
     }
 }
 
@@ -79,7 +91,7 @@ impl Scene {
 
     /// Also returns the bytes that were fetched.
     fn attempt(&self, (folder, snapshot): &Made, room: u64, reads_left: u32) -> (Result<Restored, Error>, u64) {
-        let mut place = Metered { folder: folder.clone(), bytes: 0, reads_left };
+        let mut place = metered(folder, reads_left);
         (self.unfinished(room).catch_up(&mut place, &SECRET, (snapshot, "data"), None), place.bytes)
     }
 
@@ -279,7 +291,7 @@ fn a_share_finds_any_changed_byte_in_its_packs_and_reads_no_chunk_twice() {
     let packs = (0..=255).flat_map(|byte| folder.list(&format!("data/{byte:02x}")).expect("a list"));
     let (name, length) = packs.max_by_key(|(_, length)| *length).expect("a pack");
     let read = |snapshot: Option<&str>, first: u16, count, written| {
-        let mut place = Metered { folder: folder.clone(), bytes: 0, reads_left: u32::MAX };
+        let mut place = metered(&folder, u32::MAX);
         read_back(&mut place, &SECRET, snapshot, Some(&Share { first, count, written })).map(|_| place.bytes)
     };
     let written = || vec![(name.clone(), length)];
@@ -293,5 +305,23 @@ fn a_share_finds_any_changed_byte_in_its_packs_and_reads_no_chunk_twice() {
         let found =
             [read(None, id, 1, vec![]), read(None, next, 65536, vec![]), read(None, 0, 0, written()), read(Some(&snapshot), id, 1, vec![])];
         assert!(found.iter().all(|one| matches!(one, Err(Error::Damaged { name: bad, .. }) if *bad == name)), "{found:?}");
+    }
+}
+
+#[test]
+fn progress_ends_at_what_was_announced() {
+    let scene = Scene::new();
+    scene.write("a", 0, &noise(1, 3_000_000));
+    fs::hard_link(scene.data.join("a"), scene.data.join("b")).expect("the disk works");
+    let (folder, snapshot) = scene.copy(0);
+
+    let mut place = metered(&folder, u32::MAX);
+    scene.unfinished(u64::MAX).catch_up(&mut place, &SECRET, (&snapshot, "data"), None).expect("it is sound");
+    assert_eq!([place.announced, place.processed], [3_000_000; 2]);
+
+    for share in [None, Some(Share { first: 0, count: 1 << 16, written: Vec::new() })] {
+        let mut place = metered(&folder, u32::MAX);
+        read_back(&mut place, &SECRET, Some(&snapshot), share.as_ref()).expect("it is sound");
+        assert!(place.announced > 3_000_000 && place.processed == place.announced, "{} of {}", place.processed, place.announced);
     }
 }

@@ -17,6 +17,7 @@ use crate::{
 use disco_copies::{Options, Place, Secret, Share};
 use disco_model::{
     copies::{CopyFacts, CopyOutcome, CopyRecord},
+    copy_progress::CopyStage,
     limits::{COPY_SPOOL_BYTES_MAX, COPY_UNASKED_BYTES_MAX},
     runner::VolumeData,
 };
@@ -53,8 +54,9 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     if let Err(error) = syscall::lower_priority(NICE) {
         log::warn!("cannot lower the priority of this process: {error}");
     }
-    let (mut files, mut runner) = (Files::new(files.into()), UnixStream::from(runner));
-    let Ok(Some(order)) = receive::<ChildOrder>(&mut files.stream) else { return ExitCode::FAILURE };
+    let (mut stream, mut runner) = (UnixStream::from(files), UnixStream::from(runner));
+    let Ok(Some(order)) = receive::<ChildOrder>(&mut stream) else { return ExitCode::FAILURE };
+    let mut files = Files::new(stream, order.reports_progress);
     let outcome = carry_out(&order, &path, NodeFolder::from_arguments(arguments), &mut files, &mut runner);
     let outcome = outcome.unwrap_or_else(|why| match files.is_full {
         _ if files.must_give_way() => CopyOutcome::Busy,
@@ -97,6 +99,10 @@ fn carry_out(
     if (order.is_planned || order.is_move) && order.parent.is_none() {
         check_size(order, path, files)?;
     }
+    // Later copies of a move run while its services are down, and must not take longer for a bar.
+    if order.reports_progress && (!order.is_move || files.list("snapshots").is_ok_and(|earlier| earlier.is_empty())) {
+        files.will_process(look(path).ok().filter(|data| !data.is_partial).map_or(0, |data| data.bytes));
+    }
     let (began, mut paused_at) = (Instant::now(), None);
     let mut pause = |on: bool| {
         if on {
@@ -119,6 +125,7 @@ fn carry_out(
     disco_copies::create(files, &secret).map_err(|error| files.failed(&error))?;
     let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause).map_err(|error| files.failed(&error))?;
     let share = order.share.map(|(first, count)| Share { first, count, written: std::mem::take(&mut files.written) });
+    files.begin(CopyStage::Checking);
     let read = disco_copies::read_back(files, &secret, order.is_to_prove.then_some(&*copied.snapshot), share.as_ref());
     read.map_err(|error| format!("the copy cannot be read back: {}", files.failed(&error)))?;
     let paused_ms = copied.paused.as_millis() as u64;

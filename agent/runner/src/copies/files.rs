@@ -1,14 +1,18 @@
 //! How the copying process reaches a repository: it sends each request over a socket, and the leader passes it on to the keeper.
 
-use super::message::{FileAnswer, FileAsk, FromChild, PIECE_BYTES};
+use super::message::{FileAnswer, FileAsk, FromChild, PIECE_BYTES, PROGRESS_EVERY};
 use crate::{copying::memory_bytes_max, storage::is_awaited};
 use disco_copies::{Error, GET_BYTES_MAX, Place};
-use disco_model::causes::with_causes;
+use disco_model::{
+    causes::with_causes,
+    copy_progress::{CopyProgress, CopyStage},
+};
 use disco_os::frame::blocking::{receive, send};
 use std::{
     fs::File,
     io::{self, ErrorKind, Read},
     os::unix::net::UnixStream,
+    time::Instant,
 };
 
 /// The name of the volume's folder in a snapshot.
@@ -25,11 +29,20 @@ pub(super) struct Files {
     pub lock: Option<File>,
     /// The names and lengths of the files that this process has stored.
     pub written: Vec<(String, u64)>,
+    progress: CopyProgress,
+    /// When to send the progress next. `None`: never.
+    report_at: Option<Instant>,
 }
 
 impl Files {
-    pub(super) fn new(stream: UnixStream) -> Files {
-        Files { stream, is_full: false, is_damaged: false, lock: None, written: Vec::new() }
+    pub(super) fn new(stream: UnixStream, reports_progress: bool) -> Files {
+        let progress = CopyProgress { stage: CopyStage::Copying, done_bytes: 0, bytes: 0 };
+        let report_at = reports_progress.then(Instant::now);
+        Files { stream, is_full: false, is_damaged: false, lock: None, written: Vec::new(), progress, report_at }
+    }
+
+    pub(super) fn begin(&mut self, stage: CopyStage) {
+        self.progress = CopyProgress { stage, done_bytes: 0, bytes: 0 };
     }
 
     /// Whether this process must abort because a task needs the volume's lock in order to resize the volume, or because the
@@ -128,5 +141,18 @@ impl Place for Files {
     fn delete(&mut self, name: &str) -> io::Result<()> {
         self.ask(FileAsk::Delete(name.into()))?;
         self.next().map(|_| self.written.retain(|(other, _)| other != name))
+    }
+
+    fn will_process(&mut self, bytes: u64) {
+        self.progress.bytes = self.progress.bytes.saturating_add(bytes);
+    }
+
+    fn has_processed(&mut self, bytes: u64) {
+        self.progress.done_bytes = self.progress.done_bytes.saturating_add(bytes);
+        if self.report_at.is_some_and(|at| Instant::now() >= at) {
+            // The next request notices a broken connection.
+            let _ = send(&mut self.stream, &FromChild::Progress(self.progress));
+            self.report_at = Some(Instant::now() + PROGRESS_EVERY);
+        }
     }
 }

@@ -11,6 +11,7 @@ use crate::storage::{LOST, beside, prepare_unfinished, sized};
 use disco_copies::{Error, Place, Secret, Unfinished, is_name};
 use disco_model::{
     copies::{CopyOutcome, LATEST},
+    copy_progress::CopyStage,
     units,
 };
 use disco_os::{folder, process::sync_folder_of, room};
@@ -94,6 +95,7 @@ impl Work<'_> {
             return Ok(());
         }
         let source = (&*whole_id(files, snapshot)?, FOLDER);
+        files.begin(CopyStage::Filling);
         let restored = match list.as_ref() {
             // `{:?}` escapes line breaks, so that each name is one line.
             Some(mut list) => unfinished.catch_up(files, secret, source, Some(&mut |name| writeln!(list, "{name:?}"))),

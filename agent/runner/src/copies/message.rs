@@ -2,14 +2,17 @@
 
 use disco_model::{
     copies::{CopyOrder, CopyOutcome},
+    copy_progress::CopyProgress,
     secret::SecretValue,
 };
 use minicbor::{Decode, Encode};
+use std::time::Duration;
 
 /// The maximum amount of file content in one message, in bytes.
 pub const PIECE_BYTES: usize = 128 * 1024;
 /// The maximum number of file names in one message.
 pub const NAMES_MAX: usize = 1024;
+pub const PROGRESS_EVERY: Duration = Duration::from_millis(500);
 
 /// The first message to the copying process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -65,6 +68,10 @@ pub struct ChildOrder {
     #[n(23)]
     #[cbor(default)]
     pub is_standby: bool,
+    /// Send `FromChild::Progress`, which a leader of an earlier release would pass on to the keeper.
+    #[n(24)]
+    #[cbor(default)]
+    pub reports_progress: bool,
 }
 
 impl ChildOrder {
@@ -87,6 +94,8 @@ impl ChildOrder {
             share: order.share,
             parent: order.parent.clone(),
             is_standby: order.is_standby,
+            // It costs one more walk through the volume, so only where a person may wait.
+            reports_progress: !is_planned && !order.is_standby,
         }
     }
 }
@@ -99,6 +108,9 @@ pub enum FromChild {
     /// The work has ended. This is the last message.
     #[n(1)]
     Over(#[n(0)] CopyOutcome),
+    /// For the leader. It gets no answer.
+    #[n(2)]
+    Progress(#[n(0)] CopyProgress),
 }
 
 /// A request about a repository's files. The operations are named after the methods of `disco_copies::Place`.

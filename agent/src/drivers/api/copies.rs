@@ -20,7 +20,7 @@ use disco_model::{
     runner::{VolumeAnswer, VolumeWork},
 };
 use disco_os::{folder, helpers};
-use disco_runner::copies::message::{ChildOrder, FromChild};
+use disco_runner::copies::message::{ChildOrder, FromChild, PROGRESS_EVERY};
 use futures_lite::{FutureExt, StreamExt, stream};
 use proto::{
     v1::{self, volume_input::Input as In, volume_output::Output as Out},
@@ -266,7 +266,7 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
     };
     let mut holder = Side::open(api, &order.holder, ask(COPY, order.volume)).await?;
     holder.send(codec::encode(&ChildOrder::of(order))).await?;
-    let (mut free_at, mut moved) = (Instant::now(), Instant::now());
+    let [mut free_at, mut moved, mut told] = [Instant::now(); 3];
     loop {
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
@@ -278,7 +278,16 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
         match next {
             Some((_, Ok(piece))) if piece.is_empty() => {}
             Some((from_holder, Ok(piece))) => {
-                if from_holder && let Ok(FromChild::Over(outcome)) = codec::decode(&piece) {
+                let for_leader = from_holder.then(|| codec::decode(&piece).ok()).flatten().filter(|it| !matches!(it, FromChild::Ask(_)));
+                if let Some(FromChild::Progress(progress)) = for_leader {
+                    // A node must not be able to flood the replica.
+                    if told.elapsed() > PROGRESS_EVERY / 2 {
+                        api.replica.report(Input::CopyAdvanced { volume: order.step.map_or(order.volume, |(new, _)| new), progress });
+                        told = Instant::now();
+                    }
+                    continue;
+                }
+                if let Some(FromChild::Over(outcome)) = for_leader {
                     // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node could report an old timestamp
                     // and make the leader order new copies endlessly.
                     return Ok(match (outcome, order.fill_from.is_some()) {

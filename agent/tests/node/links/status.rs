@@ -84,6 +84,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         seeds: None,
         bucket_lacks_images: false,
         ending_tasks: 0,
+        copying: vec![],
         provider: Default::default(),
         cluster: ClusterId(1),
         cluster_name: "home".into(),

@@ -42,6 +42,7 @@ fn carry_out(ground: &Ground, volume: (&str, u64), order: &ChildOrder) -> (CopyO
         let mut next = || receive(&mut stream).expect("the child lives").expect("the child lives");
         let parts: io::Result<Vec<FileAnswer>> = match next() {
             FromChild::Over(outcome) => return (outcome, fetched),
+            FromChild::Progress(_) => panic!("a leader that has not asked for progress may not know this message"),
             FromChild::Ask(FileAsk::Put { name, length }) => {
                 let mut bytes = Vec::new();
                 while (bytes.len() as u64) < length
@@ -86,6 +87,7 @@ fn to_copy() -> ChildOrder {
         share: Some((0, 65536)),
         parent: None,
         is_standby: false,
+        reports_progress: false,
     }
 }
 

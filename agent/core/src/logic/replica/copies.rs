@@ -11,6 +11,7 @@ use disco_model::{
     backup::{Backup, NIGHTLY},
     command::Command,
     copies::{Access, BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, Keeper, MoveStep},
+    copy_progress::CopyProgress,
     ids::{NodeId, Ticket},
     io::Effect,
     limits::{COPIES_READ_WITHIN_MS, COPY_RATE, EVENT_TEXT_BYTES_MAX},
@@ -34,6 +35,9 @@ pub(super) struct Ordered {
     unpacks: Option<String>,
     /// See `Repository::read_until_ms`.
     reads_until_ms: Option<u64>,
+    /// The volume's full name.
+    name: String,
+    progress: Option<CopyProgress>,
 }
 
 impl Replica {
@@ -54,6 +58,8 @@ impl Replica {
                 let ordered = Ordered {
                     unpacks: order.fill_from.clone().filter(|_| order.is_standby),
                     reads_until_ms: order.share.filter(|(_, count)| *count > 0).map(|_| order.at_ms),
+                    name: order.name.clone(),
+                    progress: None,
                 };
                 self.leading.as_mut()?.copy_orders.insert(volume, ordered);
                 self.outbox.push(Effect::CopyVolume(Box::new(order)));
@@ -81,6 +87,17 @@ impl Replica {
     pub(super) fn handle_copies_secret(&mut self, ticket: Ticket, repository: u64) {
         let secret = secret_of_copies(repository, &self.state, &self.config);
         self.outbox.reply(ticket, Answer::CopiesSecret(secret));
+    }
+
+    pub(super) fn handle_copy_advanced(&mut self, volume: u64, progress: CopyProgress) {
+        if let Some(ordered) = self.leading.as_mut().and_then(|leading| leading.copy_orders.get_mut(&volume)) {
+            ordered.progress = Some(progress);
+        }
+    }
+
+    pub(super) fn copying(&self) -> Vec<(String, CopyProgress)> {
+        let orders = self.leading.iter().flat_map(|leading| leading.copy_orders.values());
+        orders.filter_map(|ordered| Some((ordered.name.clone(), ordered.progress?))).collect()
     }
 
     /// Handles the outcome of a `CopyOrder`. `volume` and `step` have the values from that order.

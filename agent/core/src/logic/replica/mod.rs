@@ -276,6 +276,7 @@ impl Replica {
             Input::MemberRemoved { member, ok, .. } => self.handle_node_answer(CallKey::RemoveMember(member), ok),
             Input::Tested { node, address, obstacle } => self.handle_tested(node, address, obstacle),
             Input::VolumeDeleted { number, ok } => self.handle_node_answer(CallKey::DeleteVolume(number), ok),
+            Input::CopyAdvanced { volume, progress } => self.handle_copy_advanced(volume, progress),
             Input::VolumeCopied { repository, volume, step, outcome } => self.handle_copied(repository, volume, step, outcome),
             Input::BackupUploaded { id, outcome } => {
                 if let Some(leading) = &mut self.leading {

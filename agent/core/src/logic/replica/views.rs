@@ -129,6 +129,7 @@ impl Replica {
             learners: group.learners,
             services: services(&self.state),
             ending_tasks: self.state.tasks.values().filter(|task| task.removed.is_some() && self.state.is_alive(task)).count() as u32,
+            copying: self.copying(),
             projects: projects(&self.state),
             wrong_clocks: self.time.wrong_clocks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now),
             volumes: volumes(&self.state),
@@ -154,6 +155,7 @@ impl Replica {
         status.services.retain(|service| project.owns(&service.record.name));
         status.volumes.retain(|volume| project.owns(&volume.name));
         status.given_up_volumes.retain(|volume| project.owns(&volume.name));
+        status.copying.retain(|(volume, _)| project.owns(volume));
         status.left_copies.retain(|left| project.owns(&left.name));
         status.events.retain(|event| event.project().is_none_or(|of| of == *project));
         // Keep a blank entry for the first project, so that the client can see that other projects may exist.

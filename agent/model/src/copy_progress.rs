@@ -1,0 +1,36 @@
+//! How far a copy, a restore or a step of a move has come. It is only shown: the leader keeps it in memory, and decides nothing by it.
+
+use minicbor::{Decode, Encode};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum CopyStage {
+    #[n(0)]
+    Copying,
+    /// The new copy is read back.
+    #[n(1)]
+    Checking,
+    #[n(2)]
+    Filling,
+}
+
+impl CopyStage {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            CopyStage::Copying => "copying",
+            CopyStage::Checking => "checking",
+            CopyStage::Filling => "filling",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CopyProgress {
+    #[n(0)]
+    pub stage: CopyStage,
+    #[n(1)]
+    pub done_bytes: u64,
+    /// An estimate, which `done_bytes` may pass. 0: not known.
+    #[n(2)]
+    pub bytes: u64,
+}
