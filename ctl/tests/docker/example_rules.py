@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
+import example_programs as programs
+import example_providers as providers
 from internet import S3
 from pages import Block
 from shipyard import BASE
 
+if TYPE_CHECKING:
+    from example_stage import Stage
+
 
 @dataclass(eq=False)
 class Rule:
-    # run; elsewhere: the test in `why` runs it; planned: `disco plan` accepts it; refused: a local cluster reads it, and says `why`;
-    # parsed: only its syntax is checked; text: it is no example
+    # run; elsewhere: the test in `why` runs it; planned: `disco plan` accepts it;
+    # parsed: only the syntax and the paths of its commands are checked; text: it is no example
     how: str = "run"
     why: str = ""
+    needs: Callable[[Stage], None] | None = None  # is called first
+    by: Callable[[Stage, str], None] | None = None  # gets the block's text, and runs it in a way of its own
+    api: str = ""  # a server that the block fetches from; its calls are written to ../calls
     files: dict[str, str] = field(default_factory=dict)
     repository: dict[str, str] = field(default_factory=dict)  # the files at the block's `git` address
     equals: str = ""  # a file with the same JSON
@@ -28,18 +38,23 @@ class Rule:
     then: str = ""  # a shell script that must succeed sooner or later
 
 
-NODES = {"docs/backups.md": 3, "docs/containers.md": 3, "docs/node-images.md": 2}
+NODES = {"docs/backups.md": 3, "docs/containers.md": 3, "docs/beside-docker.md": 2}
 BUILDERS = ("docs/builds.md", "docs/containers.md", "docs/deploy.md")
 DB = 'cluster.service("db", { image: "postgres", volumes: ["data:/var/lib/postgresql/data"] });'
+NOTES = 'cluster.service("notes", { image: "notes", volumes: ["notes:/seed"] });'
 HAS_ROW = "disco exec db -- grep kept /var/lib/postgresql/data/row"
 COMPOSE = {"compose.yaml": "services:\n  web: { image: nginx, ports: [80] }\n  db: { image: postgres, healthcheck: { test: 'true' } }\n"}
 DOCKERFILE = f"FROM {BASE} AS worker\nRUN touch /built\n"
+# The image has no curl, so it gets this machine's.
+WITH_CURL = 'cluster.service("app", { image: "app", keys: "write", volumes: ["/usr:/usr:ro", "/lib:/lib:ro", "/lib64:/lib64:ro"] });'
+# The page's alternative to --privileged, which Docker 20 cannot give on a machine that lacks any capability.
+RIGHTS = "--cap-add={SYS,NET}_ADMIN --security-opt={seccomp,apparmor,systempaths}=unconfined"
 
 # For each page: words of a block, and its rule. The first match counts.
 RULES: dict[str, dict[str, Rule]] = {
     "README.md": {
-        "apt install": Rule("parsed", "`tutorial` runs the same command"),
-        "scripts/up": Rule("parsed", "`scripts/test up` runs the same script"),
+        "apt install": Rule("elsewhere", "tutorial"),
+        "scripts/up": Rule("parsed", "starts a build and the tests; `scripts/test up` runs its first line"),
         "": Rule("elsewhere", "wordpress"),
     },
     "docs/apply.md": {
@@ -48,10 +63,11 @@ RULES: dict[str, dict[str, Rule]] = {
         """),
     },
     "docs/aws.md": {
-        "disk:": Rule("refused", "AWS"),
-        'to: "s3"': Rule("refused", "AWS"),
-        '"Statement"': Rule("parsed", "equals the policy that the test cloud enforces", equals="scripts/cloud/policy.json"),
-        "": Rule("parsed", "needs AWS"),
+        "disk:": Rule(needs=providers.cluster_on_aws, then="disco volume ls | grep vol-; disco exec db -- mount | grep 'loop.*/data '"),
+        'to: "s3"': Rule(beside=NOTES, then="disco volume backup notes; disco volume password notes | grep /disco-example-"),
+        "provider.storage": Rule(beside=NOTES, then="disco volume backup notes; disco volume password notes | grep /disco-acme/"),
+        "real-cloud": Rule(by=providers.prove_on_aws),
+        '"Statement"': Rule(why="the test cloud enforces it for the blocks above", equals="scripts/cloud/policy.json"),
     },
     "docs/backups.md": {
         "$ disco volume backup": Rule(given=DB, before="""disco exec db -- sh -c 'echo kept >/var/lib/postgresql/data/row'
@@ -64,15 +80,22 @@ RULES: dict[str, dict[str, Rule]] = {
         "volume move": Rule(before="disco volume move data n2 --yes", then=HAS_ROW),
         "disco backup": Rule(before="disco volume rm old --yes; disco volume backup data"),
         "disco restore": Rule(before="disco destroy --yes; mv lab.age cluster.age", then=HAS_ROW),
-        "restic": Rule("parsed", "has the paths of an installed node; the test program `restic` restores with restic"),
+        "restic": Rule(by=programs.restore_with_restic, given=DB, then=HAS_ROW, before="""
+            if disco volume ls | grep '^data  *n3'; then disco volume move data n2 --yes; fi
+            disco volume backup data --to n3; disco exec db -- rm /var/lib/postgresql/data/row"""),
     },
     "docs/beside-docker.md": {
-        "docker.sock": Rule(swap={"/var/run/docker.sock": "/nonexistent/docker.sock"}),
+        "docker.sock": Rule(by=programs.watch_docker, then="disco list | grep '^postgres  *n2 .* running  *5432'"),
         "DOCKER ID": Rule("text", "output"),
-        "external": Rule("planned", "needs Docker, which `beside` has"),
+        "external": Rule(then="""disco exec web -- get db:5432 | grep postgres
+            curl -fsS -H 'Host: wiki.example.org' 127.0.0.1/cgi-bin/name | grep wiki"""),
     },
     "docs/builds.md": {'build: "."': Rule(files={"Dockerfile": DOCKERFILE}, then="disco exec web -- ls /built")},
-    "docs/clouds.md": {"": Rule("parsed", "needs an account at a cloud")},
+    "docs/clouds.md": {
+        "HCLOUD_TOKEN": Rule(by=providers.follow_hetzner),
+        "// client.js": Rule(by=providers.choose_acme),
+        "// acme.js": Rule(by=providers.bootstrap_at_acme, swap={"https://api.acme.example": "http://api.acme.example:8000"}),
+    },
     "docs/compose.md": {
         # The lines are alternatives, so each begins afresh.
         "$ disco init": Rule(
@@ -86,8 +109,8 @@ RULES: dict[str, dict[str, Rule]] = {
         'build: "./web"': Rule(files={"web/Dockerfile": DOCKERFILE}),
         "volume import": Rule(files={"postgres-data/row": "kept"}, before="disco volume rm data --yes"),
         "size:": Rule(beside=DB, then=HAS_ROW),
-        "nfs:": Rule("planned", "needs an NFS server, which the test program `machine` has"),
-        "keys.sock": Rule("parsed", "needs an image with curl; `sockets` makes such calls"),
+        "nfs:": Rule("planned", "needs a kernel with NFS; the test program `machine` boots one, and mounts such shares"),
+        "keys.sock": Rule(given=WITH_CURL, swap={"curl": "disco exec app -- curl"}, then="disco kv get colour | grep -x green"),
         "./site": Rule(files={"site/index.html": "", "nginx.conf": "", "data/seed": ""}),
     },
     "docs/contributing.md": {"": Rule("parsed", "starts builds and tests")},
@@ -98,12 +121,12 @@ RULES: dict[str, dict[str, Rule]] = {
         "disco deploy": Rule(until={"logs": "blog"}),
     },
     "docs/from-compose.md": {"disco up": Rule(given="// no services\n", before="disco add compose.yaml")},
-    "docs/hosts.md": {"": Rule("parsed", "needs three servers; `tutorial` installs one")},
-    "docs/installing.md": {"cargo install": Rule("parsed", "`scripts/soak install` does this"), "": Rule("elsewhere", "packages")},
+    "docs/hosts.md": {"": Rule(by=providers.bootstrap_on_hosts)},
+    "docs/installing.md": {"cargo install": Rule("parsed", "builds; `scripts/soak install` runs it"), "": Rule("elsewhere", "packages")},
     "docs/node-images.md": {
-        "./web.tar": Rule(swap={'name: "hub"': 'name: "example"', '"./web.tar"': '"web"'}),
-        "docker load": Rule("parsed", "needs Docker; `node-image` starts such containers"),
-        "publish": Rule(swap={'name: "hub"': 'name: "example"'}),
+        "./web.tar": Rule(by=programs.save_project),
+        "docker load": Rule(by=programs.start_nodes_in_docker, swap={"--privileged": RIGHTS}),
+        "publish": Rule(api="example.org", swap={'name: "hub"': 'name: "example"'}, then="grep 'PUT /hub.txt 127' ../calls"),
     },
     "docs/public.md": {
         "certificates:": Rule(head='import { root } from "./root.js";', before="""
@@ -115,7 +138,8 @@ RULES: dict[str, dict[str, Rule]] = {
         "cluster.stack": Rule(files=COMPOSE, head='import app from "./compose.yaml";'),
         "disco connect": Rule(before="disco init --dir new --project blog", swap={"disco connect": "mv line new; cd new; disco connect"}),
         'key("queue").on': Rule(then="disco kv set queue 500; grep 'the queue is 500' .disco/instances/*/discod.log"),
-        "api.example.org": Rule("parsed", "needs a server with a public certificate"),
+        "api.example.org": Rule(api="api.example.org", then="""grep 'GET /zones Bearer ann:password' ../calls
+            grep '200 application/json' .disco/instances/*/discod.log"""),
         "disco eval": Rule(given='cluster.service("hello", { command: ["sleep", "1000"] });'),
     },
     "docs/troubleshooting.md": {"": Rule(given='cluster.service("web", { image: "nginx" });')},
@@ -123,8 +147,8 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/upgrades.md": {"disco upgrade": Rule(before='(cat "$(command -v discod)"; echo) >discod; chmod +x discod')},
     "docs/watching.md": {
         "notify": Rule(swap={"hooks.slack.com": "chat.test"}),
-        "grpcurl": Rule("parsed", "has the path of an installed node; `sockets` makes this call"),
-        "scrape_configs": Rule("parsed", "is for Prometheus"),
+        "grpcurl": Rule(by=programs.ask_with_grpcurl),
+        "scrape_configs": Rule(by=programs.start_prometheus, then="curl -fsS 127.0.0.1:9090/api/v1/query?query=disco_up==1 | grep job"),
     },
 }
 

@@ -15,9 +15,9 @@ from pathlib import Path
 from box import image
 from example_rules import BUILDERS, NODES, Rule
 from forge import Forge, Repo, write_files
-from internet import PYTHON, start_bucket
-from pages import Block, commands, type_in
-from scene import becomes, outcome, same, says
+from internet import Call, start_api, start_bucket
+from pages import Block, commands, swapped, type_in
+from scene import becomes, same
 from shipyard import Yard
 from sites import Sites, listening
 from world import MACHINE, ROOT, Failed, programs, run, start
@@ -26,30 +26,35 @@ STAND_IN = {"Cmd": ["sh", "-c", "for port in 80 2368 3000 3306 5432 8000 9000 90
 SERVICE_OPTIONS = ("public", "volumes", "replicas")
 
 
-def scripts(text: str, rule: Rule) -> list[str]:
+def scripts(text: str, rule: Rule, provider: str) -> list[str]:
     """Completes a piece of JavaScript. Lines that each have an option are alternatives, so each gives a cluster.js."""
     if "disco.start(" in text:
         return [text]
     option = r"new Cluster|\w+: "
     if all(re.match(option, line) for line in text.splitlines()) and text.count("\n") > 1:
-        return [script for line in text.splitlines() for script in scripts(f"{line}\n", rule)]
-    cluster = 'new Cluster({ name: "example", provider })'
-    if text.startswith("new Cluster"):
-        cluster, text = re.sub(r'name: "\w+"', 'name: "example"', text, count=1), ""
+        return [script for line in text.splitlines() for script in scripts(f"{line}\n", rule, provider)]
+    init = 'return new Cluster({ name: "example", provider })'
+    if re.search("^return new Cluster", text, re.M):
+        init, text = text, ""
+    elif re.match(r"const \w+ = await fetch", text):
+        text = f"export async function leader() {{\n{text}}}\n"
+    elif text.startswith("new Cluster"):
+        init, text = "return " + re.sub(r'name: "\w+"', 'name: "example"', text, count=1), ""
     elif text.split(":")[0] in SERVICE_OPTIONS:
         text = f'cluster.service("web", {{ image: "nginx", ports: [80], {text} }});'
     elif re.match(option, text):
-        cluster, text = cluster.replace("provider", f"provider, {text}"), ""
+        init, text = init.replace("provider", f"provider, {text}"), ""
     if not re.search(r"^export ", text, re.M):
         text = f"export function configure(cluster) {{\n{rule.beside}\n{text}}}\n"
     if not re.search("(function|const) init|export const project", text):
-        text += f'export async function init() {{\nconst provider = await LocalProvider.init({{ name: "local" }});\nreturn {cluster}\n}}\n'
+        text += f"export async function init() {{\nconst provider = await {provider};\n{init}\n}}\n"
     return [f"{rule.head}\n{text}"]
 
 
 class Stage:
     def __init__(self, stack: ExitStack, work: Path, page: str) -> None:
         self.stack, self.work, self.page, self.known = stack, work, page, set()
+        self.provider = 'LocalProvider.init({ name: "local" })'
         for name in [name for name in os.environ if name.startswith(("AWS_", "HCLOUD_", "COMPOSE_", "DOCKER_", "SSH_", "DISCO_DIR"))]:
             del os.environ[name]
         run("mount", "-t", "tmpfs", "-o", "mode=755", "empty", "/run")  # no example may reach this machine's Docker, or its node
@@ -62,8 +67,13 @@ class Stage:
     def cluster(self) -> Sites:
         return (Yard if self.page in BUILDERS else Sites)(self.stack, self.work, NODES.get(self.page, 1))
 
+    @cached_property
+    def home(self) -> Path:
+        """The project folder. Unless a rule sets another one, it is that of a local cluster."""
+        return self.cluster.home
+
     def disco(self, *words: str, stdin: bytes = b"") -> str:
-        return self.cluster.disco(self.cluster.home, *words, stdin=stdin)
+        return run("disco", *words, cwd=self.home, stdin=stdin)
 
     def provide(self, text: str) -> None:
         """Makes the images and secrets that the text names."""
@@ -74,13 +84,10 @@ class Stage:
             self.disco("secret", "set", name, stdin=b"f00d" if name == "hook" else b"ann:password")
 
     def apply(self, script: str, rule: Rule) -> None:
-        write_files(self.cluster.home, {"cluster.js": script})
+        write_files(self.home, {"cluster.js": script})
         self.provide(script)
-        if rule.how == "refused":
-            says(outcome(lambda: self.disco("apply", "--yes") and ""), rule.why)
-            return
         # A plan with changes ends with 2, like an error.
-        plan = run("sh", "-c", "disco plan 2>&1; [ $? != 1 ]", cwd=self.cluster.home)
+        plan = run("sh", "-c", "disco plan 2>&1; [ $? != 1 ]", cwd=self.home)
         if re.search("^error", plan, re.M):
             raise Failed(plan)
         if rule.how == "planned":
@@ -93,20 +100,11 @@ class Stage:
         words = shlex.split(line, comments=True)
         for path in filter(re.compile("(scripts|ctl)/").match, words):
             same(f"{path} exists", (ROOT / path).exists(), True)
-        if words[0] == "disco":
-            said = outcome(lambda: run("disco", "--json", *words[1:], cwd=Path(tempfile.mkdtemp(dir=self.work))))
-            if re.search(r'"code": ?"usage"', said):
-                raise Failed(said)
 
-    def parse(self, block: Block, text: str) -> None:
-        if block.language == "js":
-            module = text if re.search("^export ", text, re.M) else f"async function piece() {{\n{text}}}"
-            run("node", "--check", "--input-type=module", stdin=module.encode())
-        elif block.language in ("yaml", "json"):
-            run(PYTHON, "-c", "import sys, yaml; yaml.safe_load(sys.stdin)", stdin=text.encode())
-        else:
-            for line, _ in commands(text):
-                self.parse_command(line)
+    def record(self, call: Call) -> tuple[int, object]:
+        with (self.work / "calls").open("a") as calls:
+            print(*filter(None, call), file=calls)
+        return 200, {}
 
     def start_node(self, settings: str) -> None:
         folder = Path(tempfile.mkdtemp(dir=self.work))
@@ -119,21 +117,25 @@ class Stage:
                 raise Failed((folder / "log").read_text())
 
     def play(self, block: Block, rule: Rule) -> None:
-        text = block.text
-        for printed, own in rule.swap.items():
-            says(text, printed)
-            text = text.replace(printed, own)
+        text = swapped(block.text, rule.swap)
         if rule.equals:
             same(rule.equals, json.loads((ROOT / rule.equals).read_text()), json.loads(text))
-        if rule.how == "parsed":
-            self.parse(block, text)
-        elif rule.how in ("run", "planned", "refused"):
-            self.run(block, text, rule)
+        elif rule.how == "parsed":
+            for line, _ in commands(text):
+                self.parse_command(line)
+        elif rule.how in ("run", "planned"):
+            self.run(block, self.prepare(text, rule), rule)
 
-    def run(self, block: Block, text: str, rule: Rule) -> None:
-        home = self.cluster.home
-        write_files(home, rule.files)
-        self.provide("\n".join(rule.files.values()))
+    def prepare(self, text: str, rule: Rule) -> str:
+        """Makes what the block needs. Returns its text with the addresses of the stand-ins."""
+        if rule.needs:
+            rule.needs(self)
+        if rule.api:
+            start_api(rule.api, self.record)
+            text = swapped(text, {f'fetch("https://{rule.api}': f'fetch("http://{rule.api}:8000'})
+        if rule.files:
+            write_files(self.home, rule.files)
+            self.provide("\n".join(rule.files.values()))
         if rule.bucket:
             start_bucket(Forge(self.stack, self.work))
         if rule.repository:
@@ -141,24 +143,30 @@ class Stage:
             repo.push(rule.repository)
             text = re.sub(r'git: "[^"]+"', lambda _: f'git: "{repo.open_https}", ca: {json.dumps(self.cluster.forge.ca.read_text())}', text)
         if rule.given:
-            self.apply(scripts(rule.given, Rule())[0], Rule())
-        run("bash", "-ec", rule.before, cwd=home)
-        if block.file not in ("", "cluster.js"):
-            write_files(home, {block.file: text})
+            self.apply(scripts(rule.given, Rule(), self.provider)[0], Rule())
+        if rule.before:
+            run("bash", "-ec", rule.before, cwd=self.home)
+        return text
+
+    def run(self, block: Block, text: str, rule: Rule) -> None:
+        if rule.by:
+            rule.by(self, text)
+        elif block.file not in ("", "cluster.js"):
+            write_files(self.home, {block.file: text})
             self.provide(text)
         elif block.language == "js":
-            for script in scripts(text, rule):
+            for script in scripts(text, rule, self.provider):
                 self.apply(script, rule)
         elif block.language == "yaml":
-            write_files(home, {"compose.yaml": text if "services:" in text else f"services:\n{textwrap.indent(text, '  ')}"})
+            write_files(self.home, {"compose.yaml": text if "services:" in text else f"services:\n{textwrap.indent(text, '  ')}"})
             self.provide(text)
-            self.apply(scripts("cluster.stack(app);", Rule(head='import app from "./compose.yaml";'))[0], rule)
+            self.apply(scripts("cluster.stack(app);", Rule(head='import app from "./compose.yaml";'), self.provider)[0], rule)
         elif block.language == "toml":
             self.start_node(text)
         elif block.language in ("", "sh", "console"):
             for line, _ in commands(text):
-                type_in(line, home, until=next((mark for words, mark in rule.until.items() if words in line), ""))
+                type_in(line, self.home, until=next((mark for words, mark in rule.until.items() if words in line), ""))
         else:
             raise Failed(f"nothing runs a block of `{block.language}`; see `examples --help`")
         if rule.then:
-            becomes(rule.then, lambda: run("bash", "-ec", rule.then, cwd=home) is not None)
+            becomes(rule.then, lambda: run("bash", "-ec", rule.then, cwd=self.home) is not None)

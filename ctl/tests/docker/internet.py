@@ -1,10 +1,14 @@
-"""Stand-ins for the services that the manual uses: Docker Hub, Let's Encrypt and S3. Only the test's own network reaches them."""
+"""Stand-ins for the services that the manual uses: Docker Hub, Let's Encrypt, S3 and APIs. Only the test's own network reaches them."""
 
 from __future__ import annotations
 
 import json
 import ssl
+import threading
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from typing import NamedTuple
 from urllib.request import Request, urlopen
 
 from forge import STORE, Forge
@@ -49,3 +53,28 @@ def start_bucket(forge: Forge) -> None:
     """Makes `my-bucket`, which takes any key."""
     forge.serve(9000, PYTHON, "-B", "-c", MOTO)
     urlopen(Request(f"{S3}/my-bucket", method="PUT"), timeout=PATIENCE).close()
+
+
+class Call(NamedTuple):
+    method: str
+    path: str
+    authorization: str
+    body: str
+
+
+def start_api(name: str, answer: Callable[[Call], tuple[int, object]]) -> None:
+    """Serves JSON at http://NAME:8000, one call at a time. It has no TLS, because a script's `fetch` trusts only public authorities."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
+            status, value = answer(Call(self.command, self.path, self.headers.get("authorization", ""), body))
+            self.send_response_only(status)
+            self.send_header("content-type", "application/json")
+            self.end_headers()
+            self.wfile.write(json.dumps(value).encode())
+
+        do_POST = do_PUT = do_DELETE = do_GET
+
+    NAMES[name] = MACHINE
+    threading.Thread(target=HTTPServer((MACHINE, 8000), Handler).serve_forever, daemon=True).start()

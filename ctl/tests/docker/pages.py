@@ -17,7 +17,7 @@ from world import COMMAND_SECONDS, ROOT, Failed
 
 FENCE = re.compile(r"^ *(```+|~~~+)([^\n]*)\n(.*?)^ *\1$", re.M | re.S)
 # What a person answers, by the end of the question.
-ANSWERS = {"[yes/no]\n": "yes", "[Y/n] ": "y", "(not shown): ": "correct horse battery staple"}
+ANSWERS = {"[yes/no]\n": "yes", "[Y/n] ": "y", "Buy them? [y/N] ": "y", "(not shown): ": "correct horse battery staple"}
 
 
 @dataclass
@@ -46,6 +46,14 @@ def blocks(page: str) -> list[Block]:
 
 def prose(page: str | Path) -> str:
     return FENCE.sub("", (ROOT / page).read_text())
+
+
+def swapped(text: str, values: dict[str, str]) -> str:
+    for printed, own in values.items():
+        if printed not in text:
+            raise Failed(f"`{printed}` is missing in: {text}")
+        text = text.replace(printed, own)
+    return text
 
 
 def commands(text: str) -> list[tuple[str, str]]:

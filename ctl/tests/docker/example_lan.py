@@ -1,0 +1,35 @@
+"""Test machines that each have a network namespace, and so can have the addresses and ports that a page prints."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from pathlib import Path
+
+from world import MACHINE, ROOT, run
+
+TOOL, GATEWAY = ROOT / "scripts/cloud/machine", "10.0.0.1"
+
+
+class Lan:
+    """The network 10.0.0.0/24. Its only other route leads to MACHINE. A machine's name is its address. Needs a /run of the test's own."""
+
+    def __init__(self, stack: ExitStack, work: Path) -> None:
+        self.folder = work / "machines"
+        os.environ["DISCO_MACHINES"] = str(self.folder)
+        stack.callback(run, TOOL, "end-all")
+        run("sh", "-ec", f"ip link add lan up address 02:00:00:00:00:01 type bridge; ip address add {GATEWAY}/24 dev lan")
+
+    def boot(self, address: str, *flags: str | Path, port: int = 22) -> Path:
+        """Returns the file with the machine's public host key."""
+        run("sh", "-ec", f"""ip netns add {address}; ip link add {address} up master lan type veth peer name eth0 netns {address}
+            ip="ip -n {address}"; $ip link set lo up; $ip link set eth0 up
+            $ip address add {address}/24 dev eth0; $ip route add {MACHINE} via {GATEWAY}""")
+        tool = ["nsenter", f"--net=/run/netns/{address}", TOOL]
+        run(*tool, "start", address, "127.0.0.1", "--environment", "AWS_EC2_METADATA_DISABLED=true", *flags)
+        run(*tool, "run", address, "sh", "-ec", f"""rm -f /etc/resolv.conf; echo nameserver {MACHINE} >/etc/resolv.conf
+            echo ListenAddress {address}:{port} >>/etc/ssh/sshd_config; systemctl restart ssh""")
+        return self.folder / address / "host_key.pub"
+
+    def remove(self, address: str) -> None:
+        run(TOOL, "remove", address)
