@@ -130,7 +130,7 @@ def bootstrap_at_acme(stage: Stage, text: str) -> None:
     (stage.home / "acme.js").write_text(text)
     stage.disco("bootstrap", "--yes")
     has_three_nodes(stage)
-    same("the machines", [(vm["region"], vm["size"]) for vm in acme.vms.values()], [("north", "cx23")] * 3)
+    same("the machines", [(vm.get("region"), vm.get("size")) for vm in acme.vms.values()], [("north", "cx23")] * 3)
     stage.disco("destroy", "--yes")
     same("what is left", acme.vms, {})
 
