@@ -42,6 +42,11 @@ class Engine(ABC):
         return False
 
 
+GUARDS = ("seccomp", "apparmor", "systempaths")
+# Less than --privileged, which Docker 20 cannot give on a machine that lacks any capability.
+NODE_RIGHTS = ("--cap-add=SYS_ADMIN", "--cap-add=NET_ADMIN", *(f"--security-opt={it}=unconfined" for it in GUARDS))
+
+
 class Docker(Engine):
     def __init__(self, stack: ExitStack, work: Path) -> None:
         for folder in filter(os.path.isdir, ("/run", "/etc/docker")):  # hides the sockets and settings of any other Docker

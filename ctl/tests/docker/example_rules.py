@@ -125,6 +125,7 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/installing.md": {"cargo install": Rule("parsed", "builds; `scripts/soak install` runs it"), "": Rule("elsewhere", "packages")},
     "docs/node-images.md": {
         "./web.tar": Rule(by=programs.save_project),
+        "disco-node-": Rule("elsewhere", "packages"),
         "docker load": Rule(by=programs.start_nodes_in_docker, swap={"--privileged": RIGHTS}),
         "publish": Rule(api="example.org", swap={'name: "hub"': 'name: "example"'}, then="grep 'PUT /hub.txt 127' ../calls"),
     },
