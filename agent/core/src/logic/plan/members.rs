@@ -16,7 +16,7 @@
 //!
 //! If all voters are present and the set has been the same for a while, a clearly better node replaces a voter.
 
-use super::{Call, CallKey, Decision, PlanInput, machines, score, upgrade};
+use super::{Call, CallKey, Decision, PlanInput, machines, reached::ALIVE_WITHIN_MS, score, upgrade};
 use crate::logic::raft::Change;
 use disco_model::{
     command::Command,
@@ -43,7 +43,9 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
     let chosen = choose(input, None);
     let departures = &input.observed.departures;
-    if !departures.is_empty() && (departures.are_gathering(input.now.mono) || !has_heir(input, &chosen)) {
+    // A former leader stays until the workers have found this one. At the address of a machine that is off, they would wait for seconds.
+    let waits = || departures.are_gathering(input.now.mono) || expects_heir(input, ALIVE_WITHIN_MS);
+    if !departures.is_empty() && (waits() || !has_heir(input, &chosen)) {
         return;
     }
     let stays = chosen.voters.iter().any(|n| n.id == input.me) && machines::must_end(input) != Some(input.me);
@@ -61,10 +63,23 @@ fn has_heir(input: &PlanInput, chosen: &Chosen) -> bool {
     staying.any(|n| n.id == input.me || input.can_take_part(n) && input.observed.has_heard(n.id))
 }
 
+/// Whether this leader has led for less than `within_ms`, and has yet to reach a worker that may vote.
+fn expects_heir(input: &PlanInput, within_ms: u64) -> bool {
+    let mut workers = input.state.nodes.values().filter(|n| n.member.is_none() && may_vote(input, n, n.preference));
+    input.now.mono < input.observed.since + within_ms
+        && workers.any(|n| input.can_take_part(n) && !input.observed.reach().is_reached(n.id))
+}
+
+fn may_vote(input: &PlanInput, node: &NodeRecord, preference: Option<Role>) -> bool {
+    let admitted = node.admitted == Role::Manager || preference == Some(Role::Manager);
+    admitted && !upgrade::is_outdated(input.state, node) && !input.state.is_leaving(node)
+}
+
 /// Whether this leader departs, and has nobody to hand its vote to.
-pub(crate) fn nobody_stays(input: &PlanInput) -> bool {
+pub fn nobody_stays(input: &PlanInput) -> bool {
     let departures = &input.observed.departures;
-    departures.contains(input.me) && !departures.are_gathering(input.now.mono) && !has_heir(input, &choose(input, None))
+    let waits = || departures.are_gathering(input.now.mono) || expects_heir(input, input.lost_after_ms);
+    departures.contains(input.me) && !waits() && !has_heir(input, &choose(input, None))
 }
 
 /// Leaves the joint configuration. The leader may belong to the old set of voters but not to the new set. This happens if the leader was
@@ -126,8 +141,7 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
     let leader_goes = input.observed.was_asked_to_step_down(input.now.mono) || must_end == Some(input.me);
     for node in input.state.nodes.values() {
         let preference = request.filter(|(id, _)| *id == node.id).map(|(_, role)| role).or(node.preference);
-        let admitted = node.admitted == Role::Manager || preference == Some(Role::Manager);
-        if !admitted || upgrade::is_outdated(input.state, node) || input.state.is_leaving(node) {
+        if !may_vote(input, node, preference) {
             continue;
         }
         let steps_down = node.id == input.me && leader_goes;

@@ -188,6 +188,11 @@ impl Observed {
         self.heard.get(&node).copied().unwrap_or(self.since)
     }
 
+    /// Records whether the node is about to stop.
+    pub fn hear_departure(&mut self, node: NodeId, departs: bool, now: u64) {
+        self.departures.hear(node, departs, now);
+    }
+
     pub(crate) fn has_heard(&self, node: NodeId) -> bool {
         self.heard.contains_key(&node)
     }

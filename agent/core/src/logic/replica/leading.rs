@@ -287,7 +287,7 @@ impl Replica {
         }
         let departs = self.departs();
         let Some(leading) = &mut self.leading else { return false };
-        leading.observed.departures.hear(self.config.node, departs, self.now.mono);
+        leading.observed.hear_departure(self.config.node, departs, self.now.mono);
         let queued = leading.begin_plan(&self.state, &self.seat, self.now.mono);
         let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
         decisions.extend(

@@ -1,6 +1,7 @@
 //! Tests the leader's plan. Each test sets up a small cluster and checks what the plan decides for it.
 
 mod address;
+mod departures;
 mod images;
 mod instances;
 mod liveness;
