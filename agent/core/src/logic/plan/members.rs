@@ -284,7 +284,9 @@ fn next_change(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>
     let present = chosen.voters.iter().filter(|n| n.id == input.me || input.can_take_part(n) && input.observed.has_heard(n.id)).count();
     let complete = !want.is_empty() && want.len() == chosen.voters.len() && 2 * present > want.len();
     if complete && (!joins.is_empty() || !leaves.is_empty()) {
-        let able = |m: &MemberId| (input.caught_up)(*m) && input.state.node_of_member(*m).is_some_and(|n| input.can_take_part(n));
+        // A learner stops without waiting for the leader, and seems caught up for a moment longer.
+        let is_there = |n: &NodeRecord| input.can_take_part(n) && !input.observed.is_unreachable(n.id);
+        let able = |m: &MemberId| (input.caught_up)(*m) && input.state.node_of_member(*m).is_some_and(is_there);
         if !joins.iter().all(able) {
             return None;
         }

@@ -197,7 +197,7 @@ impl Observed {
         self.heard.contains_key(&node)
     }
 
-    pub(crate) fn set_unreachable(&mut self, node: NodeId) {
+    pub fn set_unreachable(&mut self, node: NodeId) {
         self.reach.doubt(node);
         self.unreachable.insert(node);
     }

@@ -33,3 +33,13 @@ fn the_last_manager_waits_for_a_worker_that_may_vote() {
         assert_eq!(play.with_plan_input(plan::nobody_stays), stops, "{admitted:?} after {after_ms} ms");
     }
 }
+
+#[test]
+fn a_learner_that_has_just_stopped_gets_no_vote() {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[2]);
+    play.observed.hear_departure(NodeId(1), true, NOW.mono - 1_000);
+    let handover = joint(&[2], &[1], &[]);
+    assert!(play.decide().contains(&handover));
+    play.observed.set_unreachable(NodeId(2));
+    assert!(!play.decide().contains(&handover));
+}
