@@ -67,7 +67,8 @@ def start_nodes_in_docker(stage: Stage, text: str) -> None:
     for line, _ in commands(text):
         type_in(line, hub)
     type_in("docker inspect -f '{{.NetworkSettings.Networks.hub.IPAddress}}:5080' $(docker ps -q) >.disco/addresses", hub)
-    becomes("the nodes", lambda: sorted(node["name"] for node in json.loads(run("disco", "node", "ls", "--json", cwd=hub))), [*"abc"])
+    names = ["n1", "n2", "n3"]
+    becomes("the nodes", lambda: sorted(node["name"] for node in json.loads(run("disco", "node", "ls", "--json", cwd=hub))), names)
     becomes("the service's page", lambda: run("disco", "exec", "web.2", "--", "get", "127.0.0.1", cwd=hub), "hello\n")
 
 
