@@ -620,6 +620,8 @@ interface ServiceStatus {
 interface TaskStatus {
   id: string; service: string; node: string; state: "pending" | "starting" | "running" | "asleep" | "stopping" | "exited" | "failed" | "paused" | "held";
   exit: { code: number | null; signal: number | null } | null; last_error: string | null; address: string | null; ports: Record<number, number>;
+  /** for each of `ports` that has `at`: that address */
+  ports_at: Record<number, string>;
   /** its address in the cluster's network */
   ip: string | null;
   version: number; restarts: number; pid: number | null; wanted: boolean;

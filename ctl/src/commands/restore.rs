@@ -93,9 +93,7 @@ async fn send_images(project: &mut Project, backup: &Restored) -> Result<(), Fai
     let images = backup.state.images_to_back_up();
     let mut wanted: Vec<_> = images.iter().filter_map(|image| Some((image.name.as_str(), image.digest?))).collect();
     send_stored(project, backup, &mut wanted).await?;
-    // The folder's images may need a long build, which is of no use for an image that no service runs, like the builder's.
-    let mut missing = images.iter().filter(|image| image.digest.is_none_or(|digest| !wanted.contains(&(&image.name, digest))));
-    if backup.images.is_none() || missing.any(|image| !backup.state.users_of_image(&image.name).is_empty()) {
+    if backup.images.is_none() || wanted.len() < images.len() {
         if let Err(failure) = send_local(project).await {
             project.out.say(format!("warning: {}", failure.in_one_line()));
         }

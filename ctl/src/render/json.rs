@@ -103,9 +103,9 @@ mod tests {
     fn status_has_these_fields_and_no_others() {
         let tasks = json!([
             { "id": "web.1", "service": "web", "node": "0000000000000001", "state": "running", "exit": null, "last_error": null, "note": null,
-              "address": "127.80.3.1", "ports": { "80": 41001 }, "version": 2, "restarts": 0, "pid": 4001, "wanted": true, "fetched": null, "ip": null },
+              "address": "127.80.3.1", "ports": { "80": 41001 }, "ports_at": {}, "version": 2, "restarts": 0, "pid": 4001, "wanted": true, "fetched": null, "ip": null },
             { "id": "web.2", "service": "web", "node": "0000000000000001", "state": "failed", "exit": { "code": 3, "signal": null },
-              "last_error": "no luck", "note": { "code": "other", "fields": {} }, "address": "127.80.3.1", "ports": { "80": 41002 }, "version": 2, "restarts": 0, "pid": 4002, "wanted": true, "fetched": null, "ip": null },
+              "last_error": "no luck", "note": { "code": "other", "fields": {} }, "address": "127.80.3.1", "ports": { "80": 41002 }, "ports_at": {}, "version": 2, "restarts": 0, "pid": 4002, "wanted": true, "fetched": null, "ip": null },
         ]);
         let expected = json!({
             "cluster": { "id": "00000000000000ff", "name": "lab", "nodes": 3, "managers": 3, "voters": 2 },

@@ -203,6 +203,7 @@ fn task(service: &str, task: &v1::Task) -> Value {
         "address": some(&task.address),
         "ip": some(&task.ip),
         "ports": ports,
+        "ports_at": BTreeMap::from_iter(&task.ports_at),
         "version": task.version,
         "restarts": task.restarts,
         "pid": Some(task.pid).filter(|pid| *pid != 0),

@@ -99,9 +99,12 @@ fn carry_out(
     if (order.is_planned || order.is_move) && order.parent.is_none() {
         check_size(order, path, files)?;
     }
-    // Later copies of a move run while its services are down, and must not take longer for a bar.
-    if order.reports_progress && (!order.is_move || files.list("snapshots").is_ok_and(|earlier| earlier.is_empty())) {
-        files.will_process(look(path).ok().filter(|data| !data.is_partial).map_or(0, |data| data.bytes));
+    // A move counts only in `check_size`: during its later copies, the services are down.
+    if order.reports_progress
+        && !order.is_move
+        && let Ok(data) = look(path)
+    {
+        files.will_copy(&data);
     }
     let (began, mut paused_at) = (Instant::now(), None);
     let mut pause = |on: bool| {
@@ -153,6 +156,7 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
         return Ok(());
     }
     let (room, data) = (files.room().map_err(cannot)?, look(path).map_err(|error| error.to_string())?);
+    files.will_copy(&data);
     let Some((why, is_full)) = size_refusal(&order.name, &data, room, order.is_first) else { return Ok(()) };
     files.is_full |= is_full;
     Err(why)

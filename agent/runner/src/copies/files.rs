@@ -6,6 +6,7 @@ use disco_copies::{Error, GET_BYTES_MAX, Place};
 use disco_model::{
     causes::with_causes,
     copy_progress::{CopyProgress, CopyStage},
+    runner::VolumeData,
 };
 use disco_os::frame::blocking::{receive, send};
 use std::{
@@ -39,6 +40,10 @@ impl Files {
         let progress = CopyProgress { stage: CopyStage::Copying, done_bytes: 0, bytes: 0 };
         let report_at = reports_progress.then(Instant::now);
         Files { stream, is_full: false, is_damaged: false, lock: None, written: Vec::new(), progress, report_at }
+    }
+
+    pub(super) fn will_copy(&mut self, data: &VolumeData) {
+        self.progress.bytes = if data.is_partial { 0 } else { data.bytes };
     }
 
     pub(super) fn begin(&mut self, stage: CopyStage) {

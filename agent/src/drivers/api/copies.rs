@@ -266,8 +266,14 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
     };
     let mut holder = Side::open(api, &order.holder, ask(COPY, order.volume)).await?;
     holder.send(codec::encode(&ChildOrder::of(order))).await?;
+    keeper.heard = Instant::now();
     let [mut free_at, mut moved, mut told] = [Instant::now(); 3];
     loop {
+        if moved.elapsed() > STILL_MAX {
+            return Err(gone(holder.what, "has made no progress for a day"));
+        }
+        keeper.check()?;
+        holder.check()?;
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
             None
@@ -318,10 +324,5 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
             Some((_, Err(status))) => return Err(status),
             None => {}
         }
-        if moved.elapsed() > STILL_MAX {
-            return Err(gone(holder.what, "has made no progress for a day"));
-        }
-        keeper.check()?;
-        holder.check()?;
     }
 }

@@ -12,7 +12,7 @@
 //! number. So if five voters fail one after the other, even the last node still has a quorum. The voters that are alive always form a
 //! majority of the chosen set.
 //!
-//! A voter that says that it is about to stop (`departures.rs`) becomes a learner at once, while its vote still counts. It keeps its data.
+//! A voter that says that it is about to stop (`departures.rs`) becomes a learner while its vote still counts. It keeps its data.
 //!
 //! If all voters are present and the set has been the same for a while, a clearly better node replaces a voter.
 
@@ -21,6 +21,7 @@ use crate::logic::raft::Change;
 use disco_model::{
     command::Command,
     ids::{MemberId, NodeId},
+    limits::LOST_AFTER_MS,
     node::{NodeRecord, NodeState, Role},
     node_image::is_volunteer,
 };
@@ -66,8 +67,7 @@ fn has_heir(input: &PlanInput, chosen: &Chosen) -> bool {
 /// Whether this leader has led for less than `within_ms`, and has yet to reach a worker that may vote.
 fn expects_heir(input: &PlanInput, within_ms: u64) -> bool {
     let mut workers = input.state.nodes.values().filter(|n| n.member.is_none() && may_vote(input, n, n.preference));
-    input.now.mono < input.observed.since + within_ms
-        && workers.any(|n| input.can_take_part(n) && !input.observed.reach().is_reached(n.id))
+    input.now.mono < input.observed.since + within_ms && workers.any(|n| input.can_take_part(n) && !input.observed.reach().is_reached(n.id))
 }
 
 fn may_vote(input: &PlanInput, node: &NodeRecord, preference: Option<Role>) -> bool {
@@ -78,7 +78,7 @@ fn may_vote(input: &PlanInput, node: &NodeRecord, preference: Option<Role>) -> b
 /// Whether this leader departs, and has nobody to hand its vote to.
 pub fn nobody_stays(input: &PlanInput) -> bool {
     let departures = &input.observed.departures;
-    let waits = || departures.are_gathering(input.now.mono) || expects_heir(input, input.lost_after_ms);
+    let waits = || departures.are_gathering(input.now.mono) || expects_heir(input, input.lost_after_ms.min(LOST_AFTER_MS));
     departures.contains(input.me) && !waits() && !has_heir(input, &choose(input, None))
 }
 
