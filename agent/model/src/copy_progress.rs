@@ -11,7 +11,7 @@ pub enum CopyStage {
     #[n(1)]
     Checking,
     #[n(2)]
-    Filling,
+    Writing,
 }
 
 impl CopyStage {
@@ -19,7 +19,7 @@ impl CopyStage {
         match self {
             CopyStage::Copying => "copying",
             CopyStage::Checking => "checking",
-            CopyStage::Filling => "filling",
+            CopyStage::Writing => "writing",
         }
     }
 }

@@ -65,7 +65,8 @@ pub(crate) fn assign(
         if let Some(public) = spec.public {
             match open_public(ip, public, spec.udp) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && (spec.udp || !has_only_closed((ip, public).into())) => {
-                    return Err(format!("port {public} is in use on this node"));
+                    let holder = if spec.udp { String::new() } else { format!(": {}", disco_os::port_holder::explain(error, public)) };
+                    return Err(format!("port {public} is in use on this node{holder}"));
                 }
                 // Ignore other errors. For example, the runner may lack permission to bind this port even though the task's program is
                 // allowed to. If the program cannot bind the port either, the program reports the error.

@@ -14,18 +14,25 @@ use crate::{
     },
 };
 use disco_model::{project::Project, service::single_of};
-use proto::v1::{self, project_write::Change};
+use proto::v1::{self, project_write::Change, write_request::Op};
 
 const CANNOT: &str = "cannot apply";
 
 pub async fn run(session: ClusterSession, yes: bool, wait: bool, overwrite: bool) -> Result<Exit, Failure> {
-    run_asking(session, |_| true, yes, wait, overwrite).await
+    run_with(session, Manner { asks: |_| true, retries: false }, yes, wait, overwrite).await
 }
 
-/// `asks` says which changes need a question.
-pub async fn run_asking(
+/// What differs between `disco apply` and `disco up`.
+pub struct Manner {
+    /// Which changes need a question.
+    pub asks: fn(&v1::PlannedChange) -> bool,
+    /// An update that has stopped earlier gets another attempt, because its cause may be gone.
+    pub retries: bool,
+}
+
+pub async fn run_with(
     mut session: ClusterSession,
-    asks: fn(&v1::PlannedChange) -> bool,
+    Manner { asks, retries }: Manner,
     yes: bool,
     wait: bool,
     overwrite: bool,
@@ -88,6 +95,11 @@ pub async fn run_asking(
     let is_commit = std::env::var_os(version::COMMIT_VARIABLE).is_some();
     let mut names = awaited(&project, &changes, &status);
     names.extend(unfinished(&project, &status).into_iter().filter(|name| is_commit && !names.contains(name)).collect::<Vec<_>>());
+    for name in stalled(&project, &changes, &status).into_iter().filter(|_| retries) {
+        progress.line(format!("trying the update of {name} again"));
+        session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await.map_err(|e| e.failure(CANNOT))?;
+        names.extend(Some(name).filter(|name| !names.contains(name)));
+    }
     let rolled = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await;
     // Repair the provider's resources after the rollout of the services. Do so even if the rollout has failed.
     provider::repair_or_warning(&session.context, session.out);
@@ -136,6 +148,13 @@ fn awaited(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status
         }
     }
     names
+}
+
+/// The project's services whose update has stopped, and that do not change now.
+fn stalled(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
+    let changed: Vec<String> = difference::services(changes).iter().map(|name| project.full_name(name)).collect();
+    let has_stopped = |name: &String| status.services.iter().any(|service| service.name == *name && service.roll == "stopped");
+    unfinished(project, status).into_iter().filter(|name| has_stopped(name) && !changed.contains(name)).collect()
 }
 
 /// The project's services whose last update is not complete.

@@ -356,7 +356,8 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
         return failure.hint(format!("`disco volume restore {name}` brings it back, and `disco volume forget {name}` deletes its copies"));
     }
     let others = status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
-    match nearest(name, others) {
+    // The volumes of a stack begin with its name.
+    match others.clone().find(|other| other.ends_with(&format!("-{name}"))).or_else(|| nearest(name, others)) {
         Some(near) => failure.hint(format!("did you mean `{near}`?")),
         None => failure.hint("`disco volume ls` lists them"),
     }

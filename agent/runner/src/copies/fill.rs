@@ -95,7 +95,7 @@ impl Work<'_> {
             return Ok(());
         }
         let source = (&*whole_id(files, snapshot)?, FOLDER);
-        files.begin(CopyStage::Filling);
+        files.begin(CopyStage::Writing);
         let restored = match list.as_ref() {
             // `{:?}` escapes line breaks, so that each name is one line.
             Some(mut list) => unfinished.catch_up(files, secret, source, Some(&mut |name| writeln!(list, "{name:?}"))),

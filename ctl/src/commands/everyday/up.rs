@@ -46,7 +46,8 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
     // As with `disco bootstrap`, the first services of a cluster need no question.
     let is_empty =
         is_new && session.client.status(false).await.is_ok_and(|status| status.projects.iter().all(|project| project.version == 0));
-    apply::run_asking(session, if is_empty { |_| false } else { is_weighty }, wish.yes || is_empty, true, false).await?;
+    let manner = apply::Manner { asks: if is_empty { |_| false } else { is_weighty }, retries: true };
+    apply::run_with(session, manner, wish.yes || is_empty, true, false).await?;
     if out.json {
         return Ok(Exit::Done);
     }

@@ -344,6 +344,11 @@ impl<'a> FreeCapacity<'a> {
         }
         for port in fixed_ports(spec) {
             fit.retain(|s| !s.ports.iter().any(|used| used.collides_with(port)));
+            // Nodes on one machine have their own addresses, but share each that `at` names.
+            let has_it = |s: &Slot| s.shares_machine() && s.ports.iter().any(|used| used.at.is_some() && used.collides_with(port));
+            if port.at.is_some() && self.slots.values().any(has_it) {
+                fit.retain(|s| !s.shares_machine());
+            }
             if fit.is_empty() {
                 return Err(format!("port {} is in use on each suitable node", port.public.unwrap_or(port.port)));
             }
@@ -387,6 +392,11 @@ impl<'a> FreeCapacity<'a> {
 }
 
 impl<'a> Slot<'a> {
+    /// Nodes that reach each other at loopback addresses are on one machine.
+    fn shares_machine(&self) -> bool {
+        self.node.address.parse().is_ok_and(|address: core::net::SocketAddr| address.ip().is_loopback())
+    }
+
     fn take(&mut self, service: &'a str, spec: &'a ServiceSpec) {
         self.volumes.extend(spec.data().map(|name| (service, name)));
         self.memory_free -= i128::from(spec.reserved().memory.unwrap_or(0));

@@ -134,8 +134,8 @@ fn open(port: &RelayPort, own: IpAddr) -> Result<Way, String> {
 /// Builds the message that explains why an ordinary user cannot open a port below 1024, and how to fix that.
 pub(crate) fn only_root(port: u16) -> String {
     format!(
-        "only root can open port {port} of this machine: choose a port above 1023 (`public: 8080`), or allow it with \
-         `sudo sysctl net.ipv4.ip_unprivileged_port_start={port}`"
+        "only root can open port {port} of this machine: choose a port above 1023 (`public: 8080`, or `8080:{port}` in a Compose \
+         file), or allow it with `sudo sysctl net.ipv4.ip_unprivileged_port_start={port}`"
     )
 }
 
