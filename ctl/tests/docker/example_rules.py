@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import example_programs as programs
 import example_providers as providers
+from engines import NODE_RIGHTS
 from internet import S3
 from pages import Block
 from shipyard import BASE
@@ -47,8 +48,6 @@ COMPOSE = {"compose.yaml": "services:\n  web: { image: nginx, ports: [80] }\n  d
 DOCKERFILE = f"FROM {BASE} AS worker\nRUN touch /built\n"
 # The image has no curl, so it gets this machine's.
 WITH_CURL = 'cluster.service("app", { image: "app", keys: "write", volumes: ["/usr:/usr:ro", "/lib:/lib:ro", "/lib64:/lib64:ro"] });'
-# The page's alternative to --privileged, which Docker 20 cannot give on a machine that lacks any capability.
-RIGHTS = "--cap-add={SYS,NET}_ADMIN --security-opt={seccomp,apparmor,systempaths}=unconfined"
 
 # For each page: words of a block, and its rule. The first match counts.
 RULES: dict[str, dict[str, Rule]] = {
@@ -126,7 +125,7 @@ RULES: dict[str, dict[str, Rule]] = {
     "docs/node-images.md": {
         "./web.tar": Rule(by=programs.save_project),
         "disco-node-": Rule("elsewhere", "packages"),
-        "docker load": Rule(by=programs.start_nodes_in_docker, swap={"--privileged": RIGHTS}),
+        "docker load": Rule(by=programs.start_nodes_in_docker, swap={"--privileged": " ".join(NODE_RIGHTS)}),
         "publish": Rule(api="example.org", swap={'name: "hub"': 'name: "example"'}, then="grep 'PUT /hub.txt 127' ../calls"),
     },
     "docs/public.md": {
