@@ -42,13 +42,15 @@ export function configure(cluster) {
 
 /// Runs one echo server and 19 callers on each node. Each caller holds 11 idle connections to the server. A caller's standard input is
 /// a named pipe that the caller has opened for writing too, so that the input never ends.
+/// The pauses are long: while the server is away, 627 quick loops would take the CPU from every cluster on the machine.
 const LINKED_JS: &str = r#"
 export function configure(cluster) {
     const service = (name, script, options) => cluster.service(name,
         { image: "./image.tar", entrypoint: ["busybox", "sh", "-c", script], health: { grace: "100ms" }, ...options });
     service("server", "exec busybox nc -ll -p 9000 -e busybox cat", { replicas: "every-node" });
-    const call = "while true; do busybox nc server 9000 <>/pipe; busybox sleep 1; done";
-    service("callers", `busybox mkfifo /pipe; for n in 1 2 3 4 5 6 7 8 9 10 11; do (${call}) & done; wait`, { replicas: 57, links: ["server"] });
+    const call = "while true; do busybox nc server 9000 <>/pipe; busybox sleep $((n + 4)); done";
+    service("callers", `busybox mkfifo /pipe; for n in 1 2 3 4 5 6 7 8 9 10 11; do (${call}) & busybox sleep 1; done; wait`,
+        { replicas: 57, links: ["server"], after: { server: "started" } });
 }
 "#;
 
