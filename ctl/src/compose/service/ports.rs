@@ -50,6 +50,11 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             continue;
         }
         let is_local = service.shared.at_localhost && entry.outside.is_some() && !service.is_on_host();
+        if is_local && at.is_none() && entry.address.is_some() {
+            let (port, name) = (entry.inside.start(), service.name);
+            let why = format!("port {port} of `{name}` is open at localhost only, because its import has `ports: \"localhost\"`");
+            service.shared.notes.warn(entry.place, why);
+        }
         let at = at.or(is_local.then_some(Ipv4Addr::LOCALHOST.into()));
         let (inside, outside) = (entry.inside.clone(), entry.outside.clone());
         // For one port, Docker takes a free one of the range. We take the first.
