@@ -17,12 +17,21 @@ pub fn built(name: &str) -> PathBuf {
     path
 }
 
+/// A program in the folder `DISCO_BIN`, or else the one that was built with the test. A relative path begins at the repository's top.
+fn tested(name: &str) -> PathBuf {
+    let top = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+    match env::var_os("DISCO_BIN").filter(|folder| !folder.is_empty()) {
+        Some(folder) => top.join(folder).join(name).canonicalize().expect("DISCO_BIN names a folder with the programs"),
+        None => built(name),
+    }
+}
+
 pub fn disco() -> PathBuf {
-    built("disco")
+    tested("disco")
 }
 
 pub fn discod() -> PathBuf {
-    built("discod")
+    tested("discod")
 }
 
 /// Kills the tasks and the runner of a node whose daemon has ended. Returns whether all of them have ended.

@@ -1,7 +1,6 @@
 //! Tests how a second project folder gets access to a cluster that another folder created. Also tests how the second folder regains access
 //! after the certificate authority (CA) has been replaced.
 
-use crate::DISCO;
 use std::{
     fs,
     path::Path,
@@ -17,7 +16,14 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// Runs `disco` in a folder that did not create the cluster.
 fn elsewhere(folder: &Path, args: &[&str]) -> Output {
-    Command::new(DISCO).args(args).arg("--dir").arg(folder).env("NO_COLOR", "1").stdin(Stdio::null()).output().expect("disco starts")
+    Command::new(testkit::programs::disco())
+        .args(args)
+        .arg("--dir")
+        .arg(folder)
+        .env("NO_COLOR", "1")
+        .stdin(Stdio::null())
+        .output()
+        .expect("disco starts")
 }
 
 fn refused(output: &Output, words: &[&str]) {
@@ -70,14 +76,26 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     // cluster.
     let socket = project.path().join(".disco/instances/i-2/data/control.sock");
     let third = colleague.path().join("third");
-    let by_socket = Command::new(DISCO).args(["ca", "issue"]).arg(&third).arg("--socket").arg(&socket).output().expect("disco starts");
+    let by_socket = Command::new(testkit::programs::disco())
+        .args(["ca", "issue"])
+        .arg(&third)
+        .arg("--socket")
+        .arg(&socket)
+        .output()
+        .expect("disco starts");
     assert!(by_socket.status.success(), "{}", text(&by_socket.stderr));
     assert!(elsewhere(&third, &["kv", "get", "from"]).status.success());
     let cluster = third.join(".disco/cluster.json");
     let mut file: serde_json::Value = serde_json::from_slice(&fs::read(&cluster).expect("the file was written")).expect("the file is JSON");
     file["id"] = "00000000000000aa".into();
     fs::write(&cluster, file.to_string()).expect("this test made the folder");
-    let by_socket = Command::new(DISCO).args(["ca", "issue"]).arg(&third).arg("--socket").arg(&socket).output().expect("disco starts");
+    let by_socket = Command::new(testkit::programs::disco())
+        .args(["ca", "issue"])
+        .arg(&third)
+        .arg("--socket")
+        .arg(&socket)
+        .output()
+        .expect("disco starts");
     assert!(text(&by_socket.stderr).contains("but this folder to 00000000000000aa"), "{}", text(&by_socket.stderr));
     a_colleague_is_revoked(&project, &there);
     project.ok(&["destroy", "--yes"]);

@@ -296,7 +296,7 @@ fn followed_logs_have_no_missing_or_repeated_lines_after_the_leader_dies() {
 fn answer(project: &Project, command: &str, answer: &str) -> String {
     // `script` gives `disco` a terminal.
     let mut terminal = Command::new("script");
-    terminal.args(["-qec", &format!("{} --dir {} {command}", crate::DISCO, project.path().display()), "/dev/null"]);
+    terminal.args(["-qec", &format!("{} --dir {} {command}", testkit::programs::disco().display(), project.path().display()), "/dev/null"]);
     let mut child = terminal.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux is installed");
     let (mut stdin, mut stdout) = (child.stdin.take().expect("the stream is a pipe"), child.stdout.take().expect("the stream is a pipe"));
     let (mut shown, mut byte) = (Vec::new(), [0]);
@@ -336,7 +336,7 @@ fn a_secret_reaches_the_service_that_names_it_and_no_screen() {
         assert!(child.wait().expect("the program ends").success());
     };
     let has = |value: &str| {
-        let mut exec = Command::new(crate::DISCO);
+        let mut exec = Command::new(testkit::programs::disco());
         exec.env("DISCO_DIR", project.path()).args(["exec", "app", "sh", "-c", "printf %s \"$PASSWORD\""]);
         let begun = json(&project, &["service", "inspect", "app", "--json"])["roll"] == "done";
         begun && exec.stdin(Stdio::null()).output().is_ok_and(|output| output.stdout == value.as_bytes())

@@ -3,7 +3,6 @@
 
 use serde_json::Value;
 use std::{
-    path::Path,
     process::{Child, Command, Stdio},
     sync::Arc,
     time::{Duration, Instant},
@@ -112,7 +111,7 @@ fn a_node_that_a_person_adds_to_a_full_cluster_ends_no_machine() {
     let pid = std::process::id();
     let address = format!("127.63.{}.{}:5080", pid / 250 % 250, pid % 250 + 1);
     let seeds: Vec<String> = project.addresses().iter().map(|host| format!("{host}:5080")).collect();
-    let mut discod = Command::new(Path::new(crate::DISCO).with_file_name("discod"));
+    let mut discod = Command::new(testkit::programs::discod());
     discod.args(["--listen", &address, "--token", token.trim(), "--seeds", &seeds.join(",")]).arg("--data-dir").arg(folder.path());
     let _node = ByHand(discod.stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("discod starts"));
     let ready = || project.status().and_then(|s| Some(s["nodes"].as_array()?.iter().filter(|n| n["state"] == "ready").count()));

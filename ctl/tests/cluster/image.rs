@@ -1,7 +1,6 @@
 //! Tests machines that all boot from the same machine image. The image contains only the files that `disco init --image` writes, and the
 //! machines get no other configuration.
 
-use crate::DISCO;
 use serde_json::Value;
 use std::{
     fs,
@@ -24,7 +23,7 @@ impl Machine {
         let disk = folder.join(address);
         fs::create_dir_all(&disk).expect("this test made the folder");
         let log = fs::File::create(disk.join("log")).expect("this test made the folder");
-        let discod = Path::new(DISCO).with_file_name("discod");
+        let discod = testkit::programs::discod();
         let mut command = Command::new(discod);
         command.arg("--config").arg(folder.join("image/disco.toml")).arg("--data-dir").arg(disk.join("data"));
         command.args(["--listen", &format!("{address}:5080"), "--name", &address.replace('.', "-")]);
@@ -34,7 +33,7 @@ impl Machine {
 
     /// Runs `disco` over the node's control socket, as a user on that machine would.
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(DISCO);
+        let mut command = Command::new(testkit::programs::disco());
         command.args(args).arg("--socket").arg(self.disk.join("data/control.sock")).env("NO_COLOR", "1").stdin(Stdio::null());
         command
     }
@@ -69,7 +68,8 @@ fn addresses() -> [String; 3] {
 #[test]
 fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_use() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let init = Command::new(DISCO).args(["init", "--image", "--dir"]).arg(folder.path()).output().expect("disco starts");
+    let init =
+        Command::new(testkit::programs::disco()).args(["init", "--image", "--dir"]).arg(folder.path()).output().expect("disco starts");
     assert!(init.status.success(), "{}", text(&init.stderr));
     let addresses = addresses();
 

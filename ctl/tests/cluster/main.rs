@@ -13,5 +13,3 @@ mod live_services;
 mod projects;
 mod public;
 mod upgrade;
-
-const DISCO: &str = env!("CARGO_BIN_EXE_disco");

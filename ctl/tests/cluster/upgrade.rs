@@ -1,7 +1,6 @@
 //! Tests `disco upgrade`: nodes switch to a new program while clients write, and return to the old program by themselves if the new one
 //! fails.
 
-use crate::DISCO;
 use disco_model::runner::RUNNER_PID;
 use disco_os::{digest::Digest, process::ProcessRecord};
 use proto::{
@@ -290,7 +289,7 @@ fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {
     assert!(made.expect("the program was built").success());
     project.wait_for_managers(3, READY);
     wait_until(READY, "the service's tasks", || tasks(&project).len() == 3, || project.tell());
-    let (running, new) = (tasks(&project), Path::new(DISCO).with_file_name("discod"));
+    let (running, new) = (tasks(&project), testkit::programs::discod());
     let writers = Writers::start(&project);
     let leader = project.leader_instance().expect("the cluster has a leader");
     let mut instances: Vec<String> = project.running().into_iter().map(|(instance, _)| instance).collect();

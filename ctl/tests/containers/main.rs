@@ -12,5 +12,3 @@ mod renewed;
 mod stacks;
 mod versions;
 mod waits;
-
-const DISCO: &str = env!("CARGO_BIN_EXE_disco");

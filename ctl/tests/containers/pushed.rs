@@ -69,7 +69,7 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     wait_until(SOON * 2, "the new manager to copy the image", all_have_it, || project.tell());
 
     assert_eq!(project.disco(&["plan"]).status.code(), Some(0), "the image must not be sent again");
-    let mut run = Command::new(crate::DISCO);
+    let mut run = Command::new(testkit::programs::disco());
     run.env("DISCO_DIR", project.path()).args(["run", "web", "/busybox", "cat", "/index.html"]).stdin(Stdio::null());
     let shown = run.output().expect("disco starts");
     assert_eq!(text(&shown.stdout), "one", "{}", text(&shown.stderr));

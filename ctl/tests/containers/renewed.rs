@@ -1,6 +1,5 @@
 //! Tests that an upgrade reaches `discod ingress` and `discod links` under load, without a failed request or a cut connection.
 
-use crate::DISCO;
 use disco_os::digest::Digest;
 use std::{
     collections::BTreeSet,
@@ -168,7 +167,7 @@ fn an_upgrade_renews_ingress_and_links_and_no_request_fails() {
     let newer = variant(folder.path(), "same");
     let project = Project::new();
     let first = |arguments: &[&str]| {
-        let disco = before.as_ref().map_or(DISCO.into(), |before| before.join("disco"));
+        let disco = before.as_ref().map_or_else(testkit::programs::disco, |before| before.join("disco"));
         let output = Command::new(disco).arg("--dir").arg(project.path()).args(arguments).output().expect("disco starts");
         assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
     };

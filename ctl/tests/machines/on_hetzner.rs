@@ -37,7 +37,7 @@ impl Project {
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_disco"));
+        let mut command = Command::new(testkit::programs::disco());
         command.args(args).current_dir(self.folder.path()).stdin(Stdio::null()).env_remove("SSH_AUTH_SOCK").env("SSH_KEY", "key");
         command.envs(["HCLOUD_ENDPOINT", "HCLOUD_TOKEN"].map(|name| (name, self.cloud.variable(name))));
         command

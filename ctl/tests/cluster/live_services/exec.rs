@@ -1,10 +1,7 @@
 //! Tests three commands: `disco exec` runs a program in the environment of a task, `disco cp` copies files to and from that environment,
 //! and `disco forward` connects to a port of a task.
 
-use crate::{
-    DISCO,
-    live_services::{down, jobs::declare, up},
-};
+use crate::live_services::{down, jobs::declare, up};
 use serde_json::Value;
 use std::{
     fs,
@@ -77,7 +74,7 @@ fn exec_runs_a_program_in_the_environment_of_a_task_on_any_node() {
     let project = up();
     // `disco exec` passes all arguments after the task to the program, so `--dir` cannot be appended. Use `DISCO_DIR` instead.
     let disco = |args: &[&str]| {
-        let mut command = Command::new(DISCO);
+        let mut command = Command::new(testkit::programs::disco());
         command.env("DISCO_DIR", project.path()).args(args);
         command
     };
@@ -93,7 +90,11 @@ fn exec_runs_a_program_in_the_environment_of_a_task_on_any_node() {
 
     // `script` gives `disco` a terminal.
     let mut terminal = Command::new("script");
-    let shell = format!("{DISCO} --dir {} exec hello sh -c 'tty; test -t 0 -a -t 1 && echo yes'", project.path().display());
+    let shell = format!(
+        "{} --dir {} exec hello sh -c 'tty; test -t 0 -a -t 1 && echo yes'",
+        testkit::programs::disco().display(),
+        project.path().display()
+    );
     terminal.args(["-qec", &shell, "/dev/null"]);
     let output = run(terminal, "");
     let out = String::from_utf8_lossy(&output.stdout);

@@ -1,6 +1,5 @@
 //! Tests services whose programs run to completion: jobs, and services with a schedule.
 
-use crate::DISCO;
 use serde_json::Value;
 use std::{
     fs,
@@ -35,7 +34,7 @@ fn a_program_runs_in_a_new_task_of_a_service_which_is_removed_afterwards() {
     project.ok(&["bootstrap", "--yes"]);
     let run = |args: &[&str]| {
         // `disco run` passes all arguments after the service to the program, so `--dir` cannot be appended. Use `DISCO_DIR` instead.
-        let mut command = Command::new(DISCO);
+        let mut command = Command::new(testkit::programs::disco());
         command.env("DISCO_DIR", project.path()).arg("run").args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("disco starts");
         child.stdin.take().expect("it is piped").write_all(b"input\n").expect("it is read later");

@@ -1,6 +1,6 @@
 //! Tests that `disco exec`, `disco run` and `disco logs` deliver all output, or fail.
 
-use crate::{DISCO, live_services::jobs::declare};
+use crate::live_services::jobs::declare;
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Read},
@@ -18,7 +18,7 @@ const STALL: Duration = Duration::from_secs(23);
 const LINES: usize = 100_000;
 
 fn start(project: &Project, args: &[&str], input: Stdio) -> Child {
-    let mut command = Command::new(DISCO);
+    let mut command = Command::new(testkit::programs::disco());
     command.env("DISCO_DIR", project.path()).args(args).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn().expect("disco starts")
 }

@@ -8,7 +8,6 @@ mod names;
 mod single;
 mod stacked;
 
-use crate::DISCO;
 use std::{
     cell::RefCell,
     fs,
@@ -114,7 +113,7 @@ impl Stacks {
 
     /// Runs a shell command in a task of the service.
     fn run(&self, service: &str, script: &str) -> Output {
-        let mut command = Command::new(DISCO);
+        let mut command = Command::new(testkit::programs::disco());
         command.arg("--dir").arg(self.project.path()).args(["exec", service, "--", "sh", "-c", script]).stdin(Stdio::null());
         command.output().expect("disco starts")
     }

@@ -125,7 +125,6 @@ pub fn for_arm64() -> Vec<u8> {
 pub struct Project<'a> {
     cloud: &'a Cloud,
     folder: tempfile::TempDir,
-    disco: PathBuf,
 }
 
 impl<'a> Project<'a> {
@@ -143,18 +142,12 @@ impl<'a> Project<'a> {
         let made = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(folder.path().join("key")).status();
         assert!(made.expect("ssh-keygen is installed").success());
         std::fs::write(folder.path().join("discod-aarch64"), for_arm64()).expect("this test made the folder");
-        Project { cloud, folder, disco: env!("CARGO_BIN_EXE_disco").into() }
-    }
-
-    /// Makes the project use this `disco` executable instead of the one that was built with the test. That executable uses the `discod`
-    /// next to it.
-    pub fn with(self, disco: &Path) -> Project<'a> {
-        Project { disco: disco.to_owned(), ..self }
+        Project { cloud, folder }
     }
 
     /// The same folder, but with the keys of another AWS account.
     pub fn at(self, cloud: &Cloud) -> Project<'_> {
-        Project { cloud, folder: self.folder, disco: self.disco }
+        Project { cloud, folder: self.folder }
     }
 
     /// Runs a command that must fail. Returns its standard error.
@@ -166,7 +159,7 @@ impl<'a> Project<'a> {
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(&self.disco);
+        let mut command = Command::new(testkit::programs::disco());
         command.args(args).current_dir(self.folder.path()).stdin(Stdio::null());
         for name in FOREIGN {
             command.env_remove(name);

@@ -3,16 +3,13 @@
 
 use crate::on_aws::cloud::{Cloud, Project};
 use memprof::{Budgets, Measured, Sampler};
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 #[test]
 fn a_leader_that_launches_three_machines_stays_within_its_budget() {
-    let bin = PathBuf::from(std::env::var_os("DISCO_BIN").expect("DISCO_BIN must name the folder of the release build"));
+    assert!(std::env::var_os("DISCO_BIN").is_some(), "DISCO_BIN must name the folder of the release build");
     let cloud = Cloud::start();
-    let project = Project::new(&cloud).with(&fs::canonicalize(bin.join("disco")).expect("the program exists"));
+    let project = Project::new(&cloud);
     project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(1)"));
     project.ok(&["bootstrap", "--yes"]);
     let leader = Sampler::start(daemon(&cloud));
