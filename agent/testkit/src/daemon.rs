@@ -292,7 +292,7 @@ impl Daemon {
             (vec![CertificateDer::from(certificate.clone())], PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.clone())))
         });
         let tls = proto::client_config(identity, Arc::new(AnyServer)).expect("the key belongs to the certificate");
-        Channel::tcp(spawner, self.address.clone(), tls, ChannelLimits::default())
+        Channel::tcp(spawner, self.address.clone(), tls, ChannelLimits { connect_timeout: BOUND, ..ChannelLimits::default() })
     }
 
     /// Waits until the cluster's status, as this node reports it, meets the condition.
