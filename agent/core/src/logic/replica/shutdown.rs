@@ -53,8 +53,8 @@ impl Replica {
         let seat = self.state.nodes.get(&node).and_then(|node| node.member);
         if let Some(leading) = &mut self.leading {
             // Only members count, so that no worker can delay changes of the voters.
-            let departures = &mut leading.observed.departures;
-            departures.hear(node, departs && (seat.is_some() || departures.contains(node)), self.now.mono);
+            let counts = seat.is_some() || leading.observed.departures.contains(node);
+            leading.observed.hear_departure(node, departs && counts, self.now.mono);
         }
         let is_leader = seat.is_some() && seat == self.seat.consensus().and_then(Consensus::leader);
         if let Some(stopping) = self.stopping.as_mut().filter(|_| is_leader || self.leading.is_some()) {
