@@ -83,6 +83,7 @@ pub mod service;
 mod service_load;
 pub mod service_network;
 mod service_options;
+pub mod service_record;
 pub mod settings;
 pub mod share;
 pub mod sleep;

@@ -23,7 +23,7 @@ use super::{
     rights::Rights,
     runner::OldProcess,
     secret::{SecretValue, TaskSecrets},
-    service::ServiceRecord,
+    service_record::ServiceRecord,
     task::{Orders, TaskNumber, TaskRecord},
     token::{ShownToken, TokenLabels, TokenRecord},
     topic::Topic,

@@ -23,7 +23,7 @@ use disco_model::{
     io::Input,
     node::{NodeRecord, NodeState},
     query::Op,
-    service::Rollout,
+    service_record::Rollout,
     task::{ImageNews, TaskEvent, TaskNumber, TaskOrder, TaskRecord, TaskState},
     volume::VolumeChange,
 };

@@ -17,7 +17,7 @@ use disco_model::{
     instance::{InstanceDesired, InstanceRecord, InstanceSeen, InstanceState},
     io::{Effect, Input, Provided, ProviderCall},
     query::{LaunchRequest, Principal},
-    service::Rollout,
+    service_record::Rollout,
 };
 use std::rc::Rc;
 

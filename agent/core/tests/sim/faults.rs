@@ -8,7 +8,7 @@ use crate::{
     history::LOOK_EVERY_MS,
     world::{Event, World},
 };
-use disco_model::{ids::MemberId, instance::InstanceState, io::Input, service::Rollout};
+use disco_model::{ids::MemberId, instance::InstanceState, io::Input, service_record::Rollout};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {

@@ -20,7 +20,8 @@ use disco_model::{
     io::Input,
     node::NodeState,
     script::Declaration,
-    service::{Replicas, Rollout, ServiceRecord, ServiceSpec},
+    service::{Replicas, ServiceSpec},
+    service_record::{Rollout, ServiceRecord},
     task::{TaskEvent, TaskNumber, TaskRecord, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,7 @@ use disco_model::{
     ids::{MemberId, NodeId},
     instance::InstanceDesired,
     node::NodeState,
-    service::Rollout,
+    service_record::Rollout,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

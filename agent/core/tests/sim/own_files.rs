@@ -4,7 +4,7 @@
 use disco_core::logic::state::{Outcome, State};
 use disco_model::{
     command::{Command, Proposal},
-    service::Rollout,
+    service_record::Rollout,
     task::{TaskNumber, TaskRecord},
 };
 use std::collections::BTreeMap;

@@ -15,7 +15,8 @@ use disco_model::{
     node::{NodeRecord, NodeState},
     project::Project,
     query::Op,
-    service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
+    service::{Replicas, ServiceSpec, single_of},
+    service_record::{Rollout, ServiceRecord},
     settings::{BelowMin, SettingsChange},
     task::{TaskNumber, TaskRecord, TaskState},
 };

@@ -4,7 +4,8 @@ use disco_model::{
     ids::{ClusterId, NodeId},
     node::{NodeRecord, NodeState, Role},
     query::{ServiceView, StatusView},
-    service::{Rollout, ServiceRecord, ServiceSpec},
+    service::ServiceSpec,
+    service_record::{Rollout, ServiceRecord},
     task::{TaskNumber, TaskRecord, TaskSeen, TaskState},
 };
 

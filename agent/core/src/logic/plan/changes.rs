@@ -12,7 +12,8 @@ use disco_model::{
     project::Project,
     script::{Declaration, ModuleSet},
     secret::SecretName,
-    service::{Replicas, ServiceRecord, ServiceSpec, single_of},
+    service::{Replicas, ServiceSpec, single_of},
+    service_record::ServiceRecord,
     settings::{BelowMin, Settings},
     units::duration,
 };

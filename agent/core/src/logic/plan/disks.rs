@@ -12,7 +12,8 @@ use disco_model::{
     instance::{InstanceRecord, InstanceState, parameter},
     node::NodeState,
     problem::Problem,
-    service::{ServiceRecord, single_of},
+    service::single_of,
+    service_record::ServiceRecord,
     volume::VolumeChange,
 };
 use std::collections::BTreeSet;

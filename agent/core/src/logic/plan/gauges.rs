@@ -10,7 +10,7 @@ use disco_model::{
     load::{Counters, ReplicaRange},
     node::{NodeRecord, NodeState},
     node_image::is_volunteer,
-    service::ServiceRecord,
+    service_record::ServiceRecord,
     task::{TaskRecord, TaskState},
     units::cores,
 };

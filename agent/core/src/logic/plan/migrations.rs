@@ -10,7 +10,8 @@ use disco_model::{
     migration::{Migration, migrated_by, migration_name},
     node::NodeState,
     project::Project,
-    service::{Rollout, ServiceRecord, ServiceSpec},
+    service::ServiceSpec,
+    service_record::{Rollout, ServiceRecord},
 };
 
 /// Why nothing more is to be expected of this job.

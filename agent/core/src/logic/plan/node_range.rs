@@ -18,7 +18,8 @@ use disco_model::{
     load::{LoadChange, NodeRange},
     node::{NodeRecord, NodeState, Role},
     problem::Problem,
-    service::{Replicas, ServiceRecord},
+    service::Replicas,
+    service_record::ServiceRecord,
     task::TaskRecord,
 };
 

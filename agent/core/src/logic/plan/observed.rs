@@ -14,7 +14,7 @@ use disco_model::{
     limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
     migration::migrated_by,
     node::TaskUsers,
-    service::Rollout,
+    service_record::Rollout,
     task::TaskState,
 };
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,7 +9,7 @@ use disco_model::{
     node::NodeState,
     problem::Problem,
     schedule::{RUNS_AT_ONCE_MAX, Runs},
-    service::{Rollout, ServiceRecord},
+    service_record::{Rollout, ServiceRecord},
     task::TaskRecord,
 };
 

@@ -9,7 +9,8 @@ use disco_model::{
     migration::{Migration, migration_name},
     node::NodeState,
     problem::Problem,
-    service::{Rollout, single_of},
+    service::single_of,
+    service_record::Rollout,
     task::{TaskRecord, TaskState},
     task_note::TaskNote,
 };

@@ -24,7 +24,8 @@ use disco_model::{
     limits::EVENT_TEXT_BYTES_MAX,
     migration::migrated_by,
     node::{NodeRecord, NodeState},
-    service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
+    service::{Replicas, ServiceSpec, single_of},
+    service_record::{Rollout, ServiceRecord},
     task::{TaskRecord, TaskState},
     task_note::TaskNote,
 };

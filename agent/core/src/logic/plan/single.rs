@@ -3,7 +3,7 @@
 use super::PlanInput;
 use disco_model::{
     node::{NodeRecord, NodeState},
-    service::{Rollout, ServiceRecord},
+    service_record::{Rollout, ServiceRecord},
     task::TaskRecord,
 };
 

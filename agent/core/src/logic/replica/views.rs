@@ -13,7 +13,7 @@ use disco_model::{
     problem::Problem,
     project::Project,
     query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View},
-    service::ServiceRecord,
+    service_record::ServiceRecord,
     volume::{LeftCopies, VolumeRecord, VolumeView},
 };
 

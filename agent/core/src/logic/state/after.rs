@@ -5,7 +5,8 @@ use disco_model::{
     docker::Presence,
     health::Milestone,
     project::Project,
-    service::{RestartPolicy, Rollout, ServiceRecord, ServiceSpec, single_of},
+    service::{RestartPolicy, ServiceSpec, single_of},
+    service_record::{Rollout, ServiceRecord},
     task::{Exit, TaskRecord, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};

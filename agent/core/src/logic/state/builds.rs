@@ -12,7 +12,8 @@ use disco_model::{
     refusal::Reason,
     script::Declaration,
     secret::is_secret_name,
-    service::{Reserve, ServiceRecord, ServiceSpec},
+    service::{Reserve, ServiceSpec},
+    service_record::ServiceRecord,
     task::TaskRecord,
     units::size,
 };

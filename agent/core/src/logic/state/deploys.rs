@@ -11,7 +11,8 @@ use disco_model::{
     project::Project,
     rights::Rights,
     script::Declaration,
-    service::{Rollout, ServiceRecord, ServiceSpec},
+    service::ServiceSpec,
+    service_record::{Rollout, ServiceRecord},
     task::{TaskRecord, TaskState},
 };
 use std::ops::Bound;

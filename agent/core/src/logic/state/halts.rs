@@ -4,7 +4,8 @@ use super::{State, apply::Outcome, services::no_service};
 use disco_model::{
     halt::Halt,
     project::Project,
-    service::{Rollout, ServiceRecord, single_of},
+    service::single_of,
+    service_record::{Rollout, ServiceRecord},
     task::{Hold, TaskRecord, TaskState},
 };
 

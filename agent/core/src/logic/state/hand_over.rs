@@ -9,7 +9,8 @@ use crate::logic::kinds;
 use disco_model::{
     container::Mount,
     ids::NodeId,
-    service::{Rollout, ServiceSpec, single_of},
+    service::{ServiceSpec, single_of},
+    service_record::Rollout,
     task::{HandOver, TaskNumber, TaskRecord},
 };
 

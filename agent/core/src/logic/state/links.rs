@@ -7,7 +7,8 @@ use disco_model::{
     ids::NodeId,
     link::{Caller, Endpoint, Link, LinkTable, PublishedPort, Target},
     network::Port,
-    service::{PortSpec, ServiceRecord, ServiceSpec},
+    service::{PortSpec, ServiceSpec},
+    service_record::ServiceRecord,
     task::{TaskRecord, TaskState},
 };
 use std::collections::{BTreeMap, BTreeSet};

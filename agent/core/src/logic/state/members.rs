@@ -6,7 +6,8 @@
 use super::State;
 use disco_model::{
     project::Project,
-    service::{Rollout, ServiceRecord, ServiceSpec, single_of},
+    service::{ServiceSpec, single_of},
+    service_record::{Rollout, ServiceRecord},
 };
 
 impl State {

@@ -5,7 +5,8 @@ use disco_model::{
     codec::fingerprint_of,
     limits::VERSIONS_KEPT,
     migration::{Migration, migrated_by, migration_name},
-    service::{Rollout, ServiceRecord, ServiceSpec},
+    service::ServiceSpec,
+    service_record::{Rollout, ServiceRecord},
     task::{Exit, TaskSeen, TaskState},
 };
 

@@ -114,7 +114,7 @@ use disco_model::{
     project::Project,
     script::ScriptRecord,
     secret::SecretName,
-    service::ServiceRecord,
+    service_record::ServiceRecord,
     settings::Settings,
     token::TokenRecord,
 };

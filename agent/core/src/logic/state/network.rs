@@ -8,8 +8,9 @@ use disco_model::{
     network::{Address, Member, NetworkTable, Peer, Port, Seat},
     node::NodeState,
     project::Project,
-    service::{ServiceRecord, ServiceSpec, single_of},
+    service::{ServiceSpec, single_of},
     service_network::host_name,
+    service_record::ServiceRecord,
     task::TaskRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};

@@ -21,8 +21,8 @@ use disco_model::{
     node::NodeState,
     project::Project,
     secret::{SecretName, SecretValue},
-    service::ServiceRecord,
     service::single_of,
+    service_record::ServiceRecord,
     units::utc,
 };
 use minicbor::{Decode, Encode};

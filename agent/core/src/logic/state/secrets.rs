@@ -7,7 +7,8 @@ use disco_model::{
     project::Project,
     secret,
     secret::{SecretName, is_secret_name},
-    service::{Rollout, ServiceRecord, ServiceSpec},
+    service::ServiceSpec,
+    service_record::{Rollout, ServiceRecord},
     task::{NextImage, TaskOrder},
 };
 use minicbor::{Decode, Encode};

@@ -15,7 +15,8 @@ use disco_model::{
     project::Project,
     refusal::Reason,
     service,
-    service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_name, single_of},
+    service::{Replicas, ServiceSpec, single_name, single_of},
+    service_record::{Rollout, ServiceRecord},
     task::{TaskRecord, TaskState},
     update_copy::UpdateCopyStep,
 };

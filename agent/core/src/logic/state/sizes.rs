@@ -2,7 +2,7 @@
 //! must be replaced.
 
 use super::{State, services::Cause};
-use disco_model::{service::Rollout, task::TaskState};
+use disco_model::{service_record::Rollout, task::TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {

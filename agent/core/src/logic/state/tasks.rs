@@ -6,7 +6,8 @@ use disco_model::{
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, LISTENING_PORTS_MAX, MOUNTS_MAX, TASKS_PER_NODE_MAX},
     migration::awaits_program,
-    service::{Reserve, Rollout, ServiceSpec},
+    service::{Reserve, ServiceSpec},
+    service_record::Rollout,
     settings::BelowMin,
     task::{Exit, HandOver, HeldFiles, Hold, NextImage, TaskNumber, TaskOrder, TaskRecord, TaskSeen, TaskState},
 };

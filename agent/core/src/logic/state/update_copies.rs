@@ -10,7 +10,8 @@ use disco_model::{
     container::Image,
     copies::{EarlierCopy, Repository},
     limits::COPY_UNASKED_BYTES_MAX,
-    service::{Rollout, ServiceSpec, single_of},
+    service::{ServiceSpec, single_of},
+    service_record::Rollout,
     update_copy::{UpdateCopy, UpdateCopyStep},
 };
 use std::collections::BTreeSet;

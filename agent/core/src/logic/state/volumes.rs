@@ -13,7 +13,8 @@ use disco_model::{
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     local_volumes::Merge,
     refusal::Reason,
-    service::{ServiceRecord, ServiceSpec},
+    service::ServiceSpec,
+    service_record::ServiceRecord,
     volume::{GivenUpVolume, VolumeRecord},
 };
 use minicbor::{Decode, Encode};

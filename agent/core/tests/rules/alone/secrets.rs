@@ -10,7 +10,8 @@ use disco_model::{
     project::Project,
     query::{Answer, Op, Principal, Query, Request, View, Written},
     secret::{BACKUP_KEY, PROVIDER, SecretValue},
-    service::{Rollout, ServiceSpec},
+    service::ServiceSpec,
+    service_record::Rollout,
     task::{Exit, TaskEvent},
 };
 use std::collections::BTreeMap;

@@ -7,7 +7,8 @@ use disco_model::{
     io::Input,
     project::Project,
     query::{Answer, ManagerAddress, Op, Peer, Principal, Query, StatusView},
-    service::{Rollout, ServiceSpec},
+    service::ServiceSpec,
+    service_record::Rollout,
     task::{Exit, Orders, TaskEvent, TaskState},
 };
 

@@ -11,7 +11,7 @@ use disco_model::{
     digest::Digest,
     ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
     instance::InstanceDesired,
-    service::ServiceRecord,
+    service_record::ServiceRecord,
     task::{TaskNumber, TaskState},
     token::Credential,
     volume::{GivenUpVolume, VolumeChange},

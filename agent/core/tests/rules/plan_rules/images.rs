@@ -8,7 +8,8 @@ use disco_model::{
     digest::Digest,
     image::PushedImage,
     limits::IMAGE_UNUSED_MS_MAX,
-    service::{Rollout, ServiceRecord, ServiceSpec},
+    service::ServiceSpec,
+    service_record::{Rollout, ServiceRecord},
 };
 use std::collections::BTreeMap;
 

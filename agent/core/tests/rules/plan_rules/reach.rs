@@ -5,7 +5,8 @@ use disco_model::{
     dns::DnsProvider,
     io::Obstacle,
     public::{Public, PublicName},
-    service::{PortSpec, Rollout, ServiceRecord, ServiceSpec},
+    service::{PortSpec, ServiceSpec},
+    service_record::{Rollout, ServiceRecord},
 };
 
 impl Play {

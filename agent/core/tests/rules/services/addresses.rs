@@ -37,7 +37,7 @@ fn move_node(cluster: &mut Cluster, address: &str) {
 /// Adds copies of the service `web`, past the limit on services, and without the cost of a command for each.
 fn add_services(cluster: &mut Cluster, count: usize) {
     for name in (0..count).map(|n| format!("s{n:04}")) {
-        let record = disco_model::service::ServiceRecord { name: name.clone(), ..cluster.service("web").clone() };
+        let record = disco_model::service_record::ServiceRecord { name: name.clone(), ..cluster.service("web").clone() };
         cluster.state.services.insert(name, record);
     }
     cluster.apply(Command::Leading(NodeId(1)));

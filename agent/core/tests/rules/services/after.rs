@@ -6,7 +6,8 @@ use disco_core::logic::state::Outcome;
 use disco_model::{
     command::Command,
     health::Milestone,
-    service::{Restart, RestartPolicy, Rollout, ServiceSpec},
+    service::{Restart, RestartPolicy, ServiceSpec},
+    service_record::Rollout,
     task::{Exit, TaskNumber, TaskSeen, TaskState},
 };
 use std::collections::BTreeMap;

@@ -15,7 +15,8 @@ use disco_model::{
     limits::ORDER_WAITS_MS,
     network::Attachment,
     node::NodeState,
-    service::{Replicas, ServiceRecord, ServiceSpec},
+    service::{Replicas, ServiceSpec},
+    service_record::ServiceRecord,
     task::{Exit, TaskNumber, TaskRecord, TaskSeen, TaskState},
     volume::VolumeChange,
 };

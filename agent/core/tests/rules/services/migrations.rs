@@ -5,7 +5,8 @@ use disco_core::logic::state::Outcome;
 use disco_model::{
     command::Command,
     health::Milestone,
-    service::{Rollout, ServiceSpec},
+    service::ServiceSpec,
+    service_record::Rollout,
     task::{Exit, TaskState},
 };
 

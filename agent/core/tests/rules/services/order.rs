@@ -10,7 +10,8 @@ use disco_model::{
     health::Milestone,
     ids::NodeId,
     script::Declaration,
-    service::{Reserve, Rollout, ServiceSpec, Update},
+    service::{Reserve, ServiceSpec, Update},
+    service_record::Rollout,
     task::TaskState,
 };
 use std::collections::BTreeMap;

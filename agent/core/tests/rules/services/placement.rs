@@ -4,7 +4,8 @@ use crate::services::cluster::{Cluster, spec};
 use disco_model::{
     command::Command,
     ids::NodeId,
-    service::{PortSpec, Replicas, Restart, RestartPolicy, Rollout, ServiceSpec, Update},
+    service::{PortSpec, Replicas, Restart, RestartPolicy, ServiceSpec, Update},
+    service_record::Rollout,
     task::TaskState,
 };
 

@@ -6,7 +6,8 @@ use disco_model::{
     command::Command,
     container::{ContainerSpec, Image},
     ids::NodeId,
-    service::{PortSpec, Replicas, Rollout, ServiceSpec, Update},
+    service::{PortSpec, Replicas, ServiceSpec, Update},
+    service_record::Rollout,
     task::TaskState,
 };
 

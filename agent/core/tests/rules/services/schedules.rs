@@ -6,7 +6,8 @@ use disco_model::{
     command::Command,
     ids::NodeId,
     schedule::{RUNS_KEPT, Schedule},
-    service::{Restart, RestartPolicy, Rollout, ServiceSpec},
+    service::{Restart, RestartPolicy, ServiceSpec},
+    service_record::Rollout,
     task::{TaskNumber, TaskState},
 };
 

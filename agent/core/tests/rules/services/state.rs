@@ -112,7 +112,7 @@ fn services_are_limited_and_refusals_name_the_missing_object() {
     let mut cluster = Cluster::new(1);
     cluster.set("s0", spec("a", 0));
     let record = cluster.state.services["s0"].clone();
-    let copy = |name: String| (name.clone(), disco_model::service::ServiceRecord { name, ..record.clone() });
+    let copy = |name: String| (name.clone(), disco_model::service_record::ServiceRecord { name, ..record.clone() });
     cluster.state.services.extend((1..SERVICES_MAX - 1).map(|n| copy(format!("s{n}"))));
     cluster.set("last", spec("a", 0));
     assert_eq!(code(&cluster.apply(Command::ServiceSet { name: "more".into(), spec: Box::new(spec("a", 1)) })), "limit");

@@ -11,7 +11,7 @@ use disco_model::{
     command::Command,
     project::Project,
     script::Declaration,
-    service::Rollout,
+    service_record::Rollout,
     task::{TaskSeen, TaskState},
 };
 

@@ -13,7 +13,8 @@ use disco_model::{
     node::NodeState,
     project::Project,
     script::Declaration,
-    service::{Replicas, Rollout, ServiceSpec},
+    service::{Replicas, ServiceSpec},
+    service_record::Rollout,
     task::{NextImage, TaskNumber, TaskSeen, TaskState},
     volume::VolumeChange,
 };
