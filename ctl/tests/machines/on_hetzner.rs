@@ -129,11 +129,13 @@ impl Project {
     /// Runs a command again and again. Kills it each time that it has made a step, in the cloud or in `.disco/`.
     fn killed_at_each_step(&self, args: &[&str]) {
         let step = || {
-            let rules = self.things("firewalls").first().map(|firewall| firewall["rules"].to_string());
+            // One request only, so that the command does not get far during a look.
+            let state = self.ask("/state");
+            let (counts, rules) = (KINDS.map(|kind| state[kind].as_array().map(Vec::len)), &state["firewalls"][0]["rules"]);
             // Each interrupted exchange of the host key adds another key, but is the same step.
             let mut notes: Value = serde_json::from_str(&self.read(".disco/script.json")).unwrap_or_default();
             notes["pinned"] = json!(notes["pinned"].get(1).is_some());
-            format!("{:?} {rules:?} {notes} {}", self.counts(), self.read(".disco/admin.crt"))
+            format!("{counts:?} {rules} {notes} {}", self.read(".disco/admin.crt"))
         };
         let (began, mut steps) = (Instant::now(), BTreeSet::from([step()]));
         loop {
@@ -144,7 +146,7 @@ impl Project {
                     return println!("disco {args:?}: killed {} times, done after {:.1?}", steps.len() - 1, began.elapsed());
                 }
                 assert!(began.elapsed() < 2 * SOON, "disco {args:?} does not end");
-                std::thread::park_timeout(Duration::from_millis(100));
+                std::thread::park_timeout(Duration::from_millis(25));
             }
             child.kill().and_then(|()| child.wait()).expect("it is a child of this process");
         }

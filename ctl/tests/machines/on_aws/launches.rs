@@ -7,7 +7,7 @@ use std::{fs, path::Path};
 
 #[test]
 fn a_leader_that_launches_three_machines_stays_within_its_budget() {
-    assert!(std::env::var_os("DISCO_BIN").is_some(), "DISCO_BIN must name the folder of the release build");
+    assert!(std::env::var_os("DISCO_BIN").is_some_and(|folder| !folder.is_empty()), "DISCO_BIN must name the folder of the release build");
     let cloud = Cloud::start();
     let project = Project::new(&cloud);
     project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(1)"));

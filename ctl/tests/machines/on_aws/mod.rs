@@ -189,12 +189,14 @@ fn with_another_account_nothing_is_forgotten_and_nothing_is_launched() {
 fn a_killed_and_repeated_bootstrap_creates_each_resource_once() {
     let cloud = Cloud::start();
     let rounds: u64 = std::env::var("DISCO_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
-    let mut longest = Duration::from_secs(20);
+    let mut whole = Duration::ZERO;
+    // Keeps port 22 open until the first kill, however late that comes.
+    cloud.order("POST", "/faults", r#"{"action": "RevokeSecurityGroupIngress", "kind": "throttle", "times": 1000}"#);
     for round in 0..rounds {
         let project = Project::new(&cloud);
         let began = Instant::now();
         // Vary the moment of the kill from round to round, in shuffled order, so that the kills cover the whole bootstrap.
-        let moment = longest.mul_f64(((round * 7 + 3) % rounds.max(3)) as f64 / rounds.max(3) as f64);
+        let moment = whole.mul_f64(((round * 7 + 3) % rounds.max(3)) as f64 / rounds.max(3) as f64);
         let mut first = project.command(&["bootstrap", "--yes"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts");
         let admin_certificate = project.disco_folder().join("admin.crt");
         // The first round kills the command at a point where the cluster is already healthy but port 22 is still open for the installation.
@@ -205,8 +207,12 @@ fn a_killed_and_repeated_bootstrap_creates_each_resource_once() {
         }
         first.kill().and_then(|()| first.wait()).expect("it is a child of this process");
         let killed = began.elapsed();
+        if round == 0 {
+            project.until("port 22 is still open", SOON, || project.ssh_is_open_to_all());
+            cloud.order("DELETE", "/faults", "");
+        }
         let said = project.ok(&["bootstrap", "--yes"]);
-        longest = longest.max(began.elapsed());
+        whole = whole.max(began.elapsed());
         assert_eq!((project.ready(), project.resource_counts()), (3, [3, 1, 1, 1]), "killed after {killed:?}:\n{said}");
         assert!(!project.ssh_is_open_to_all(), "killed after {killed:?}:\n{said}");
         println!("round {round}: killed after {killed:?}, complete after {:.1?}", began.elapsed());
