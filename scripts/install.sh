@@ -102,7 +102,7 @@ main() {
     fetch SHA256SUMS
     line=$(grep "^[0-9a-f]*  disco-[^/ ]*-$platform\.tar\.gz\$" "$new/SHA256SUMS") \
         || fail "SHA256SUMS names no archive for $platform" "get SHA256SUMS from the release again"
-    [ "$(echo "$line" | wc -l)" = 1 ] \
+    [ "$(echo "$line" | grep -c .)" = 1 ] \
         || fail "SHA256SUMS names more than one archive for $platform" "put each release into a folder of its own"
     archive=${line##* }
     # The nodes may have another architecture than this machine, so take the builder images of all.

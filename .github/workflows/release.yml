@@ -40,7 +40,7 @@ jobs:
     needs: build
     strategy:
       matrix:
-        system: [macos-latest, ubuntu-24.04-arm]
+        system: [macos-latest, macos-15-intel, ubuntu-24.04-arm]
     runs-on: ${{ matrix.system }}
     steps:
       - uses: actions/download-artifact@v4

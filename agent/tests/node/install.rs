@@ -274,6 +274,8 @@ fn each_system_gets_its_disco_and_a_discod_for_both_architectures() {
         let home = tempfile::tempdir().unwrap();
         let home = home.path();
         write_program(&home.join("uname"), &format!("[ $1 = -s ] && echo {system} || echo {processor}"));
+        // As on macOS, a count has spaces before it.
+        write_program(&home.join("wc"), r#"printf '%8s\n' "$(/usr/bin/wc "$@")""#);
         let path = format!("{}:{}", home.display(), std::env::var("PATH").unwrap());
         let said = Command::new("sh").arg(dist.join("install.sh")).arg("--to").arg(home.join("bin")).env("PATH", path).output().unwrap();
         assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));

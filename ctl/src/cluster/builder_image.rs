@@ -2,7 +2,7 @@
 
 use super::{archive::Archive, client::Client};
 use crate::{
-    folder::context::Context,
+    folder::{context::Context, programs::own_folder},
     terminal::{message::Failure, out::Out},
 };
 use disco_model::{
@@ -25,7 +25,7 @@ const PUSHED: &str = "builder";
 /// The cluster lacks the image for one of `needed`, or for all nodes, and this client cannot send it.
 pub fn archives(planned: &PlannedBuilds, needed: &[String]) -> Result<BTreeMap<String, PathBuf>, Failure> {
     let place = env::var_os("DISCO_BUILDER").filter(|place| !place.is_empty()).map(PathBuf::from);
-    let place = place.or_else(|| Some(env::current_exe().ok()?.parent()?.to_owned())).unwrap_or_default();
+    let place = place.or_else(own_folder).unwrap_or_default();
     let path = |architecture: &String| {
         let name = format!("disco-builder-{architecture}.tar");
         match place.is_file() {

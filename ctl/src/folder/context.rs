@@ -16,7 +16,10 @@
 
 use crate::{
     args::Global,
-    folder::{files::read_whole, programs::Places},
+    folder::{
+        files::read_whole,
+        programs::{Places, own_folder},
+    },
     terminal::message::Failure,
 };
 use disco_model::{
@@ -141,7 +144,7 @@ impl Context {
             let hint = "use Linux machines: run `disco init --provider hosts` (or aws, or hetzner) in a new folder";
             return Err(Failure::negative("the provider `local` needs Linux: no node runs on macOS").hint(hint));
         }
-        let beside = std::env::current_exe().ok().and_then(|p| Some(p.parent()?.join("discod")));
+        let beside = own_folder().map(|folder| folder.join("discod"));
         let Some(path) = self.discod.clone().or(beside) else {
             return Err(Failure::error("cannot find the folder of the disco program").hint("name the daemon with --discod PATH"));
         };
@@ -154,7 +157,7 @@ impl Context {
 
     /// Where to look for the `discod` programs to install on other machines.
     pub fn places(&self) -> Places {
-        let beside = std::env::current_exe().ok().and_then(|p| p.parent().map(Path::to_owned));
+        let beside = own_folder();
         Places { files: Vec::new(), folder: self.binaries.clone(), discod: self.discod.clone(), beside, project: Some(self.folder.clone()) }
     }
 

@@ -17,6 +17,13 @@ use std::{
 /// The size limit for a program. No real `discod` is larger.
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
 
+/// The folder of the running `disco`, where a release keeps its other files.
+pub fn own_folder() -> Option<PathBuf> {
+    let own = std::env::current_exe().ok()?;
+    // On macOS, that path may be a link to the program.
+    Some(own.canonicalize().unwrap_or(own).parent()?.to_owned())
+}
+
 /// A `discod` for one architecture.
 pub struct Program {
     pub path: PathBuf,
