@@ -15,6 +15,7 @@ use std::{
 
 /// States of TCP, as bits.
 const ESTABLISHED: u32 = 1 << 1;
+const FIN_WAIT: u32 = 1 << 4 | 1 << 5;
 const LISTEN: u32 = 1 << 10;
 
 pub(super) fn network_of(pid: u32) -> io::Result<File> {
@@ -46,17 +47,20 @@ pub(crate) fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// Breaks the connections of this thread's network that `is_meant` chooses by their own and their other end. Their programs get an error
-/// even if they only wait for data.
+/// even if they only wait for data, also after a half-close. A socket that has received its peer's end stays, so that it can be read.
 ///
 /// # Errors
 /// The kernel lacks `CONFIG_INET_DIAG_DESTROY`, for example.
 pub(super) fn abort(is_meant: impl Fn(SocketAddr, SocketAddr) -> bool) -> io::Result<()> {
     const DESTROY: u16 = 21;
-    for socket in sockets(ESTABLISHED)? {
+    /// The timer of a socket that its program has closed. Older kernels refuse to destroy these.
+    const TIME_WAIT_TIMER: u8 = 3;
+    let states = ESTABLISHED | FIN_WAIT;
+    for socket in sockets(states)?.into_iter().filter(|socket| socket.get(2) != Some(&TIME_WAIT_TIMER)) {
         // Name the socket by the id from the list. Without its cookie, the kernel would take the listener if the connection is gone.
         if let (Some(own), Some(other), Some(id)) = (end_of(&socket, 0), end_of(&socket, 1), socket.get(4..52))
             && is_meant(own, other)
-            && let Err(error) = netlink::ask(Some(SOCK_DIAG), &[request(DESTROY, socket[0], ESTABLISHED, id)])
+            && let Err(error) = netlink::ask(Some(SOCK_DIAG), &[request(DESTROY, socket[0], states, id)])
             && error.kind() != io::ErrorKind::NotFound
         {
             return Err(error);

@@ -24,7 +24,9 @@ const TCP_STATE: [u16; 3] = [4, 1, 1];
 const MARK: u16 = 8;
 /// States of TCP.
 const SYN_SENT: u8 = 1;
+const SYN_RECEIVED: u8 = 2;
 const ESTABLISHED: u8 = 3;
+const LAST_ACK: u8 = 6;
 
 pub(super) struct Connection {
     /// The own and the other end, as the caller's socket has them and as the target's socket has them.
@@ -55,6 +57,11 @@ impl Connection {
     /// Whether it is TCP, and neither side has closed it.
     pub(super) fn is_open(&self) -> bool {
         self.tcp_state == Some(ESTABLISHED)
+    }
+
+    /// Whether it is TCP, and a program may still wait for data on it.
+    pub(super) fn may_be_awaited(&self) -> bool {
+        matches!(self.tcp_state, Some(SYN_RECEIVED..=LAST_ACK))
     }
 
     fn can_move(&self) -> bool {

@@ -194,7 +194,7 @@ impl Switch {
             moved.iter().filter(|at| !running.contains_key(at)).for_each(|at| drop(ask(None, &[routes::no_route(at.ip().into())])));
             connections::forget(|connection| {
                 let is_outdated = connection.call().is_some_and(|call| self.policy.outdates(call, |at| running.contains_key(&at)));
-                broken.extend(connection.ends.into_iter().filter(|_| is_outdated && connection.is_open()));
+                broken.extend(connection.ends.into_iter().filter(|_| is_outdated && connection.may_be_awaited()));
                 is_outdated
             })
         })?;
