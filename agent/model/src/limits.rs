@@ -126,7 +126,7 @@ pub const ADMIN_CERTIFICATE_TTL_MS: u64 = 365 * 24 * 3_600_000;
 /// A launch that is older than this is never repeated: the leader looks for a machine with its tag instead.
 pub const LAUNCH_RETRY_MAX_MS: u64 = 12 * 3_600_000;
 
-/// Maximum size of one program (`discod`). A typical program is about 8 MB, or up to ten times that with debug information.
+/// Maximum size of one program (`discod`).
 pub const PROGRAM_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Maximum number of downloads of the program that a node serves at once, and the maximum time for each download.
 pub const ARTIFACT_FETCHES_MAX: usize = 4;
