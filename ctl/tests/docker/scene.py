@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -69,6 +70,14 @@ def says(text: str, *words: str) -> None:
     for each in words:
         if each not in text:
             raise Failed(f"`{each}` is missing in: {text}")
+
+
+def not_run(reason: str) -> None:
+    """Says that a scene cannot run here. `scripts/test` then lists it with the reason, and does not count it as passed."""
+    print(f"not run: {reason}")
+    if path := os.environ.get("DISCO_NOT_RUN"):
+        with open(path, "a") as file:
+            print(reason, file=file)
 
 
 def outcome(action: Callable[[], object]) -> object:
