@@ -57,8 +57,8 @@ def mount_disk(folder, base, hidden):
             place.mkdir(parents=True)
             os.setxattr(place, "trusted.overlay.opaque", b"y")
     # Copy Debian's files instead of mounting them as a lower layer: they are inside the lower layer `/`, and overlayfs refuses nested
-    # layers.
-    subprocess.run(["cp", "-a", "--reflink=auto", f"{base}/.", upper], check=True)
+    # layers. The copies belong to root, whoever has unpacked the files.
+    subprocess.run(["cp", "-a", "--no-preserve=ownership", "--reflink=auto", f"{base}/.", upper], check=True)
     mount_over(upper, work, root)
 
 
