@@ -8,6 +8,8 @@ cd "$root"
 cache=${DISCO_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/disco}
 tools=${DISCO_TOOLS:-$cache/tools}
 export DISCO_TOOLS=$tools
+# An ordinary user's PATH lacks these on Debian.
+export PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "error: $*"; exit 2; }
@@ -25,19 +27,29 @@ platform_of() { if [ "$1" = x86_64 ]; then echo amd64; else echo arm64; fi; }
 # `set -e` does not work in a function that is called in a condition. Some functions below are called that way, so their steps
 # have `|| return`.
 
-# install_missing COMMAND PACKAGE ...: installs the Debian package of each command that is missing.
+# install_missing COMMAND PACKAGE ...: offers to install the Debian package of each command that is missing.
 install_missing() {
-    local packages=() sudo=()
+    local packages=()
     while [ $# -gt 0 ]; do
         command -v "$1" >/dev/null || [[ $1 = /* && -e $1 ]] || packages+=("$2")
         shift 2
     done
-    [ ${#packages[@]} -gt 0 ] || return 0
-    [ "$(id -u)" = 0 ] || sudo=(sudo -n)
-    command -v apt-get >/dev/null || die "missing: ${packages[*]}; install them and run this again"
-    say "installing ${packages[*]}"
+    [ ${#packages[@]} = 0 ] || install_packages "${packages[@]}"
+}
+
+# install_packages PACKAGE...: the only place that installs something on the machine. It asks first, unless CI is set.
+install_packages() {
+    local answer= sudo=()
+    command -v apt-get >/dev/null || { say "error: missing: $*; install them and run this again"; return 1; }
+    if [ -z "${CI-}" ]; then
+        say "These packages are missing: $*"
+        [ ! -t 0 ] || read -rp "Install them on this machine? Some packages start a service. [y/N] " answer
+        [[ $answer = [yY]* ]] || { say "Nothing was installed. To install them: sudo apt install --no-install-recommends $*"; return 1; }
+    fi
+    [ "$(id -u)" = 0 ] || sudo=(sudo ${CI:+-n})
+    say "installing $*"
     "${sudo[@]}" apt-get update -qq >&2 || return
-    DEBIAN_FRONTEND=noninteractive "${sudo[@]}" apt-get install -qq -y --no-install-recommends "${packages[@]}" >&2 </dev/null
+    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >&2 </dev/null
 }
 
 need_toolchain() {
@@ -56,39 +68,8 @@ need_python() {
 # unoptimized core, which compiles three times as fast.
 sim() { cargo test --config=profile.dev.package.disco-{core,model}.opt-level=1 --workspace --locked --test sim -- "$@"; }
 
-# chaos ARGUMENT ...: runs the chaos test, if possible in network namespaces.
-chaos() {
-    # Root should be able to create network namespaces, so set a variable that makes the test fail if it cannot. Otherwise the test would
-    # just skip the faults that need namespaces.
-    [ "$(id -u)" != 0 ] || { install_missing ip iproute2 iptables iptables && export DISCO_CHAOS_NAMESPACES=needed; } || return
-    cargo test --workspace --locked --test chaos -- "$@"
-}
-
-# Installs and builds what the tests in ctl/tests/docker need.
-build_for_docker_tests() {
-    install_missing python3 python3 /bin/busybox busybox-static ip iproute2 nft nftables nsenter util-linux mount mount &&
-        cargo build --workspace --bins --locked
-}
-# docker_test NAME ARGUMENT ...: runs one of these tests with the debug build, or with the programs in the folder `tested`.
-# Root must leave no compiled Python in the clone.
-docker_test() {
-    as_root env PATH="$PATH" TMPDIR="${TMPDIR:-/tmp}" DISCO_TOOLS="$tools" DISCO_BIN="${tested:-${CARGO_TARGET_DIR:-$root/target}/debug}" \
-        ${DISCO_DIST:+"DISCO_DIST=$DISCO_DIST"} DISCO_BEFORE="${DISCO_BEFORE-}" PYTHONDONTWRITEBYTECODE=1 "ctl/tests/docker/$1" "${@:2}"
-}
-install_visitors() {
-    install_missing curl curl openssl openssl nginx nginx-light haproxy haproxy h2load nghttp2-client chromium chromium node nodejs npm npm &&
-        scripts/tools visitors
-}
-# Whether the builder image can be made. In CI it is tried anyway, so that a missing micromamba is a failure.
-has_buildah() { [ -n "${CI-}" ] || command -v micromamba >/dev/null || ! say "NOT TESTED: builds on nodes, because there is no micromamba to install Buildah"; }
-install_ship() {
-    has_buildah || return 0
-    install_missing python3 python3 openssl openssl nginx nginx-light /usr/sbin/fcgiwrap fcgiwrap /usr/lib/git-core/git-http-backend git \
-        ssh-keygen openssh-client docker-registry docker-registry strip binutils /etc/ssl/certs/ca-certificates.crt ca-certificates &&
-        scripts/tools images ship builder-x86_64 && as_root env DISCO_TOOLS="$tools" scripts/cloud/machine prepare
-}
-run_ship_test() { ! has_buildah || { build_for_docker_tests && install_ship && docker_test ship "$@"; }; }
-run_readme_example() { install_missing openssl openssl && build_for_docker_tests && scripts/tools wordpress && docker_test wordpress; }
+# chaos ARGUMENT ...: runs the chaos test.
+chaos() { install_missing ip iproute2 iptables iptables && cargo test --workspace --locked --test chaos -- "$@"; }
 
 # Keeps compiled third-party crates for other clones. `take_crates` copies them into a clone that has none, so that cargo compiles only
 # our own crates; `keep_crates` stores them. Clones never share one target folder. cargo would tell the two clones' versions of a package
@@ -259,16 +240,11 @@ tasks_at() {
 # pack_folder FOLDER NAME...: prints a tar archive that is the same for the same files.
 pack_folder() { tar -c -C "$1" --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 "${@:2}"; }
 
-# conda_tool PROGRAM [PACKAGE]: puts this program from conda-forge into PATH. Without micromamba it says so and fails, and in CI it ends the
-# script.
+# conda_tool PROGRAM [PACKAGE]: puts this program from conda-forge into PATH.
 conda_tool() {
     PATH=$PATH:$tools/$1/bin
     ! command -v "$1" >/dev/null || return 0
-    if ! command -v micromamba >/dev/null; then
-        [ -z "${CI-}" ] || die "there is no $1, and no micromamba to install it"
-        say "NOT TESTED: there is no $1, and no micromamba to install it"
-        return 1
-    fi
+    command -v micromamba >/dev/null || die "there is no $1, and no micromamba to install it"
     micromamba create -q -y -p "$tools/$1" -c conda-forge "${2:-$1}" >&2 || die "cannot install $1"
 }
 

@@ -304,13 +304,11 @@ fn the_words_of_a_rule_are_whole_words() {
 
 #[test]
 fn every_test_program_is_in_a_part() {
-    let script = |name: &str| fs::read_to_string(Path::new(ROOT).join("scripts").join(name)).expect("the file exists");
-    let text = script("test") + &script("lib.sh");
-    let calls: Vec<&str> = text.lines().filter(|line| line.contains("--test ") || line.contains("$(programs ")).collect();
+    let table = fs::read_to_string(Path::new(ROOT).join("scripts/gate/parts.py")).expect("the file exists");
     let sources = sources();
     let files = sources.iter().filter_map(|source| source.path.split_once("/tests/").filter(|(folder, _)| !folder.contains("/src")));
     let programs =
         files.filter_map(|(_, file)| file.strip_suffix("/main.rs").or(file.strip_suffix(".rs"))).filter(|name| !name.contains('/'));
-    let missing = programs.filter(|name| !calls.iter().any(|call| has_word(call, name)));
+    let missing = programs.filter(|name| ![format!("\"{name}\""), format!("\"{name}:")].iter().any(|job| table.contains(job)));
     assert_none("scripts/test does not run these test programs", missing.map(str::to_owned).collect());
 }

@@ -1,0 +1,235 @@
+"""The table of all that scripts/test can run. A job stands below those that it needs."""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from job import Job
+from programs import MESSAGES, TARGET, each_test, scenarios, these_tests, units, whole
+
+ARCH = platform.machine()
+TOOLS = os.environ["DISCO_TOOLS"]
+DEBUG = {"DISCO_BIN": str(TARGET / "debug")}
+# The `discod` of a release, and a `disco` that is linked quickly.
+STATIC = {"DISCO_BIN": os.path.abspath(f"target/gate/{ARCH}")}
+DIST = {"DISCO_DIST": str(TARGET / "test/dist")}
+BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
+
+# The cross-section for everybody. These tests need no root, no further package, and change nothing on the machine.
+SAMPLE = [line for line in Path(__file__).with_name("sample.txt").read_text().splitlines() if line and not line.startswith("#")]
+# They start from a release that is not the newest. scripts/soak runs them.
+OF_OLDER_RELEASES: list[str] = []
+
+DAEMONS = ["age", "bsdutils", "chromium", "chromium-driver", "curl", "groff-base", "iproute2", "man-db", "openssh-client", "openssl"]
+DAEMONS += ["perl-base", "protobuf-compiler", "restic"]
+WORLD = ["root", "busybox-static", "curl", "iproute2", "mount", "nftables", "openssl", "util-linux"]
+CONTAINERS = [*WORLD, "docker-registry", "e2fsprogs", "iptables", "passwd", "pebble", "restic", "skopeo", "uidmap", "xfsprogs"]
+DOCKER = ["docker.io", "iptables"]
+PACKAGES = [*DOCKER, "man-db", "skopeo"]
+SHIP = ["docker-registry", "fcgiwrap", "git", "nginx-light", "openssh-client"]
+
+
+def shell(script: str) -> list[str]:
+    return ["bash", "-c", f". scripts/lib.sh; {script}"]
+
+
+def cargo(name: str, script: str, *, after: Sequence[str] = ("build",), needs: Sequence[str] = ()) -> Job:
+    """Always name the whole workspace: for a single package, cargo would build the dependencies again with other features."""
+    return Job(name, shell(f"{script}; keep_crates debug"), after, needs, patient=True, lock="target/debug")
+
+
+def fetch(name: str, script: str = "", *needs: str) -> Job:
+    return Job(f"tools:{name}", shell(script or f"scripts/tools {name}"), needs=["debian", *needs], patient=True, lock="tools")
+
+
+def scenes(name: str, command: str = "", *, after: Sequence[str] = (), needs: Sequence[str] = ()) -> Job:
+    """A program in ctl/tests/docker. Each makes its own network."""
+    return Job(name, f"ctl/tests/docker/{command or name}".split(), ["build", *after], [*WORLD, *needs], env=DEBUG)
+
+
+BUILD = "cargo build --workspace --bins --examples --tests --locked --message-format=json-render-diagnostics"
+BUILDS = [
+    cargo("build", f"take_crates debug; {BUILD} >'{MESSAGES}'", after=()),
+    fetch("rust", "", "python3-venv"),
+    Job("static", ["scripts/static", ARCH, "--for-tests"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
+    Job("released", shell(f"folder=$(scripts/released); ln -sfn \"$folder\" '{BEFORE['DISCO_BEFORE']}'"), needs=["history"], patient=True),
+    fetch("images"),
+    fetch("stacks"),
+    fetch("clouds", "scripts/cloud/hetzner prepare", "python3-venv"),
+    fetch("machines", "scripts/cloud/machine prepare", "root"),
+    fetch("pc"),
+    fetch("network"),
+    fetch("wordpress"),
+    fetch("visitors", "", "nodejs", "npm", "micromamba"),
+    fetch("builder", f"scripts/tools ship builder-{ARCH}", "binutils", "busybox-static", "ca-certificates", "micromamba"),
+    fetch("manual"),
+    fetch("examples"),
+]
+
+BASIC = [
+    Job("fmt", ["cargo", "fmt", "--all", "--check"], needs=["rustfmt"], patient=True),
+    # The tests in `src/`.
+    Job("unit", after=["build"], needs=["tzdata"], expand=units),
+    # The rules for the source code, the crates and the dependencies.
+    Job("house", after=["build"], expand=whole()),
+    # The tests of the logic.
+    Job("rules", after=["build"], patient=True, expand=whole()),
+    # Amazon's examples of signatures.
+    Job("vectors", after=["build"], expand=whole()),
+    # The tests of this folder.
+    Job("gate", ["python3", "-m", "unittest", "discover", "-s", "tests", "-t", "."], folder="scripts/gate"),
+    Job("sample", after=["build"], expand=these_tests(SAMPLE)),
+]
+# The gate has these histories in the part `sim`.
+SEEDS = Job("seeds", after=["build"], patient=True, expand=whole("--seeds", "40", program="sim"))
+
+GATE = [
+    # Checks Python and shell scripts, except the older ones in scripts/lint/older.txt, and the workflow.
+    Job("lint:scripts", ["scripts/lint/run"], needs=["git", "python3-venv", "shellcheck"], patient=True),
+    Job("lint:workflow", shell("conda_tool actionlint; actionlint .github/workflows/*.yml"), needs=["micromamba"], patient=True),
+    # A mutant is a deliberate bug. The simulator must find each mutant, and must find no bug in the unchanged code.
+    # The time limit for a mutant is long, because the job may get little CPU time.
+    cargo("sim:build", "sim --seed 1"),
+    Job("sim:mutants", shell("sim --mutants --budget 3000"), ["sim:build"], patient=True),
+    Job("sim:histories", shell("sim --seeds 1000"), ["sim:build"], patient=True),
+    cargo("clippy", "cargo clippy --workspace --all-targets --locked -- -D warnings", needs=["clippy"]),
+    cargo("doc", "RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked; cargo test --workspace --locked --doc"),
+    # Compares the pages of commands, settings and limits with the tables in the code.
+    Job("references", ["scripts/references"], ["build"]),
+    # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
+    Job("node", after=["build", "tools:clouds"], needs=DAEMONS, apart=True, expand=each_test()),
+    Job("cluster", after=["build"], needs=DAEMONS, apart=True, expand=each_test(without=OF_OLDER_RELEASES)),
+    *(Job(name, after=["build"], needs=["iproute2", "restic"], apart=True, expand=each_test()) for name in ("restic", "wire")),
+    *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
+    # Images, containers, volumes, stacks, and certificates from pebble. Some tests create a user, who runs containers without root.
+    *(
+        Job(name, after=["build", "tools:images", "tools:stacks"], needs=CONTAINERS, apart=True, expand=each_test())
+        for name in ("root", "containers")
+    ),
+    # The EC2 client against moto, behind a proxy that injects faults, and beside boto3. These tests share one test cloud.
+    Job("cloud", after=["build", "tools:clouds"], needs=["iproute2"], apart=True, expand=whole("--nocapture")),
+    # Cuts, pauses and kills five real daemons while clients write.
+    *(
+        Job(f"chaos:{name}", after=["build"], needs=["root", "iproute2", "iptables"], expand=whole(*arguments.split()))
+        for name, arguments in (("five-managers", "--rounds 2"), ("three-managers", "--managers 3 --rounds 1"))
+    ),
+    # Small Compose files, compared with the recorded answers of Docker.
+    scenes("docker:one-node", "parity --nodes 1"),
+    scenes("docker:three-nodes", "parity --nodes 3"),
+    scenes(
+        "docker:without-root",
+        "parity --without-root --nodes 3 name-in-dns name-outside name-dns-server net-internal edit-add",
+        needs=["uidmap"],
+    ),
+    scenes("docker:kept", "kept", needs=["restic"]),
+    # Redis Sentinel, etcd and nginx across three nodes; links, their limits and public ports while processes are killed.
+    scenes("network", after=["tools:network"]),
+    # Visits public services with curl, h2load, grpcurl, Socket.IO and Chromium, also through HAProxy and nginx.
+    scenes("visitors", after=["tools:visitors"], needs=["chromium", "haproxy", "nghttp2-client", "nginx-light"]),
+    # Follows the README's example: WordPress must keep its posts and pictures through crashes, an update and killed nodes.
+    scenes("wordpress", after=["tools:wordpress"]),
+    # Builds on nodes, deploys from real git servers, and migrates, while a visitor counts failed requests.
+    scenes("ship", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
+    # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
+    scenes("scenes:node-image", "node-image", needs=DOCKER),
+    scenes("scenes:beside", "beside", needs=DOCKER),
+    scenes("scenes:load", "load", needs=["wrk"]),
+    replace(scenes("scenes:share", "share"), apart=True),
+    scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
+    scenes("scenes:sockets", "sockets", after=["tools:visitors"], needs=["protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
+    scenes("scenes:habits", "habits"),
+    # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
+    # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
+    Job("machines", (), ["build", "static", "tools:clouds", "tools:machines"], CONTAINERS, apart=True, env=STATIC, expand=each_test()),
+    # What needs real systemd or control group controllers, in an emulated machine that has them.
+    Job("machine", (), ["build", "static", "tools:pc"], ["iproute2", "passwd", "systemd", "util-linux"], env=STATIC, expand=whole()),
+    # The memory of a node in every state that has a budget.
+    Job(
+        "memprof",
+        MEMPROF := [str(TARGET / "debug/memprof"), "--bin-dir", STATIC["DISCO_BIN"], "--scenario"],
+        ["build", "static"],
+        ["iproute2"],
+        apart=True,
+        expand=scenarios(without=["executor"]),
+    ),
+    Job(
+        "memprof:containers",
+        [*MEMPROF, "containers"],
+        ["build", "static", "tools:images"],
+        WORLD,
+        apart=True,
+        env={"DISCO_IMAGE": f"{TOOLS}/images/page.tar"},
+    ),
+    # Packs a release. The archive and the Debian package must each bootstrap a cluster outside this clone.
+    Job(
+        "packages:pack",
+        shell(f'rm -rf "$DISCO_DIST"; DISCO_PROGRAMS=target/gate scripts/release {ARCH}'),
+        ["static", "tools:builder"],
+        patient=True,
+        env=DIST,
+    ),
+    Job("packages:install", ["ctl/tests/packages", DIST["DISCO_DIST"]], ["packages:pack"], [*WORLD, *PACKAGES], apart=True),
+    # The README's `scripts/up` and `scripts/down`, in this clone.
+    Job("up", ["ctl/tests/up"], ["static", "tools:images"], ["iproute2", "passwd", "uidmap", "util-linux"], apart=True, env=STATIC),
+]
+
+EXTRA = [
+    # Follows the tutorial from the Debian package, and runs the other examples in the docs.
+    *(
+        replace(
+            scenes(f"manual:{name}", name, needs=[*CONTAINERS, *DAEMONS, *DOCKER, *SHIP]),
+            after=["build", "packages:pack", *(job.name for job in BUILDS if job.part == "tools" and job.name != "tools:examples")],
+            env=DEBUG | DIST,
+        )
+        for name in ("tutorial", "examples")
+    ),
+    # Both programs of a release for this machine, in target/bin, and the memory of that `disco`.
+    Job("release:build", shell("build_release"), ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
+    Job("release:memory", [MEMPROF[0], "--bin-dir", "target/bin", "--scenario", "executor"], ["build", "release:build"]),
+    # The release for arm64, and the memory of a node there in a few typical states, in a virtual machine.
+    Job("arm64:build", ["scripts/static", "aarch64", "--memprof"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
+    Job("arm64:memory", ["scripts/footprint", "idle", "tasks", "script"], ["arm64:build"], patient=True, env={"DISCO_NO_BUILD": "1"}),
+    # Checks that `disco` compiles for macOS.
+    Job("macos", ["scripts/static", "--check", "macos-aarch64"], ["tools:rust"], patient=True, lock="target/static"),
+]
+
+
+
+def longer(name: str, job_name: str, command: str, *after: str) -> Job:
+    """A program in ctl/tests/docker, with the needs of this job of the gate."""
+    job = next(job for job in GATE if job.name == job_name)
+    return replace(job, name=f"long:{name}", command=f"ctl/tests/docker/{command}".split(), after=[*job.after, *after])
+
+
+# scripts/soak runs these.
+LONG = [
+    longer("network", "network", "network half_close full_table"),
+    longer("visitors", "visitors", "visitors a_minute"),
+    longer("ship", "ship", "ship --soak"),
+    longer("image", "scenes:node-image", "node-image --soak"),
+    longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
+    longer("old-volumes", "docker:kept", "kept upgrade"),
+    longer("old-network", "network", "network upgrade"),
+]
+
+JOBS = [*BUILDS, *BASIC, SEEDS, *GATE, *EXTRA, *LONG]
+
+
+def with_release(jobs: Sequence[Job]) -> list[Job]:
+    """If a run builds the release, the scenes take it: it is what users get, and needs far less CPU time than the debug build."""
+    if not any(job.name == "static" for job in jobs):
+        return list(jobs)
+    return [
+        replace(job, after=[*job.after, "static"], env={**job.env, **STATIC}) if DEBUG.items() <= job.env.items() else job for job in jobs
+    ]
+
+
+def parts(*jobs: Job) -> list[str]:
+    return list(dict.fromkeys(job.part for job in jobs))
+
+
+GROUPS = {"basic": parts(*BASIC, SEEDS), "all": parts(*BASIC, *GATE), "extra": parts(*EXTRA)}

@@ -1,0 +1,77 @@
+"""Makes jobs of the test programs that cargo has built."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+from job import Job
+
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or "target").resolve()
+# What `cargo build --message-format=json` has printed.
+MESSAGES = TARGET / "test/build.json"
+
+Expand = Callable[[Job], list[Job]]
+
+
+@cache
+def built() -> dict[str, tuple[str, str]]:
+    """The file and the package's folder of each test program. Those of `src/` are named `unit:CRATE`."""
+    found = {}
+    for message in map(json.loads, MESSAGES.read_text().splitlines()):
+        if message["reason"] == "compiler-artifact" and message["profile"]["test"]:
+            name = ("" if message["target"]["kind"] == ["test"] else "unit:") + message["target"]["name"]
+            found[name] = (message["executable"], os.path.dirname(message["manifest_path"]))
+    return found
+
+
+def running(job: Job, program: str, *arguments: str) -> Job:
+    file, folder = built()[program]
+    return replace(job, command=[file, *arguments], folder=folder, expand=None)
+
+
+def whole(*arguments: str, program: str = "") -> Expand:
+    """A test program in one process; by default that with the part's name."""
+    return lambda job: [running(job, program or job.part, *arguments)]
+
+
+def units(job: Job) -> list[Job]:
+    return [replace(running(job, name, "--test-threads=2"), name=name) for name in built() if name.startswith("unit:")]
+
+
+@cache
+def tests_of(program: str) -> list[str]:
+    listed = subprocess.run([built()[program][0], "--list", "--format=terse"], capture_output=True, text=True, check=True).stdout
+    return [line.removesuffix(": test") for line in listed.splitlines()]
+
+
+def one_test(job: Job, name: str) -> Job:
+    program, _, test = name.partition(":")
+    if test not in tests_of(program):
+        raise LookupError(f"there is no test `{name}`")
+    # A test that is marked as ignored would pass without running.
+    return replace(running(job, program, "--exact", test, "--include-ignored", "--nocapture"), name=name)
+
+
+def each_test(*, without: Sequence[str] = ()) -> Expand:
+    """Each test of the part's program, in a process of its own."""
+    return lambda job: [one_test(job, name) for test in tests_of(job.part) if (name := f"{job.part}:{test}") not in without]
+
+
+def these_tests(names: Sequence[str]) -> Expand:
+    return lambda job: [one_test(job, name) for name in names]
+
+
+def scenarios(*, without: Sequence[str]) -> Expand:
+    """Each default scenario of memprof, as the last argument of the job's command."""
+
+    def expand(job: Job) -> list[Job]:
+        names = subprocess.run([job.command[0], "scenarios"], capture_output=True, text=True, check=True).stdout.split()
+        return [replace(job, name=f"{job.part}:{name}", command=[*job.command, name], expand=None) for name in names if name not in without]
+
+    return expand

@@ -1,0 +1,126 @@
+"""Runs jobs when the schedule says so, and collects how they end."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from job import Job, Outcome, Verdict
+from schedule import to_start
+from weights import Weight
+
+HERE = Path(__file__).resolve().parent
+# Only a test that hangs reaches this limit. In scripts/soak, a test may take hours.
+TEST_S_MAX = 0 if os.environ.get("DISCO_SOAK") or os.environ.get("DISCO_ROUNDS") else 1500
+# Of patient jobs, those that others wait for go first.
+NICE_AWAITED, NICE_LAST = 5, 14
+# What `sudo` passes on to a job.
+PASSED_ON = re.compile("PATH|HOME|TMPDIR|CI|PYTHON.*|DISCO_.*|CARGO.*|RUST.*|CLOUD_.*")
+
+
+@dataclass
+class Runner:
+    logs: Path
+    weights: Mapping[str, Weight]
+    cores: float
+    # Why this machine cannot run a job, if it cannot.
+    obstacle: Callable[[Job], str]
+    on_end: Callable[[Job, Outcome], None]
+    ended: dict[str, tuple[Job, Outcome]] = field(default_factory=dict)
+    waiting: list[Job] = field(default_factory=list)
+    running: dict[int, tuple[Job, subprocess.Popen[bytes], float]] = field(default_factory=dict)
+    began: float = field(default_factory=time.monotonic)
+
+    def run(self, jobs: Sequence[Job]) -> None:
+        self.waiting = list(jobs)
+        try:
+            while self.waiting or self.running:
+                for job in to_start(self.ready(), [job for job, _, _ in self.running.values()], self.weights, self.cores):
+                    self.start(job)
+                if self.running or self.waiting:
+                    self.reap()
+        finally:
+            self.stop()
+
+    def log(self, job: Job) -> Path:
+        return self.logs / (re.sub(r"[^\w.-]+", ".", job.name)[:240] + ".log")
+
+    def ready(self) -> list[Job]:
+        """The jobs that wait for no other. On the way, ends those that cannot run, and replaces those that stand for others."""
+        ready = []
+        todo = list(self.waiting)
+        for job in todo:
+            before = [self.ended[name] for name in job.after if name in self.ended]
+            lost = [f"it needs `{other.name}`" for other, outcome in before if outcome.verdict is not Verdict.PASSED]
+            if reason := self.obstacle(job) or ", ".join(lost):
+                self.waiting.remove(job)
+                self.end(job, Outcome(Verdict.NOT_RUN, reason))
+            elif len(before) < len(job.after):
+                continue
+            elif job.expand:
+                self.waiting.remove(job)
+                found = self.expansion(job, job.expand)
+                self.waiting += found
+                todo += found
+            else:
+                ready.append(job)
+        return ready
+
+    def expansion(self, job: Job, expand: Callable[[Job], list[Job]]) -> list[Job]:
+        try:
+            found = expand(job)
+        except (LookupError, OSError, subprocess.CalledProcessError) as error:
+            self.end(job, Outcome(Verdict.FAILED, str(error)))
+            return []
+        known = {*self.ended, *(other.name for other in self.waiting), *(other.name for other, _, _ in self.running.values())}
+        return [other for other in found if other.name not in known]
+
+    def nice(self, job: Job) -> int:
+        if not job.patient:
+            return 0
+        return NICE_AWAITED if any(job.name in other.after for other in self.waiting) else NICE_LAST
+
+    def start(self, job: Job) -> None:
+        self.waiting.remove(job)
+        log = self.log(job)
+        log.with_suffix(".not-run").touch()
+        env = {**os.environ, **job.env, "DISCO_NOT_RUN": str(log.with_suffix(".not-run"))}
+        command = [sys.executable, "-I", str(HERE / "supervise.py"), str(self.nice(job)), str(0 if job.patient else TEST_S_MAX)]
+        if job.apart and (os.geteuid() == 0 or "root" in job.needs):
+            command.append(str(HERE.parent / "apart"))
+        if "root" in job.needs and os.geteuid() != 0:
+            command[:0] = ["sudo", "-n", "env", *(f"{name}={value}" for name, value in env.items() if PASSED_ON.fullmatch(name))]
+        with log.open("w") as out:
+            process = subprocess.Popen([*command, *job.command], cwd=job.folder, env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
+        self.running[process.pid] = (job, process, time.monotonic())
+
+    def reap(self) -> None:
+        pid, status, usage = os.wait4(-1, 0)
+        if pid not in self.running:
+            return
+        job, process, began = self.running.pop(pid)
+        process.returncode = status
+        notes = self.log(job).with_suffix(".not-run")
+        reason = "; ".join(notes.read_text().splitlines())
+        notes.unlink()
+        verdict = Verdict.FAILED if status else Verdict.NOT_RUN if reason else Verdict.PASSED
+        self.end(job, Outcome(verdict, reason, began - self.began, time.monotonic() - began, usage.ru_utime + usage.ru_stime))
+
+    def end(self, job: Job, outcome: Outcome) -> None:
+        self.ended[job.name] = (job, outcome)
+        self.on_end(job, outcome)
+
+    def stop(self) -> None:
+        for pid in self.running:
+            with suppress(OSError):
+                os.kill(pid, signal.SIGTERM)
+        for _, process, _ in self.running.values():
+            process.wait()

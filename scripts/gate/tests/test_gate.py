@@ -1,0 +1,88 @@
+"""A gate that passes by mistake would hide every other test."""
+
+import os
+import tempfile
+import unittest
+from contextlib import redirect_stdout
+from io import StringIO
+from pathlib import Path
+from unittest import mock
+
+import main
+from job import Job, Verdict
+from parts import JOBS
+from runner import Runner
+from schedule import to_start
+from weights import Weight
+
+
+def sh(name, script, **more):
+    return Job(name, ["sh", "-c", script], **more)
+
+
+class Schedule(unittest.TestCase):
+    def started(self, ready, running=""):
+        weights = {"a": Weight(90, 1.5), "b": Weight(60, 1), "c": Weight(30, 0.5), "huge": Weight(5, 3)}
+        jobs = {name: Job(name) for name in weights} | {name: Job(name, patient=True, lock="cargo") for name in ("x", "y")}
+        return " ".join(job.name for job in to_start([jobs[n] for n in ready.split()], [jobs[n] for n in running.split()], weights, 2))
+
+    def test_tests_start_longest_first_while_they_fit(self):
+        self.assertEqual(self.started("c a"), "a c")
+        self.assertEqual(self.started("c a", running="b"), "")
+        self.assertEqual(self.started("huge"), "huge")
+
+    def test_builds_have_no_weight_and_share_no_lock(self):
+        self.assertEqual(self.started("b x y", running="a"), "x")
+        self.assertEqual(self.started("y c", running="x"), "c")
+
+    def test_a_job_stands_below_those_that_it_needs(self):
+        for place, job in enumerate(JOBS):
+            self.assertLessEqual(set(job.after), {earlier.name for earlier in JOBS[:place] if not earlier.expand}, job.name)
+
+
+class Verdicts(unittest.TestCase):
+    def setUp(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def verdicts(self, *jobs):
+        runner = Runner(self.folder, {}, 2, lambda job: "no root" if job.needs else "", lambda *_: None)
+        runner.run(jobs)
+        return {name: (outcome.verdict, outcome.reason) for name, (_, outcome) in runner.ended.items()}
+
+    def test_only_a_job_that_ran_whole_has_passed(self):
+        def nothing(_):
+            raise LookupError("no such test")
+
+        got = self.verdicts(
+            sh("good", "true"),
+            sh("later", "true", after=["good"]),
+            sh("bad", "exit 3"),
+            sh("killed", "kill -9 $$"),
+            sh("half", 'echo "no grpcurl" >>"$DISCO_NOT_RUN"'),
+            sh("rooted", "true", needs=["root"]),
+            sh("blocked", "true", after=["bad"]),
+            Job("unknown", expand=nothing),
+        )
+        wanted = {
+            "good": (Verdict.PASSED, ""),
+            "later": (Verdict.PASSED, ""),
+            "bad": (Verdict.FAILED, ""),
+            "killed": (Verdict.FAILED, ""),
+            "half": (Verdict.NOT_RUN, "no grpcurl"),
+            "rooted": (Verdict.NOT_RUN, "no root"),
+            "blocked": (Verdict.NOT_RUN, "it needs `bad`"),
+            "unknown": (Verdict.FAILED, "no such test"),
+        }
+        self.assertEqual(got, wanted)
+
+    def test_a_job_leaves_no_process_and_no_file(self):
+        self.verdicts(sh("daemon", f'setsid sleep 1000 & echo "/proc/$! $TMPDIR" >{self.folder}/left'))
+        self.assertEqual([os.path.exists(path) for path in (self.folder / "left").read_text().split()], [False, False])
+
+    def test_what_did_not_run_fails_in_ci(self):
+        (self.folder / "test").mkdir()
+        for ci, passes in (("", True), ("true", False)):
+            with mock.patch.object(main, "TARGET", self.folder), mock.patch.dict(os.environ, CI=ci, DISCO_REWRITE=""):
+                with redirect_stdout(StringIO()) as said:
+                    self.assertEqual(main.run([sh("half", 'echo why >>"$DISCO_NOT_RUN"')]), passes)
+                self.assertIn("not run: half: why\n0 passed, 0 failed, 1 skipped", said.getvalue())
