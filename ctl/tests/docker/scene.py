@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
+import subprocess
 import time
+import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -11,7 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from engines import Disco
-from world import Failed, eventually, run
+from world import COMMAND_SECONDS, PATIENCE, Failed, eventually, run
+
+# For waits that may include a build, an election or a browser's start. Only a test that fails waits this long.
+LONG_PATIENCE = 2 * PATIENCE
 
 
 class Scene:
@@ -62,8 +68,16 @@ class Scene:
             raise Failed(f"`{script}` in {service} gives `{got}`, not `{wanted}`")
 
     def until(self, service: str, script: str) -> None:
-        if not eventually(lambda: self.sh(service, script) is not None):
+        if not eventually(lambda: self.sh(service, script) is not None, LONG_PATIENCE):
             raise Failed(f"`{script}` in {service} never succeeds")
+
+
+def report(program: Path, folder: Path, command: str = "status") -> Any:
+    """The JSON of a command that exits with 1 if it reports a problem. Raises Failed if there is no report."""
+    done = subprocess.run([program, command, "--json"], cwd=folder, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False)
+    if not done.stdout:
+        raise Failed(done.stderr)
+    return json.loads(done.stdout)
 
 
 def says(text: str, *words: str) -> None:
@@ -85,6 +99,8 @@ def outcome(action: Callable[[], object]) -> object:
         return action()
     except (Failed, OSError) as failure:
         return str(failure)
+    except LookupError as missing:
+        return repr(missing)
 
 
 def same(what: str, got: object, wanted: object) -> None:
@@ -93,7 +109,7 @@ def same(what: str, got: object, wanted: object) -> None:
 
 
 def becomes(what: str, action: Callable[[], object], wanted: object = True) -> None:
-    if not eventually(lambda: outcome(action) == wanted):
+    if not eventually(lambda: outcome(action) == wanted, LONG_PATIENCE):
         same(what, outcome(action), wanted)
 
 
@@ -114,8 +130,8 @@ def play_all(play: Callable[[int, Any], None], names: Sequence[str], together: S
         began = time.monotonic()
         try:
             play([*together, *alone].index(scene), scene)
-        except Failed as failure:
-            print(f"FAILED {scene.__name__}: {failure}")
+        except Exception as failure:
+            print(f"FAILED {scene.__name__}: {failure if isinstance(failure, Failed) else traceback.format_exc()}")
             return False
         print(f"ok     {scene.__name__} ({time.monotonic() - began:.0f} s)")
         return True

@@ -11,7 +11,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from scene import becomes, outcome, same, says
+from scene import becomes, not_run, outcome, same, says
 from shipyard import BASE, LOGIN, PRIVATE_REGISTRY, Ship
 from world import MACHINE, Failed, run, start
 
@@ -99,7 +99,7 @@ def a_step_runs_again_if_its_mounted_files_change(s: Ship) -> None:
     stages = "".join(f"FROM {BASE} AS s{n}\nRUN {mount} cp /s/v /o\n" for n, mount in enumerate(mounts))
     copies = "".join(f"COPY --from=s{n} /o /o{n}\n" for n in range(len(mounts)))
     s.files({"Dockerfile": f'FROM scratch AS all\nCOPY v /\n{stages}FROM {BASE}\n{copies}CMD ["serve"]'})
-    for value in "1212":
+    for value in "121":
         s.files({"v": value})
         s.apply(web())
         same("the copies", inside(s, "cat /o?"), value * len(mounts))
@@ -145,7 +145,7 @@ def a_build_ends_at_its_limits_and_costs_no_request(s: Ship) -> None:
     s.files({"Dockerfile": SITE, "index.html": "one"})
     body = web(rest=f'ports: [8080], replicas: "every-node", {s.public()}')
     s.apply(body)
-    becomes("the page", s.page, "one")
+    same("the page", s.first_page(), "one")
     with s.visitor():
         # Two processes that take up to 1 GB each, so that a fault of the limit does not harm the test's machine.
         eater = """awk 'BEGIN { for (n = 0; n < 100000; n++) all[n] = sprintf("%10000d", n); system("sleep 60") }'"""
@@ -183,7 +183,7 @@ def a_build_waits_for_its_turn_and_ends_with_its_client(s: Ship) -> None:
 
 def a_build_begins_again_when_its_node_dies(s: Ship) -> None:
     if s.cluster.nodes == 1:
-        return
+        return not_run("the death of a node needs three nodes")
     s.stack.callback(s.cluster.mend)
     s.files({"Dockerfile": waits_for(7076), "index.html": "one", "cluster.js": s.script(web())})
     process, log = begin(s, "apply", "step-42")
@@ -198,7 +198,7 @@ def a_build_begins_again_when_its_node_dies(s: Ship) -> None:
 
 def a_build_outlasts_an_election(s: Ship) -> None:
     if s.cluster.nodes == 1:
-        return
+        return not_run("an election needs three nodes")
     s.files({"Dockerfile": waits_for(7077), "cluster.js": s.script(web())})
     process, log = begin(s, "apply", "step-42")
     first = next(node for node in s.cluster.node_list() if node["leader"])

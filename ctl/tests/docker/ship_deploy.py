@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Callable
 
-from scene import becomes, same, says
+from scene import LONG_PATIENCE, becomes, not_run, report, same, says
 from shipyard import BASE, LOGIN, Repo, Ship
-from world import COMMAND_SECONDS, MACHINE, Failed, eventually
+from world import MACHINE, Failed, eventually
 
 HOOK = "hook-8d1c77e2"
 
@@ -30,15 +29,11 @@ def built(s: Ship, page: str, step: str = "true") -> dict[str, str]:
 
 
 def state(s: Ship) -> dict:
-    command = [s.cluster.program, "deploy", "--json"]
-    done = subprocess.run(command, cwd=s.folder, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False)
-    if not done.stdout:
-        raise Failed(done.stderr)
-    return json.loads(done.stdout)
+    return report(s.cluster.program, s.folder, "deploy")
 
 
 def reaches(s: Ship, field: str, text: str) -> None:
-    if not eventually(lambda: text in str(state(s)[field]), 180):
+    if not eventually(lambda: text in str(state(s)[field]), LONG_PATIENCE):
         raise Failed(f"`{text}` is not {field}: {state(s)}\n{s.problems()}\n{s.disco('logs', '--build', '-n', '30')}")
 
 
@@ -52,7 +47,7 @@ def waits_for_branch(repo: Repo) -> str:
 
 
 def build_waits(s: Ship) -> None:
-    if not eventually(lambda: "waiting-42" in s.disco("logs", "--build"), 180):
+    if not eventually(lambda: "waiting-42" in s.disco("logs", "--build"), LONG_PATIENCE):
         raise Failed(f"the build does not begin: {state(s)}")
 
 
@@ -153,7 +148,7 @@ def of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret(s: Shi
     s.secret(f"{s.project}-hook", HOOK)
     follow(s, repo, f'every: "1h", webhook: secret("{s.project}-hook")')
     reaches(s, "deployed", first)
-    seen = s.page("/seen")
+    seen = s.first_page("/seen")
     says(seen, "PATH=", "/www/index.html")
     with s.visitor():
         slow = repo.push(built(s, "slow", waits_for_branch(repo)))
@@ -173,7 +168,7 @@ def of_two_pushes_during_a_build_the_newer_wins_and_no_step_sees_a_secret(s: Shi
 
 def outlives(s: Ship, is_victim: Callable[[dict], bool]) -> None:
     if s.cluster.nodes == 1:
-        return
+        return not_run("the death of a node needs three nodes")
     s.cluster.mend()
     repo = s.repo()
     one = repo.push(built(s, "one", waits_for_branch(repo)))
@@ -216,7 +211,7 @@ def each_mistake_on_the_way_to_a_first_deploy_is_named(s: Ship) -> None:
     build_waits(s)
     one = repo.push({"Dockerfile": f"FROM {BASE}\nCOPY . /www\nRUN test ! -e /www/app/.disco/admin.key"})
     says(s.disco("deploy", "--retry"), f"deployed  {one}")
-    same("the page of the submodule", s.page("/theme/"), "theme")
+    same("the page of the submodule", s.first_page("/theme/"), "theme")
     says(s.refused("deploy", "--commit", "main"), "git rev-parse")
     says(s.refused("deploy", "--commit", "1" * 40), "cannot fetch it")
     s.disco("deploy", "--unpin")

@@ -16,6 +16,7 @@ from world import COMMAND_SECONDS, ROOT, Failed
 
 EXAMPLE = ROOT / "scripts/examples/guestbook"
 HOOK = "0f8e2b7c91d4a6355c1e"
+PUSHES = int(os.environ.get("DISCO_PUSHES", "0"))  # further pushes, whose time is measured
 
 
 def replaced(text: str, old: str, new: str) -> str:
@@ -48,7 +49,7 @@ def the_guestbook_goes_from_a_push_to_the_new_page(s: Ship) -> None:
             # Asking for the state costs time, so a quick deploy is left alone.
             if took > COMMAND_SECONDS or (took > 30 and state(s)["failed"]):
                 raise Failed(f"the page lacks `{words}`: {outcome(s.page)}\n{outcome(lambda: s.disco('logs', '--build'))}")
-            time.sleep(0.1 if took < 30 else 1)
+            time.sleep(0.1 if PUSHES and took < 30 else 1)
         return time.monotonic() - began
 
     def settle() -> None:
@@ -71,7 +72,7 @@ def the_guestbook_goes_from_a_push_to_the_new_page(s: Ship) -> None:
     with s.visitor() as visits:
         migration = re.search(r"```sql\n(.*?)```", files["README.md"], re.S)[1]
         push({"migrations/002-welcome.sql": migration, "app.py": replaced(files["app.py"], "<h1>Guestbook", "<h1>Guests")}, "<h1>Guests")
-        titles = [f"<h1>Edition {number}<" for number in range(int(os.environ.get("DISCO_PUSHES", "0")))]
+        titles = [f"<h1>Edition {number}<" for number in range(PUSHES)]
         cached = [push({"app.py": replaced(files["app.py"], "<h1>Guestbook<", title)}, title) for title in titles]
     same("entries", re.findall("<li>(.*?)</li>", s.page()), ["Welcome!", "Ann &lt;3"])
     if cached:

@@ -5,21 +5,20 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import signal
-import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from box import image
 from forge import LOGIN, PRIVATE_REGISTRY, REGISTRY, Forge, Repo, write_files
-from scene import Scene, becomes, outcome, processes
+from power import kill_together, programs_of
+from scene import Scene, becomes, outcome, processes, report
 from sites import DOMAIN, Sites, listening
-from world import COMMAND_SECONDS, ROOT, Failed, programs, run
+from world import ROOT, Failed, programs, run
 
 __all__ = ["BASE", "LOGIN", "PRIVATE_REGISTRY", "REGISTRY", "Repo", "Ship", "Yard"]
 BASE = f"{REGISTRY}/box:latest"
@@ -56,17 +55,7 @@ class Yard(Sites):
 
     def kill(self, node: dict[str, Any]) -> None:
         """Kills the processes of this node, and all that they have started."""
-        folder, parents, found = self.home / ".disco/instances" / node["instance"], {}, set()
-        for entry in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                parents[int(entry.name)] = int((entry / "stat").read_text().rsplit(")", 1)[1].split()[1])
-                if (entry / "exe").readlink().is_relative_to(folder):
-                    found.add(int(entry.name))
-        while children := {pid for pid, parent in parents.items() if parent in found} - found:
-            found |= children
-        for pid in sorted(found):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        kill_together(list(programs_of(self.home / ".disco/instances" / node["instance"])))
         self.port = 0
 
     def mend(self) -> None:
@@ -148,12 +137,7 @@ class Ship(Scene):
         return service
 
     def problems(self) -> list[Any]:
-        # With a problem, `disco status` exits with 1.
-        command = [self.cluster.program, "status", "--json"]
-        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, timeout=COMMAND_SECONDS, check=False)
-        if '"problems"' not in done.stdout:
-            raise Failed(done.stdout + done.stderr)
-        return json.loads(done.stdout)["problems"]
+        return report(self.cluster.program, self.folder)["problems"]
 
     def public(self) -> str:
         """The option that makes a service the site of `page`."""
@@ -168,9 +152,15 @@ class Ship(Scene):
             raise Failed(f"{status}: {body[:200]}")
         return body
 
+    def first_page(self, path: str = "/") -> str:
+        """A node starts its ingress, and learns of a new site, a moment after the service runs."""
+        becomes(f"the site has {path}", lambda: self.page(path) is not None)
+        return self.page(path)
+
     @contextmanager
     def visitor(self, path: str = "/") -> Iterator[Visits]:
         """Asks for the page up to 20 times a second, each time on a new connection. No request may fail."""
+        self.first_page(path)
         visits, over = Visits(), threading.Event()
 
         def visit() -> None:

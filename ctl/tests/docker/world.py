@@ -40,12 +40,13 @@ def run(*command: str | Path, cwd: Path | None = None, stdin: bytes = b"", limit
 
 
 def eventually(test: Callable[[], object], limit: float = PATIENCE) -> bool:
-    end = time.monotonic() + limit
-    while time.monotonic() < end:
-        with suppress(Failed):
+    """Most tests start a program, so the pauses grow with the wait. Else they would take CPU time from what they wait for."""
+    began = time.monotonic()
+    while time.monotonic() < began + limit:
+        with suppress(Failed, LookupError):
             if test():
                 return True
-        time.sleep(0.25)
+        time.sleep(min(0.25 + (time.monotonic() - began) / 10, 2))
     return False
 
 

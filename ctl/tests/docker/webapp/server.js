@@ -43,13 +43,6 @@ const pages = {
     if (headers.cookie === "user=ann") return answer.writeHead(204, { "remote-user": "ann", "remote-secret": "kept" }).end();
     answer.writeHead(302, { location: "https://login.test/", "set-cookie": "state=1" }).end(asked);
   },
-  async "/pool"(request, answer) {
-    const options = { host: process.env.APP_HOST, port: process.env.APP_PORT, path: "/events", agent: false };
-    const open = () => new Promise((done) => http.get(options, () => done(1)).on("error", () => done(0)));
-    let opened = 0;
-    for (let n = 0; n < 600; n++) opened += await open();
-    answer.end(String(opened));
-  },
 };
 
 // All other paths tell what has arrived.
