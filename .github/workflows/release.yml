@@ -28,7 +28,7 @@ jobs:
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
       - run: .ci/run
-      - run: scripts/test 4
+      - run: scripts/test extra
       - run: scripts/release
       - uses: actions/upload-artifact@v4
         with:

@@ -25,7 +25,7 @@ SAMPLE = [line for line in Path(__file__).with_name("sample.txt").read_text().sp
 OF_OLDER_RELEASES: list[str] = []
 
 DAEMONS = ["age", "bsdutils", "chromium", "chromium-driver", "curl", "groff-base", "iproute2", "man-db", "openssh-client", "openssl"]
-DAEMONS += ["perl-base", "protobuf-compiler", "restic"]
+DAEMONS += ["perl-base", "restic"]
 WORLD = ["root", "busybox-static", "curl", "iproute2", "mount", "nftables", "openssl", "util-linux"]
 CONTAINERS = [*WORLD, "docker-registry", "e2fsprogs", "iptables", "passwd", "pebble", "restic", "skopeo", "uidmap", "xfsprogs"]
 DOCKER = ["docker.io", "iptables"]
@@ -136,11 +136,11 @@ GATE = [
     scenes("ship", after=["tools:images", "tools:builder", "tools:machines"], needs=SHIP),
     # Nodes under Docker and beside it, load, lent machines, log shipping, sockets, and the commands of Compose.
     scenes("scenes:node-image", "node-image", needs=DOCKER),
-    scenes("scenes:beside", "beside", needs=DOCKER),
+    scenes("scenes:beside", "beside", needs=[*DOCKER, "protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
     scenes("scenes:load", "load", needs=["wrk"]),
     replace(scenes("scenes:share", "share"), apart=True),
     scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
-    scenes("scenes:sockets", "sockets", after=["tools:visitors"], needs=["protobuf-compiler", "python3-grpcio", "python3-protobuf"]),
+    scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
     scenes("scenes:habits", "habits"),
     # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
@@ -207,7 +207,7 @@ def longer(name: str, job_name: str, command: str, *after: str) -> Job:
 
 # scripts/soak runs these.
 LONG = [
-    longer("network", "network", "network half_close full_table"),
+    longer("network", "network", "network half_close full_table runner_is_replaced"),
     longer("visitors", "visitors", "visitors a_minute"),
     longer("ship", "ship", "ship --soak"),
     longer("image", "scenes:node-image", "node-image --soak"),

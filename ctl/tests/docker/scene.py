@@ -88,10 +88,10 @@ def says(text: str, *words: str) -> None:
 
 def not_run(reason: str) -> None:
     """Says that a scene cannot run here. `scripts/test` then lists it with the reason, and does not count it as passed."""
-    print(f"not run: {reason}")
-    if path := os.environ.get("DISCO_NOT_RUN"):
-        with open(path, "a") as file:
-            print(reason, file=file)
+    if not (path := os.environ.get("DISCO_NOT_RUN")):
+        raise Failed(f"cannot run here: {reason}")
+    with open(path, "a") as file:
+        print(reason, file=file)
 
 
 def outcome(action: Callable[[], object]) -> object:
