@@ -1,7 +1,7 @@
 //! What each kind of command has introduced. `State::allows` takes one of these names.
 //!
 //! All members must compute the same state, so a new rule applies only once the cluster has finished its upgrade to the rule's kind.
-//! Release 69c97c8 knows the kinds up to 5, and release f15b0fb3 those up to 7.
+//! Release 69c97c8 knows the kinds up to 5, f15b0fb3 those up to 7, and 4d8bea39 those up to 8.
 
 /// The state stores the public keys of tokens, and a node proves that it has its token instead of sending it.
 pub const TOKEN_KEYS: u32 = 6;

@@ -7,6 +7,7 @@
 //! made. The file never changes afterwards.
 
 use crate::commands::{
+    RELEASED,
     samples::{name, samples},
     walk::{Entry, walk},
 };
@@ -68,8 +69,9 @@ fn replay(file: &str, text: &str) -> BTreeSet<&'static str> {
             format!("{:016x}", state.digest()),
             digest,
             "\n{file}, line {}: after {what}, the state differs from the state of the release.\nNew behaviour of `apply` and new fields of \
-             the state must wait until `self.allows({KINDS_KNOWN})`: members of both builds apply the same entries during an upgrade.",
+             the state must wait until `self.allows({})`: members of both builds apply the same entries during an upgrade.",
             number + 2,
+            RELEASED.0 + 1,
         );
     }
     commands
@@ -80,13 +82,9 @@ fn the_recorded_logs_of_releases_still_give_the_same_states() {
     if std::env::var_os("DISCO_RECORD").is_some_and(|what| what == "log") {
         fs::write(format!("{FOLDER}/kind-{KINDS_KNOWN}.txt"), record()).expect("the log can be written");
     }
-    for kind in 5..=KINDS_KNOWN {
+    for kind in 5..=RELEASED.0 {
         let file = format!("kind-{kind}.txt");
-        let text = match fs::read_to_string(format!("{FOLDER}/{file}")) {
-            Ok(text) => text,
-            Err(_) if kind == KINDS_KNOWN => continue,
-            Err(error) => panic!("{file}: {error}"),
-        };
+        let text = fs::read_to_string(format!("{FOLDER}/{file}")).unwrap_or_else(|error| panic!("{file}: {error}"));
         let commands = replay(&file, &text);
         let of_kind = |c: &Command| c.kind() <= kind;
         let missing = samples().into_iter().filter(|(name, all)| of_kind(&all[0]) && !commands.contains(name));

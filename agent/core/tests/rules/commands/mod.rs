@@ -4,9 +4,11 @@
 //! - `commands.txt` contains the kind and the bytes of every command that a release knows. Each release must be able to read what earlier
 //!   releases wrote.
 //! - `../logs/` contains logs that releases recorded, with the digest of the state after every entry: see `logs.rs`.
+//! - `numbers.txt` contains the number of every field that a release writes, in the log or elsewhere: see `numbers.rs`.
 
 mod certificates;
 mod logs;
+mod numbers;
 pub mod samples;
 mod specs;
 mod walk;
@@ -17,10 +19,11 @@ use std::{fmt::Debug, fs};
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/rules/commands/commands.txt");
 /// The newest kind of command that has been released, and the fingerprint of `commands.txt`. Both change only when a release is made. At
 /// that time, run `DISCO_RECORD=commands cargo test --workspace --locked --test rules commands` to add the lines of the new kind.
-const RELEASED: (u32, u64) = (7, 0x427e_1fcb_5fd1_db8c);
+const RELEASED: (u32, u64) = (8, 0x2175_7b9b_2434_58ff);
 
 const HOW_TO_ADD: &str = "\
 The last release cannot read a new command, a new field of an old command, or a new value of a field. Therefore:
+- KINDS_KNOWN must be one higher than the kind of the last release (RELEASED): the first such change raises it;
 - Command::kind() must return the newest kind (KINDS_KNOWN) for commands that contain it, and for no others;
 - samples.rs needs a further sample that fills the new field; older samples leave it `None`, so that their bytes do not change.
 Until a release knows the newest kind, its commands are not recorded and may still change.";
