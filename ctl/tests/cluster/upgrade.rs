@@ -281,9 +281,7 @@ fn a_program_that_is_unusable_or_too_old_changes_nothing() {
 /// replaces the leader's program last.
 #[test]
 fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {
-    let Some(before) = std::env::var_os("DISCO_BEFORE").map(PathBuf::from) else {
-        return println!("skipped: `scripts/soak upgrade` builds an earlier release and names its folder in DISCO_BEFORE");
-    };
+    let before = PathBuf::from(std::env::var_os("DISCO_BEFORE").expect("DISCO_BEFORE must name the folder of `scripts/released 69c97c8`"));
     let project = Project::new();
     let made = Command::new(before.join("disco")).args(["bootstrap", "--yes", "--dir"]).arg(project.path()).status();
     assert!(made.expect("the program was built").success());

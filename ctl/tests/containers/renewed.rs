@@ -1,6 +1,8 @@
-//! Tests that an upgrade reaches `discod ingress` and `discod links` under load, without a failed request or a cut connection.
+//! Upgrades a cluster of a release under load. The upgrade must reach `discod ingress` and `discod links` without a failed request or a cut
+//! connection, and keep containers, volumes and their copies.
 
 use disco_os::digest::Digest;
+use serde_json::Value;
 use std::{
     collections::BTreeSet,
     fs,
@@ -27,7 +29,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The public port of `front`, which passes each connection on over its link to `echo`.
 const FRONT: u16 = 8097;
 
-/// `echo` keeps HTTP connections open, and returns each line of other connections, also after `101 Switching Protocols`.
+/// `echo` keeps HTTP connections open, and returns each line of other connections, also after `101 Switching Protocols`. `site`
+/// serves its volume, and keeps appending numbers to a file there.
 const CLUSTER_JS: &str = r#"
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 const echo = String.raw`$SIG{CHLD} = 'IGNORE';
@@ -45,6 +48,9 @@ export function configure(cluster) {
     cluster.service('echo', { stop, command: ['perl', '-MIO::Socket::INET', '-e', echo], ports: [8096], public: true });
     cluster.service('front', { stop, image: 'box', replicas: 2, links: ['echo'], ports: [{ port: 80, public: 8097 }],
         command: ['/busybox', 'nc', '-ll', '-p', '80', '-e', '/busybox', 'nc', 'echo', '8096'] });
+    const site = 'cd /data; /busybox cp /index.html .; /busybox httpd -p 80; while :; do echo $((n += 1)) >>rows; /busybox usleep 100000; done';
+    cluster.service('site', { stop, image: 'box', volumes: ['data:/data'], ports: [80], public: 'site.test',
+        command: ['/busybox', 'sh', '-c', site] });
 }
 "#;
 
@@ -72,6 +78,13 @@ impl Connection {
         if head.starts_with(status) { Ok(head.to_lowercase()) } else { Err(io::Error::other(format!("the answer is {head:?}"))) }
     }
 
+    fn visit_site(mut self) -> io::Result<()> {
+        self.0.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: site.test\r\nConnection: close\r\n\r\n")?;
+        let page = io::read_to_string(self.0)?;
+        let is_whole = page.starts_with("HTTP/1.1 200") && page.ends_with("\r\n\r\nbox");
+        if is_whole { Ok(()) } else { Err(io::Error::other(format!("the page is {page:?}"))) }
+    }
+
     /// Returns whether the connection stays open.
     fn request(&mut self) -> io::Result<bool> {
         let head = self.ask("/", "", "HTTP/1.1 200")?;
@@ -80,7 +93,7 @@ impl Connection {
     }
 }
 
-/// Clients of each node: with a new HTTP connection for each request, with one for 50 requests, and with connections over links.
+/// Clients of each node: with a new HTTP connection for each request, with one for 50 requests, of the site, and over links.
 struct Load {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<(usize, Vec<String>)>>,
@@ -96,6 +109,9 @@ impl Load {
                 open = (connection.request()? && count < requests_max).then_some((connection, count + 1));
                 Ok(())
             });
+        }
+        for address in ingresses {
+            load.repeat(address, |address| Connection::to(address)?.visit_site());
         }
         for address in fronts {
             load.repeat(address, |address| Connection::to(address)?.echo());
@@ -158,24 +174,37 @@ fn wait_until_named(project: &Project, code: &str) {
     wait_until(SOON, "the status to name the old processes", || named_old(project) == wanted, || project.tell());
 }
 
-/// With `DISCO_BEFORE`, which `scripts/soak renewal` sets, the programs in that folder make the cluster.
+/// The files of a volume, on its node.
+fn volume(project: &Project, name: &str) -> PathBuf {
+    let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", name, "--json"])).expect("the output is JSON");
+    volume["path"].as_str().expect("a path").into()
+}
+
+/// Checks the files that the volume of `site` has. Returns the number of its rows.
+fn whole_rows(folder: &Path, noise: &[u8]) -> usize {
+    assert!(fs::read(folder.join("noise")).expect("the volume has the file") == noise, "the noise in {} differs", folder.display());
+    let rows = fs::read_to_string(folder.join("rows")).expect("the volume has the file");
+    assert!(rows.lines().zip(1..).all(|(row, number)| row == number.to_string()), "{rows}");
+    rows.lines().count()
+}
+
+/// The programs in the folder `DISCO_BEFORE` make the cluster: those of the newest release, or of any other since f15b0fb3.
 #[test]
-fn an_upgrade_renews_ingress_and_links_and_no_request_fails() {
+fn a_cluster_of_a_release_is_upgraded_and_no_request_fails() {
     let folder = tempfile::tempdir().expect("a temporary folder");
-    let before = std::env::var_os("DISCO_BEFORE").map(PathBuf::from);
-    let older = before.as_ref().map_or_else(|| variant(folder.path(), "twin"), |before| before.join("discod"));
-    let newer = variant(folder.path(), "same");
+    let before = PathBuf::from(std::env::var_os("DISCO_BEFORE").expect("DISCO_BEFORE must name the folder of `scripts/released`"));
+    let (older, newer) = (before.join("discod"), variant(folder.path(), "same"));
     let project = Project::new();
-    let first = |arguments: &[&str]| {
-        let disco = before.as_ref().map_or_else(testkit::programs::disco, |before| before.join("disco"));
-        let output = Command::new(disco).arg("--dir").arg(project.path()).args(arguments).output().expect("disco starts");
-        assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
+    let released = |arguments: &[&str]| {
+        let output = Command::new(before.join("disco")).arg("--dir").arg(project.path()).args(arguments).output().expect("disco starts");
+        assert!(output.status.success(), "{arguments:?}: {}\n{}", text(&output.stderr), project.tell());
+        text(&output.stdout)
     };
     project.write("cluster.js", &CLUSTER_JS.replace("const stop", "return; const stop"));
-    first(&["bootstrap", "--yes", "--discod", &older.to_string_lossy()]);
-    first(&["image", "push", "box", &image::archive(folder.path(), "box").to_string_lossy()]);
+    released(&["bootstrap", "--yes", "--discod", &older.to_string_lossy()]);
+    released(&["image", "push", "box", &image::archive(folder.path(), "box").to_string_lossy()]);
     project.write("cluster.js", CLUSTER_JS);
-    first(&["apply", "--yes"]);
+    released(&["apply", "--yes"]);
     let fronts: Vec<String> = project.addresses().iter().map(|address| format!("{address}:{FRONT}")).collect();
     let mut ingresses = Vec::new();
     let all_answer = || {
@@ -183,9 +212,20 @@ fn an_upgrade_renews_ingress_and_links_and_no_request_fails() {
         ingresses = nodes.iter().filter_map(|node| node["http"].as_str().map(str::to_owned)).collect();
         let serves = |address: &String| Connection::to(address).and_then(|mut one| one.request()).is_ok();
         let echoes = |address: &String| Connection::to(address).and_then(|mut one| one.echo()).is_ok();
-        ingresses.len() == 3 && ingresses.iter().all(serves) && fronts.iter().all(echoes)
+        let shows = |address: &String| Connection::to(address).and_then(Connection::visit_site).is_ok();
+        ingresses.len() == 3 && ingresses.iter().all(|at| serves(at) && shows(at)) && fronts.iter().all(echoes)
     };
     wait_until(SOON, "all nodes to serve", all_answer, || project.tell());
+    let data = volume(&project, "data");
+    let noise: Vec<u8> = (0..1024).flat_map(|_| disco_pki::random_bytes::<1024>()).collect();
+    fs::write(data.join("noise"), &noise).expect("the disk works");
+    let rows_before = whole_rows(&data, &noise);
+    released(&["volume", "backup", "data"]);
+    let copies: Value = serde_json::from_str(&released(&["volume", "copies", "data", "--json"])).expect("the output is JSON");
+    let copy = copies.as_array().and_then(|all| all.last()?["snapshot"].as_str()).expect("there is a copy");
+    let rows_after = whole_rows(&data, &noise);
+    let tasks = || ["echo", "front", "site"].map(|service| project.task_pids(service));
+    let first_tasks = tasks();
     let hold = || {
         let mut held: Vec<Connection> = ingresses.iter().chain(&fronts).map(|at| Connection::to(at).expect("the port is open")).collect();
         for socket in &mut held[..3] {
@@ -215,14 +255,33 @@ fn an_upgrade_renews_ingress_and_links_and_no_request_fails() {
     drop(held);
     wait_until_all_run(&project, &newer);
 
-    // An earlier release renews nothing, but must work with the newer processes.
     let mut held = hold();
     upgrade(&older.to_string_lossy());
     held.iter_mut().for_each(|one| one.echo().expect("a held connection must survive the way back"));
     drop(held);
-    if before.is_none() {
+    // f15b0fb3 renews nothing, but must work with the newer processes.
+    if !text(&Command::new(&older).arg("--check").output().expect("discod starts").stdout).ends_with("commands 7\n") {
         wait_until_all_run(&project, &older);
     }
+
+    upgrade(&newer.to_string_lossy());
+    project.ok(&["upgrade", "--finish", "--yes"]);
+    wait_until_all_run(&project, &newer);
     load.end(&project);
+    assert_eq!(tasks(), first_tasks, "the tasks must continue");
+    let rows_now = whole_rows(&volume(&project, "data"), &noise);
+    assert!(rows_now > rows_after, "the service must go on writing");
+
+    // The release's copy can be restored. The release's `disco` still works, and a new copy can follow the old one.
+    project.ok(&["volume", "restore", "data", "--snapshot", copy, "--as", "old"]);
+    assert!((rows_before..=rows_after).contains(&whole_rows(&volume(&project, "old"), &noise)));
+    released(&["volume", "backup", "data"]);
+    released(&["volume", "restore", "data", "--as", "new"]);
+    assert!(whole_rows(&volume(&project, "new"), &noise) >= rows_now);
+    project.write("cluster.js", &CLUSTER_JS.replace("ports: [80],", "ports: [80], env: { BY: 'the release' },"));
+    released(&["apply", "--yes"]);
+    assert_eq!(released(&["exec", "site", "--", "/busybox", "sh", "-c", "echo $BY"]), "the release\n");
+    let status: Value = serde_json::from_str(&released(&["status", "--json"])).expect("the output is JSON");
+    assert_eq!(status["problems"], Value::Array(Vec::new()));
     project.ok(&["destroy", "--yes"]);
 }
