@@ -54,7 +54,7 @@ const CHECKS: &[Check] = &[
 
 fn main() -> ExitCode {
     if std::env::var_os("DISCO_BIN").is_none() {
-        println!("skipped: run `scripts/test machine`, which builds the emulated machine and the release to install");
+        testkit::not_run("DISCO_BIN does not name the folder of the release that the emulated machine installs");
         return ExitCode::SUCCESS;
     }
     if std::env::var_os(INSIDE).is_none() {
@@ -65,6 +65,7 @@ fn main() -> ExitCode {
     // For example, DISCO_CHECKS=installed,NFS runs only the checks whose names contain one of these words.
     let words = std::env::var("DISCO_CHECKS").unwrap_or_default();
     let checks: Vec<_> = CHECKS.iter().filter(|(name, _)| words.split(',').any(|word| name.contains(word))).collect();
+    assert!(!checks.is_empty(), "DISCO_CHECKS names no check");
     println!("running {} checks", checks.len());
     for (name, check) in &checks {
         // A failing check panics and ends the run, because the later checks build on the earlier ones.

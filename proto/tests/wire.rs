@@ -240,7 +240,7 @@ fn the_error_names_the_address_of_a_dead_server_and_the_channel_reconnects() {
         let address = stage.listen(limits());
         let channel = stage.channel_with(address, |limits| {
             limits.ping_interval = Duration::from_millis(100);
-            limits.ping_timeout = Duration::from_millis(200);
+            limits.ping_timeout = Duration::from_secs(2);
         });
         channel.admin_client().read(question("hello")).await.expect("answered");
         stage.close().await;
@@ -262,7 +262,7 @@ fn a_silent_peer_is_noticed_while_a_stream_is_open() {
         let relay = stage::Relay::to(address);
         let channel = stage.channel_with(relay.address, |limits| {
             limits.ping_interval = Duration::from_millis(100);
-            limits.ping_timeout = Duration::from_millis(200);
+            limits.ping_timeout = Duration::from_secs(2);
         });
         let mut replies = channel.admin_client().watch(question("hang")).await.expect("stream").into_inner();
         relay.freeze();

@@ -35,10 +35,17 @@ fn builder(url: String) -> Builder {
 }
 
 fn ask(address: &str) -> Error {
-    let client = builder(format!("http://{address}")).build().expect("the settings are good");
+    ask_within(address, Duration::from_secs(1))
+}
+
+/// For answers that the client must read before its time is over, also on a busy machine.
+const PATIENT: Duration = Duration::from_secs(10);
+
+fn ask_within(address: &str, limit: Duration) -> Error {
+    let client = builder(format!("http://{address}")).time_limit(limit).build().expect("the settings are good");
     let started = Instant::now();
     let error = client.describe_instances(&[], &[]).expect_err("no EC2 answers there");
-    // The client gives up after one second at the latest. The assertion allows much more time, because the machine may be slow.
+    // The client gives up at the limit. The assertion allows much more time, because the machine may be slow.
     assert!(started.elapsed() < Duration::from_secs(100), "{:?}", started.elapsed());
     error
 }
@@ -79,7 +86,7 @@ fn an_answer_without_end_is_cut_off() {
         let chunk = format!("10000\r\n{}\r\n", "<".repeat(0x10000));
         while stream.write_all(chunk.as_bytes()).is_ok() {}
     });
-    let error = ask(&address).to_string();
+    let error = ask_within(&address, PATIENT).to_string();
     assert!(error.contains("longer than 8388608 bytes"), "{error}");
 }
 
@@ -131,7 +138,7 @@ fn the_error_for_an_invalid_answer_contains_no_secret() {
             request(&mut stream);
             reply(&mut stream, status, body);
         });
-        let error = ask(&address);
+        let error = ask_within(&address, PATIENT);
         let shown = format!("{error} {error:?}");
         assert!(shown.contains(part), "{shown}");
         assert!(!shown.contains("the-secret") && !shown.contains("the-session"), "{shown}");

@@ -59,6 +59,11 @@ pub fn block_on<T>(work: impl AsyncFnOnce(Spawner) -> T) -> T {
     }))
 }
 
+/// Limits for a test's channel to a node's port. The usual ones are too short for a busy machine.
+pub(crate) fn patient() -> ChannelLimits {
+    ChannelLimits { connect_timeout: BOUND, request_timeout: BOUND, ping_timeout: BOUND, ..ChannelLimits::default() }
+}
+
 /// Sends a request over a node's control socket.
 pub fn ask<T>(
     socket: &Path,
@@ -292,7 +297,7 @@ impl Daemon {
             (vec![CertificateDer::from(certificate.clone())], PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.clone())))
         });
         let tls = proto::client_config(identity, Arc::new(AnyServer)).expect("the key belongs to the certificate");
-        Channel::tcp(spawner, self.address.clone(), tls, ChannelLimits { connect_timeout: BOUND, ..ChannelLimits::default() })
+        Channel::tcp(spawner, self.address.clone(), tls, patient())
     }
 
     /// Waits until the cluster's status, as this node reports it, meets the condition.

@@ -58,7 +58,7 @@ impl Intruder {
 
     /// A channel to a node's port. It can send messages of up to 16 MiB, which is more than a node accepts.
     pub fn channel(&self, spawner: &Spawner, address: &str) -> Channel {
-        let limits = ChannelLimits { message_bytes_max: 16 << 20, connect_timeout: crate::wait::BOUND, ..ChannelLimits::default() };
+        let limits = ChannelLimits { message_bytes_max: 16 << 20, ..crate::daemon::patient() };
         Channel::tcp(spawner.clone(), address.to_owned(), Arc::clone(&self.tls), limits)
     }
 

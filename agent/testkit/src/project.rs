@@ -193,9 +193,11 @@ impl Project {
 impl Project {
     /// Checks that all acknowledged writes of [`Writing`] still exist.
     pub fn has_all(&self, acknowledged: &[String]) {
+        assert!(!acknowledged.is_empty(), "no write was acknowledged");
+        let listed: Vec<serde_json::Value> = serde_json::from_str(&self.ok(&["kv", "ls", "w", "--json"])).expect("the output is JSON");
         for key in acknowledged {
-            let value = self.ok(&["kv", "get", key]);
-            assert_eq!(value.trim_end(), format!("v{}", key[1..].parse::<u32>().expect("a number")), "{key}");
+            let value = listed.iter().find(|entry| entry["key"] == **key).and_then(|entry| entry["value"].as_str());
+            assert_eq!(value, Some(&*format!("v{}", key[1..].parse::<u32>().expect("a number"))), "{key}");
         }
     }
 }
@@ -262,6 +264,8 @@ impl Writing {
                     last = beat.now();
                     acknowledged.push(key);
                 }
+                // Each write starts a process. Without a pause, this client would take a whole core.
+                std::thread::park_timeout(5 * BEAT);
             }
             (acknowledged, longest)
         });

@@ -5,8 +5,11 @@ use std::time::{Duration, Instant};
 /// Time limit for one step of a healthy cluster. It is long enough even if load makes the machine ten times slower.
 pub const BOUND: Duration = Duration::from_secs(200);
 
-/// Most conditions of [`wait_until`] run `disco`. Without a pause, one waiting test would take a whole core from the others.
-const BETWEEN_COMMANDS: Duration = Duration::from_millis(100);
+/// Most conditions of [`wait_until`] run `disco`, some of them several times. The pause grows with the time that a look took, so that a
+/// waiting test leaves the cores to the others, above all on a busy machine.
+fn pause_after(look: Duration) -> Duration {
+    (4 * look).clamp(Duration::from_millis(100), Duration::from_secs(1))
+}
 
 /// Calls `look` until it returns a value.
 ///
@@ -32,9 +35,13 @@ pub const SLOWER: u32 = 10;
 pub fn wait_until(within: Duration, what: &str, mut condition: impl FnMut() -> bool, explain: impl Fn() -> String) {
     let within = within * SLOWER;
     let until = Instant::now() + within;
-    while !condition() {
+    loop {
+        let began = Instant::now();
+        if condition() {
+            return;
+        }
         assert!(Instant::now() < until, "not within {within:?}: {what}\n{}", explain());
-        std::thread::park_timeout(BETWEEN_COMMANDS);
+        std::thread::park_timeout(pause_after(began.elapsed()));
     }
 }
 

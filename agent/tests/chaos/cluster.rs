@@ -113,8 +113,8 @@ impl Cluster {
         let node = self.nodes.len();
         let (address, advertised) = (self.ground.address(node), self.ground.advertised(node));
         let config = format!("name = \"{}\"\n{config}", Cluster::name(node));
-        let mut daemon = Daemon::placed(&address, &advertised, self.ground.namespace(node), &config);
-        if self.ground.has_namespaces() && SMALL_DISKS.contains(&node) {
+        let mut daemon = Daemon::placed(&address, &advertised, Some(self.ground.namespace(node)), &config);
+        if SMALL_DISKS.contains(&node) {
             std::fs::create_dir(daemon.data()).expect("the folder is new");
             self.ground.mount_disk(&daemon.data());
             self.mounted.push(daemon.data());

@@ -4,7 +4,7 @@
 use crate::{
     NODES,
     cluster::{Cluster, SMALL_DISKS},
-    ground::{Cuts, Ground},
+    ground::Cuts,
     rng::Rng,
 };
 use std::{fmt, time::Duration};
@@ -74,10 +74,6 @@ impl Kind {
         Kind::FillDisk,
     ];
 
-    fn needs_namespaces(self) -> bool {
-        matches!(self, Kind::Isolate | Kind::Deafen | Kind::Mute | Kind::Split | Kind::Part | Kind::FillDisk)
-    }
-
     /// Whether the fault affects only one node.
     fn strikes_one(self) -> bool {
         !matches!(self, Kind::KillTwo | Kind::KillAll | Kind::Split | Kind::Part)
@@ -121,10 +117,9 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws the next plan from the random sequence. If the machine allows no network namespaces, leaves out the faults that need them.
-    pub fn draw(rng: &mut Rng, ground: &Ground, managers: usize) -> Plan {
-        let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(|kind| ground.has_namespaces() || !kind.needs_namespaces()).collect();
-        let kind = kinds[rng.below(kinds.len() as u64) as usize];
+    /// Draws the next plan from the random sequence.
+    pub fn draw(rng: &mut Rng, managers: usize) -> Plan {
+        let kind = Kind::ALL[rng.below(Kind::ALL.len() as u64) as usize];
         let leader = rng.below(2) == 0;
         let (first, second) = (rng.below(4) as usize, rng.below(3) as usize);
         let whom = if leader { Whom::Leader } else { Whom::Follower(first) };
@@ -133,7 +128,7 @@ impl Plan {
         let mut strikes = vec![Strike { kind, whom, other, delay_ms }];
         // Sometimes add a second fault, but only if the first one affects a single node. That way, at least three nodes stay unaffected.
         let next = [Kind::Kill, Kind::Term, Kind::Stop, Kind::Slow, Kind::FillDisk][next];
-        if twice && kind.strikes_one() && next != kind && kinds.contains(&next) {
+        if twice && kind.strikes_one() && next != kind {
             strikes.push(Strike { kind: next, whom: other, other: whom, delay_ms });
         }
         // A silent node counts as lost after 5 s, and its tasks move after 10 s. Choose durations on both sides of 5 s, and sometimes above

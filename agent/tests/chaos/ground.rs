@@ -1,9 +1,8 @@
-//! The network and the disks of the chaos test: each node has its own network namespace, if the machine allows that.
+//! The network and the disks of the chaos test: each node has its own network namespace.
 //!
 //! The test re-executes itself inside new network, mount and process namespaces. When the first process in these namespaces ends, the
 //! kernel ends all other processes there and removes the mounts, so nothing remains on the machine. Inside, a bridge connects the nodes. A
-//! cut link is a filter rule that drops packets without an answer, as if a cable were pulled. Without namespaces the nodes use loopback
-//! addresses. The test then skips the faults that need namespaces, and says so.
+//! cut link is a filter rule that drops packets without an answer, as if a cable were pulled.
 
 use crate::NODES;
 use std::{
@@ -15,13 +14,14 @@ use std::{
 use testkit::relay::Relay;
 
 const INSIDE: &str = "DISCO_CHAOS_INSIDE";
+/// The first three octets of every node's IP address.
+const NET: &str = "10.77.0";
 /// Nodes with this index or a higher one are behind a relay: other nodes connect to the relay, which can delay the data.
 const RELAYED_FROM: usize = NODES - 2;
 /// Mount options for a node's small disk. The disk has just enough space for two copies of the store, which compaction needs.
 const SMALL_DISK: &str = "size=16m,mode=700";
 
-/// Runs this program again inside namespaces and returns its exit code. `None` if this process is already inside them, or if the machine
-/// does not allow namespaces.
+/// Runs this program again inside namespaces and returns its exit code. `None` if this process is already inside them.
 pub fn enter() -> Option<ExitCode> {
     if std::env::var_os(INSIDE).is_some() {
         return None;
@@ -32,8 +32,8 @@ pub fn enter() -> Option<ExitCode> {
         "ip link add one type veth peer name two && iptables -t mangle -S && iptables -S && mount -t tmpfs none /run && ip netns add n";
     match unshared(&flags).args(["sh", "-ec", probe]).stdout(Stdio::null()).output() {
         Ok(output) if output.status.success() => {}
-        Ok(output) => return say_loopback(String::from_utf8_lossy(&output.stderr).trim()),
-        Err(error) => return say_loopback(&error.to_string()),
+        Ok(output) => return not_run(String::from_utf8_lossy(&output.stderr).trim()),
+        Err(error) => return not_run(&error.to_string()),
     }
     // The first process of a pid namespace ignores Ctrl-C (pid_namespaces(7)). So make a shell the first process, and start the test as its
     // child.
@@ -50,13 +50,9 @@ pub fn enter() -> Option<ExitCode> {
     })
 }
 
-fn say_loopback(why: &str) -> Option<ExitCode> {
-    if std::env::var_os("DISCO_CHAOS_NAMESPACES").is_some() {
-        eprintln!("error: DISCO_CHAOS_NAMESPACES asks for partitions and full disks, which this machine does not support: {why}");
-        return Some(ExitCode::FAILURE);
-    }
-    println!("this machine allows no namespaces, so the test skips partitions and full disks ({why})");
-    None
+fn not_run(why: &str) -> Option<ExitCode> {
+    testkit::not_run(&format!("the chaos test needs namespaces, `ip` and `iptables`: {}", why.replace('\n', "; ")));
+    Some(ExitCode::SUCCESS)
 }
 
 fn flags() -> Vec<&'static str> {
@@ -78,41 +74,29 @@ fn unshared(flags: &[&str]) -> Command {
 pub type Cuts = BTreeSet<(usize, usize)>;
 
 pub struct Ground {
-    namespaces: bool,
-    /// The first three octets of every node's IP address.
-    net: String,
     relays: Vec<Relay>,
 }
 
 impl Ground {
     pub fn prepare() -> Ground {
-        let namespaces = std::env::var_os(INSIDE).is_some();
-        let net = if namespaces { "10.77.0".to_owned() } else { loopback_net() };
-        if namespaces {
-            build(&net);
-        }
-        let mut ground = Ground { namespaces, net, relays: Vec::new() };
+        build(NET);
+        let mut ground = Ground { relays: Vec::new() };
         ground.relays = (RELAYED_FROM..NODES).map(|node| Relay::start(&ground.advertised(node), &ground.address(node))).collect();
         ground
     }
 
-    /// Whether the test can cut links and fill disks.
-    pub fn has_namespaces(&self) -> bool {
-        self.namespaces
-    }
-
     /// The address on which the node listens.
     pub fn address(&self, node: usize) -> String {
-        format!("{}.{}:5080", self.net, node + 1)
+        format!("{NET}.{}:5080", node + 1)
     }
 
     /// The address that the other nodes connect to: the node's own, or its relay's.
     pub fn advertised(&self, node: usize) -> String {
-        if node < RELAYED_FROM { self.address(node) } else { format!("{}.{}:5080", self.net, node + 101) }
+        if node < RELAYED_FROM { self.address(node) } else { format!("{NET}.{}:5080", node + 101) }
     }
 
-    pub fn namespace(&self, node: usize) -> Option<PathBuf> {
-        self.namespaces.then(|| Path::new("/run/netns").join(name(node)))
+    pub fn namespace(&self, node: usize) -> PathBuf {
+        Path::new("/run/netns").join(name(node))
     }
 
     /// The nodes that are behind a relay. Only their traffic can be delayed.
@@ -137,10 +121,6 @@ impl Ground {
 
     /// Cuts exactly these links, and repairs all others.
     pub fn cut(&self, cuts: &Cuts) {
-        if !self.namespaces {
-            assert!(cuts.is_empty(), "nothing can be cut on loopback");
-            return;
-        }
         for node in 0..NODES {
             // A node has two addresses: its own, and the one that others connect to.
             let rules = |chain: &str, flag: &str, others: &mut dyn Iterator<Item = usize>| -> String {
@@ -165,13 +145,6 @@ fn name(node: usize) -> String {
 
 fn node_ip(address: &str) -> String {
     address.split(':').next().expect("split() returns at least one item").to_owned()
-}
-
-/// Chooses a loopback subnet for this process. Its addresses begin with 127.1, because other tests use 127.2 to 127.63, and the local
-/// provider's instances use 127.64 and above.
-fn loopback_net() -> String {
-    let pid = std::process::id();
-    format!("127.1.{}", pid % 256)
 }
 
 fn build(net: &str) {

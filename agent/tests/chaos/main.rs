@@ -91,7 +91,7 @@ fn random(args: &Args, seed: u64, cluster: &mut Cluster, writers: &Writers) -> R
         if until.is_some_and(|until| Instant::now() >= until) {
             break;
         }
-        let plan = Plan::draw(&mut rng, &cluster.ground, cluster.managers());
+        let plan = Plan::draw(&mut rng, cluster.managers());
         let (whom, seen) = rounds::play(&plan, cluster, writers).map_err(|why| format!("round {round}, {plan}: {why}"))?;
         println!(
             "round {round}: {plan}: {whom}; {} writes, longest pause {:.2?}, healthy after {:.2?}",

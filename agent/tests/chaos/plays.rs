@@ -28,20 +28,20 @@ struct Stage<'a> {
     leader: usize,
 }
 
-/// The play's name, whether it needs namespaces, and its function. The function returns an error if it sees an unexpected change, such as a
-/// new leader. The play is then tried again.
-type Play = (&'static str, bool, fn(&mut Stage) -> Result<(), String>);
+/// The play's name and its function. The function returns an error if it sees an unexpected change, such as a new leader. The play is then
+/// tried again.
+type Play = (&'static str, fn(&mut Stage) -> Result<(), String>);
 
 const PLAYS: &[Play] = &[
-    ("a leader that is killed is replaced", false, a_killed_leader),
-    ("a node that is stopped for three seconds is not lost", false, a_short_stop),
-    ("a leader that is stopped for longer is lost and comes back as a follower", false, a_long_stop),
-    ("a slow link delays no other node", false, a_slow_link),
-    ("a leader that is cut off is replaced and answers no request meanwhile", true, a_leader_cut_off),
-    ("a leader that receives nothing steps down", true, a_deaf_leader),
-    ("a leader that cannot send is replaced", true, a_mute_leader),
-    ("a follower that cannot reach the leader does not replace it", true, a_pair_apart),
-    ("a node with a full disk stops, and comes back when there is room", true, a_full_disk),
+    ("a leader that is killed is replaced", a_killed_leader),
+    ("a node that is stopped for three seconds is not lost", a_short_stop),
+    ("a leader that is stopped for longer is lost and comes back as a follower", a_long_stop),
+    ("a slow link delays no other node", a_slow_link),
+    ("a leader that is cut off is replaced and answers no request meanwhile", a_leader_cut_off),
+    ("a leader that receives nothing steps down", a_deaf_leader),
+    ("a leader that cannot send is replaced", a_mute_leader),
+    ("a follower that cannot reach the leader does not replace it", a_pair_apart),
+    ("a node with a full disk stops, and comes back when there is room", a_full_disk),
 ];
 
 /// Runs all plays, or only those whose name contains `words`.
@@ -49,8 +49,8 @@ const PLAYS: &[Play] = &[
 /// # Errors
 /// Describes the first play that fails. Some checks panic instead of returning an error.
 pub fn run(cluster: &mut Cluster, writers: &Writers, words: Option<&str>) -> Result<(), String> {
-    for (sentence, needs_namespaces, play) in PLAYS {
-        if words.is_some_and(|words| !sentence.contains(words)) || (*needs_namespaces && !cluster.ground.has_namespaces()) {
+    for (sentence, play) in PLAYS {
+        if words.is_some_and(|words| !sentence.contains(words)) {
             continue;
         }
         let mut attempt = 1;

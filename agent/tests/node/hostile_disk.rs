@@ -182,6 +182,9 @@ fn a_flipped_byte_in_the_store_is_detected_or_has_no_effect() {
 
 #[test]
 fn a_node_with_a_full_disk_stops_and_restarts_when_there_is_space() {
+    if disco_os::syscall::effective_uid() != 0 {
+        return testkit::not_run("only root can mount a small disk");
+    }
     let first = Daemon::originate();
     first.until("the node leads", |status| status.leader.is_some());
     let second = Daemon::join("m2", &first.token("manager"), &[&first.address]);

@@ -119,9 +119,14 @@ fn wrong_tokens_take_half_a_second_each_and_at_most_ten_a_second_are_checked() {
     let first = leader();
     let token = first.token("worker");
     let before = first.picture();
-    let began = Instant::now();
+    let mut began = Instant::now();
     let guesses: Vec<(Code, Duration)> = testkit::daemon::block_on(async |spawner| {
         let channels: Vec<_> = (0..CONNECTIONS).map(|_| Intruder::stranger().channel(&spawner, &first.address)).collect();
+        // Connect first. On a busy machine, the handshakes would spread the guesses so far that none exceeds the limit.
+        for channel in &channels {
+            channel.session().await.expect("the node listens");
+        }
+        began = Instant::now();
         let guess = |number: usize| {
             let (channel, token) = (channels[number % CONNECTIONS].clone(), guess_for(&token, &format!("t{number:032x}")));
             spawner.0.spawn(async move {

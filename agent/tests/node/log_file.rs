@@ -17,12 +17,8 @@ const CHILD: &str = "LOG_FILE_CHILD";
 const FILLER: &str = "LOG_FILE_FILLER";
 const LINES: usize = 300;
 
-/// The entry point of the child process that writes the log. Does nothing when run as a normal test.
-#[test]
+/// The child process, which writes the log.
 fn child() {
-    if env::var_os(CHILD).is_none() {
-        return;
-    }
     telemetry::start(telemetry::Filter::default());
     for n in 1..=LINES {
         log::info!("line {n} of {LINES}{}", env::var(FILLER).unwrap_or_default());
@@ -39,7 +35,7 @@ fn a_log_file_keeps_its_newest_lines_and_stays_small() {
     let log = OpenOptions::new().append(true).open(&path).expect("this test made the file");
     let program = env::current_exe().expect("a test knows the path of its program");
     let status = Command::new(program)
-        .args([testkit::test_name!(child), "--exact", "--nocapture"])
+        .args([testkit::test_name!(a_log_without_a_reader_blocks_nothing), "--exact", "--nocapture"])
         .env(CHILD, "1")
         .stdout(Stdio::null())
         .stderr(log)
@@ -57,10 +53,16 @@ fn a_log_file_keeps_its_newest_lines_and_stays_small() {
 
 #[test]
 fn a_log_without_a_reader_blocks_nothing() {
+    if env::var_os(CHILD).is_some() {
+        return child();
+    }
     let program = env::current_exe().expect("a test knows the path of its program");
     // The child writes more than a pipe holds, and nothing reads the pipe.
     let mut command = Command::new(program);
-    command.args([testkit::test_name!(child), "--exact", "--nocapture"]).env(CHILD, "1").env(FILLER, "x".repeat(1000));
+    command
+        .args([testkit::test_name!(a_log_without_a_reader_blocks_nothing), "--exact", "--nocapture"])
+        .env(CHILD, "1")
+        .env(FILLER, "x".repeat(1000));
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("the test program starts again");
     let begun = Instant::now();
     let ended = loop {

@@ -208,7 +208,7 @@ fn managers_that_all_have_new_addresses_find_each_other_with_their_seeds() {
     }
     let status = nodes[2].until("the managers have a leader", |status| status.leader.is_some());
     assert_eq!(status.voters.len(), 3);
-    assert_eq!(nodes[1].value("k").expect("the cluster answers").as_deref(), Some("before"));
+    assert_eq!(until("n2 has found the others, too", BOUND, || nodes[1].value("k").ok()).as_deref(), Some("before"));
     nodes[1].set("k", "after").expect("the cluster writes");
     nodes[0].until("the state has the new addresses", |status| {
         status.nodes.iter().all(|known| nodes.iter().any(|node| node.address == known.address))

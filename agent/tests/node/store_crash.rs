@@ -64,16 +64,13 @@ fn last_batch(restored: &Restored) -> u64 {
     last
 }
 
-/// The entry point of the writer process. Does nothing when run as a normal test.
-#[test]
-fn child() {
-    let Ok(path) = env::var(CHILD) else { return };
+/// The writer process.
+fn child(path: &Path) {
     if let Ok(bytes) = env::var(FILE_BYTES_MAX) {
         syscall::ignore_file_size_signal();
         syscall::set_soft_limit(Resource::Fsize, Some(bytes.parse().expect("the test writes a number")))
             .expect("lowering a limit is allowed");
     }
-    let path = Path::new(&path);
     let expect = if path.exists() { Expect::Existing } else { Expect::New };
     let mut store = Store::open(path, expect).expect("the store opens");
     let (tell, told) = mpsc::channel();
@@ -104,7 +101,10 @@ struct Writer {
 impl Writer {
     fn start(store: &Path, file_bytes_max: Option<u64>) -> Writer {
         let mut command = Command::new(env::current_exe().expect("a test knows its own program"));
-        command.args([testkit::test_name!(child), "--exact", "--nocapture"]).env(CHILD, store).stdout(Stdio::piped());
+        command
+            .args([testkit::test_name!(kill_9_at_any_moment_loses_no_acknowledged_batch), "--exact", "--nocapture"])
+            .env(CHILD, store)
+            .stdout(Stdio::piped());
         if let Some(bytes) = file_bytes_max {
             command.env(FILE_BYTES_MAX, bytes.to_string());
         }
@@ -179,6 +179,9 @@ fn reopened(path: &Path) -> u64 {
 
 #[test]
 fn kill_9_at_any_moment_loses_no_acknowledged_batch() {
+    if let Some(path) = env::var_os(CHILD) {
+        return child(Path::new(&path));
+    }
     let mut chance = Chance(20_260_801);
     let (_folder, path) = filled(0);
     for round in 0..30 {
@@ -192,9 +195,7 @@ fn kill_9_at_any_moment_loses_no_acknowledged_batch() {
             }
         }
         // Wait for a random time, so that the kill hits one of the next writes at a random point.
-        for _ in 0..chance.below(20_000) {
-            std::thread::yield_now();
-        }
+        std::thread::park_timeout(std::time::Duration::from_micros(chance.below(10_000)));
         writer.kill();
         while let Some(Said::Acknowledged(number)) = writer.next() {
             acknowledged = number;

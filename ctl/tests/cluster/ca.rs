@@ -76,26 +76,23 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     // cluster.
     let socket = project.path().join(".disco/instances/i-2/data/control.sock");
     let third = colleague.path().join("third");
-    let by_socket = Command::new(testkit::programs::disco())
-        .args(["ca", "issue"])
-        .arg(&third)
-        .arg("--socket")
-        .arg(&socket)
-        .output()
-        .expect("disco starts");
+    let issue_by_socket = || {
+        Command::new(testkit::programs::disco())
+            .args(["ca", "issue"])
+            .arg(&third)
+            .arg("--socket")
+            .arg(&socket)
+            .output()
+            .expect("disco starts")
+    };
+    let by_socket = issue_by_socket();
     assert!(by_socket.status.success(), "{}", text(&by_socket.stderr));
     assert!(elsewhere(&third, &["kv", "get", "from"]).status.success());
     let cluster = third.join(".disco/cluster.json");
     let mut file: serde_json::Value = serde_json::from_slice(&fs::read(&cluster).expect("the file was written")).expect("the file is JSON");
     file["id"] = "00000000000000aa".into();
     fs::write(&cluster, file.to_string()).expect("this test made the folder");
-    let by_socket = Command::new(testkit::programs::disco())
-        .args(["ca", "issue"])
-        .arg(&third)
-        .arg("--socket")
-        .arg(&socket)
-        .output()
-        .expect("disco starts");
+    let by_socket = issue_by_socket();
     assert!(text(&by_socket.stderr).contains("but this folder to 00000000000000aa"), "{}", text(&by_socket.stderr));
     a_colleague_is_revoked(&project, &there);
     project.ok(&["destroy", "--yes"]);

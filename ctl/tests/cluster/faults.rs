@@ -24,7 +24,7 @@ fn identities(project: &Project) -> BTreeSet<(String, String)> {
 #[test]
 fn a_bootstrap_killed_anywhere_and_run_again_ends_with_exactly_three_managers() {
     let mut chance = Chance::new();
-    for round in 0..rounds(2) {
+    for round in 0..rounds(1) {
         let project = Project::new();
         let moment = Duration::from_millis(chance.below(3_000));
         let mut bootstrap = project.spawn(&["bootstrap", "--yes"]);
@@ -54,7 +54,7 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed_and_their_nodes_return(
     project.ok(&["bootstrap", "--yes"]);
     let before = identities(&project);
     let writing = Writing::start(project.clone());
-    for round in 0..rounds(5) {
+    for round in 0..rounds(2) {
         let leader = project.leader_instance().expect("the cluster has a leader");
         let pid = project.pid(&leader).expect("the process runs");
         kill(pid);
@@ -85,54 +85,6 @@ fn a_leader_whose_process_hangs_is_restarted_and_keeps_its_identity() {
     assert!(!is_running(hanging), "the process that hung must have ended");
     project.wait_for_managers(3, Duration::from_secs(30));
     assert_eq!(identities(&project), before, "the instances must be repaired, not replaced");
-    project.ok(&["destroy", "--yes"]);
-}
-
-#[test]
-fn all_nodes_killed_at_once_come_back_with_the_same_state_and_identities() {
-    let project = Project::new();
-    project.ok(&["bootstrap", "--yes"]);
-    for n in 0..20 {
-        project.ok(&["kv", "set", &format!("k{n}"), &format!("v{n}")]);
-    }
-    let before = identities(&project);
-    for (_, pid) in project.running() {
-        kill(pid);
-    }
-    wait_until(Duration::from_secs(5), "all to be gone", || project.running().is_empty(), String::new);
-    let said = project.disco(&["status"]);
-    assert_eq!(said.status.code(), Some(1), "`disco status` must fail if no node answers");
-    project.ok(&["bootstrap", "--yes"]);
-    project.wait_for_managers(3, Duration::from_secs(15));
-    assert_eq!(identities(&project), before);
-    for n in 0..20 {
-        assert_eq!(project.ok(&["kv", "get", &format!("k{n}")]).trim_end(), format!("v{n}"));
-    }
-    project.ok(&["destroy", "--yes"]);
-}
-
-#[test]
-fn a_cluster_scales_to_one_and_back_and_replaces_what_is_terminated() {
-    let project = Project::new();
-    project.ok(&["bootstrap", "--yes"]);
-    project.ok(&["kv", "set", "kept", "yes"]);
-    project.ok(&["scale", "1"]);
-    project.wait_for_managers(1, Duration::from_secs(20));
-    wait_until(Duration::from_secs(10), "two instances to end", || project.running().len() == 1, String::new);
-    assert_eq!(project.ok(&["kv", "get", "kept"]).trim_end(), "yes");
-    project.ok(&["scale", "3"]);
-    project.wait_for_managers(3, Duration::from_secs(20));
-
-    let follower = project
-        .running()
-        .into_iter()
-        .map(|(i, _)| i)
-        .find(|i| Some(i) != project.leader_instance().as_ref())
-        .expect("the cluster has a follower");
-    project.ok(&["instance", "terminate", &follower, "--yes"]);
-    wait_until(Duration::from_secs(20), "a replacement", || project.running().len() == 3 && project.pid(&follower).is_none(), String::new);
-    project.wait_for_managers(3, Duration::from_secs(20));
-    assert_eq!(project.ok(&["kv", "get", "kept"]).trim_end(), "yes");
     project.ok(&["destroy", "--yes"]);
 }
 

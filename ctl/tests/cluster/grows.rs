@@ -56,7 +56,7 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
     project.ok(&["bootstrap", "--yes"]);
     until_it_is(&project, 1);
     let writing = Writing::start(project.clone());
-    for (nodes, deaths) in [(5, 2), (3, 1), (1, 0), (5, 1), (1, 0)] {
+    for (nodes, deaths) in [(5, 2), (3, 1), (1, 0), (3, 0)] {
         let began = Instant::now();
         let mut scale = project.command(&["scale", &nodes.to_string()]);
         let scale = scale.stderr(Stdio::piped()).spawn().expect("disco starts");

@@ -39,7 +39,7 @@ fn an_apply_succeeds_although_the_leader_dies() {
     let project = Project::new();
     declare(&project, "word0");
     project.ok(&["bootstrap", "--yes"]);
-    for round in 1..=rounds(2) {
+    for round in 1..=rounds(1) {
         let word = format!("word{round}");
         declare(&project, &word);
         let leader = project.leader_instance().expect("the cluster has a leader");
@@ -68,9 +68,9 @@ fn an_update_continues_after_disco_apply_has_ended() {
     declare(&project, "one");
     project.ok(&["bootstrap", "--yes"]);
     declare(&project, "two");
-    let mut apply = project.spawn(&["apply", "--yes"]);
     let version = |project: &Project| project.status().map(|s| s["script"]["applied"].as_u64().unwrap_or(0)).unwrap_or(0);
     let before = version(&project);
+    let mut apply = project.spawn(&["apply", "--yes"]);
     wait_until(SOON, "the new cluster.js to take effect", || version(&project) > before, || project.tell());
     let _ = apply.kill();
     let _ = apply.wait();

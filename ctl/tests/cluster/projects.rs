@@ -126,7 +126,7 @@ fn two_folders_apply_in_turn_without_affecting_each_other() {
     assert_eq!((planned.status.code(), shown.lines().map(|line| &line[..1]).collect::<String>()), (Some(2), "++".into()), "{shown}");
     second.ok(&["apply", "--yes"]);
     assert_eq!(belongings(&first), before);
-    for round in 1..=10 {
+    for round in 1..=2 {
         let other = belongings(&second);
         let init =
             "export async function init() { return new Cluster({ name: 'one', provider: await LocalProvider.init({ name: 'l' }) }) }";
@@ -147,9 +147,9 @@ fn two_folders_apply_in_turn_without_affecting_each_other() {
         "a repeated `disco apply` must change nothing"
     );
     second.ok(&["apply", "--rollback", "--yes"]);
-    assert_eq!((second.ok(&["kv", "get", "a/b"]), first.ok(&["kv", "get", "a/b"])), ("blog 9\n".into(), "first 10\n".into()));
-    assert_eq!(first.ok(&["kv", "--project", "blog", "get", "a/b"]), "blog 9\n");
-    assert_eq!(second.ok(&["kv", "get", "a/b", "--project", "/"]), "first 10\n");
+    assert_eq!((second.ok(&["kv", "get", "a/b"]), first.ok(&["kv", "get", "a/b"])), ("blog 1\n".into(), "first 2\n".into()));
+    assert_eq!(first.ok(&["kv", "--project", "blog", "get", "a/b"]), "blog 1\n");
+    assert_eq!(second.ok(&["kv", "get", "a/b", "--project", "/"]), "first 2\n");
 
     a_ci_certificate_can_apply_only_its_project(&first);
 

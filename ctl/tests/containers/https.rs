@@ -99,6 +99,8 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     let mut applying = project.spawn(&["apply", "--yes"]);
     for issued in [3, 7, 11] {
         wait_until(SOON, &format!("{issued} certificates are issued"), || pebble.issued() >= issued, || project.tell());
+        // If the last victim were still down, this kill would take the majority.
+        wait_until(SOON, "three daemons", || project.running().len() == 3, || project.tell());
         let leader = project.leader_instance().and_then(|leader| project.pid(&leader));
         kill(leader.expect("a leader has ordered them"));
         wait_until(SOON, "the next leader", || project.leader_instance().is_some(), || project.tell());

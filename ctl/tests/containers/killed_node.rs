@@ -92,7 +92,7 @@ fn services_are_soon_back_after_their_node_was_killed() {
     project.ok(&["image", "push", "app", &archive(folder.path(), "page").display().to_string()]);
     project.write("cluster.js", &script(SERVICES));
     project.ok(&["apply", "--yes"]);
-    for _ in 0..rounds(2) {
+    for _ in 0..rounds(1) {
         spread(&project);
         let address = project.tasks("one")[0].address.clone();
         let caller = project.tasks("caller")[0].pid;

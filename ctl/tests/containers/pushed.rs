@@ -111,7 +111,12 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     fs::write(layout.join("index.json"), json!({ "manifests": [manifest] }).to_string()).expect("this test made the folder");
     let pushed = project.ok(&["image", "push", "app", &layout.display().to_string(), "--json"]);
     assert!(pushed.contains(manifest["digest"].as_str().expect("a string")), "{pushed}");
-    project.ok(&["image", "rm", "app"]);
+    wait_until(
+        SOON,
+        "the removed service to free its image",
+        || project.disco(&["image", "rm", "app"]).status.success(),
+        || project.tell(),
+    );
     assert_eq!(project.ok(&["image", "ls", "--json"]).trim(), "[]");
     project.ok(&["destroy", "--yes"]);
 }

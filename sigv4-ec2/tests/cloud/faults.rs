@@ -2,7 +2,7 @@
 
 use crate::setup::{Cloud, TestClock, launch, name, tags};
 use sigv4_ec2::{Client, ErrorCode, Filter, Instance, InstanceState, Market, RunInstances};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 fn marked(client: &Client, mark: &str) -> Vec<Instance> {
     client.describe_instances(&[], &[Filter::tag("mark", mark)]).expect("this user has the permission")
@@ -142,7 +142,7 @@ fn a_delayed_listing_is_correct_in_the_end() {
     let client = cloud.client();
     let mark = name("lag");
     let old = client.run_instances(&launch(&format!("{mark}-old"))).expect("this user has the permission").remove(0).id;
-    cloud.order("POST", "/settings", r#"{"lag": 1.5}"#);
+    cloud.order("POST", "/settings", r#"{"lag": 5}"#);
     let id = client.run_instances(&launch(&mark)).expect("this user has the permission").remove(0).id;
     assert_eq!(marked(&client, &mark), [], "the listing must not show the new instance yet");
     let unknown = client.describe_instances(std::slice::from_ref(&id), &[]).expect_err("EC2 does not know the new instance yet");
@@ -164,11 +164,7 @@ fn a_delayed_listing_is_correct_in_the_end() {
 /// Waits until the condition is true. This takes real time, because the proxy measures its delay with the real clock and not with the
 /// test's clock.
 fn until(done: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !done() {
-        assert!(start.elapsed() < Duration::from_secs(20), "timed out waiting for the listing to show the change");
-        std::thread::yield_now();
-    }
+    testkit::wait::wait_until(Duration::from_secs(10), "the listing to show the change", done, String::new);
 }
 
 #[test]

@@ -97,7 +97,7 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
     let started = Instant::now();
-    let rounds: u64 = std::env::var("DISCO_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(20);
+    let rounds = testkit::chance::rounds(5) as u64;
     for round in 0..rounds {
         assert_eq!(attempt(round, true), "ok", "round {round}");
     }

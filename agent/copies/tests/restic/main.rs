@@ -105,6 +105,8 @@ fn odd_files_come_back_as_they_were_also_with_restic() {
     }
     if is_root() {
         assert_same(&data, &by_restic.join("data"));
+    } else {
+        testkit::not_run("only root can give files to other users, and compare all files that restic restores");
     }
 }
 

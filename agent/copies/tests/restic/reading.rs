@@ -157,6 +157,9 @@ fn assert_zeros_are_holes(path: &Path) {
 
 #[test]
 fn property_a_standby_equals_its_copy_after_any_changes_and_interruptions() {
+    if !is_root() {
+        testkit::not_run("only root can change the owners of files and the modes of folders");
+    }
     let changes = vec((0..16_u8, 0..NAMES.len(), 0..NAMES.len(), any::<u16>()), 1..14);
     // Each visit names a copy, and after how many reads the connection breaks.
     let values = (vec((changes, 0..2_u8), 4), vec((0..4_usize, 1..16_u32), 10));

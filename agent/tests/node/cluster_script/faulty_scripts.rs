@@ -130,8 +130,9 @@ fn a_crashing_timer_pauses_and_expressions_are_evaluated_meanwhile() {
     until_error(&node, "the script executor ended unexpectedly");
     let crashes = || node.log().matches("ended unexpectedly").count();
     let began = Instant::now();
-    until("the executor has crashed four times", PATIENCE, || (crashes() >= 4).then_some(()));
-    assert!(began.elapsed() > Duration::from_millis(1_000), "the executor crashed four times in only {:?}", began.elapsed());
+    let before = crashes().max(1);
+    until("the executor has crashed three more times", PATIENCE, || (crashes() >= before + 3).then_some(()));
+    assert!(began.elapsed() > Duration::from_millis(1_000), "the executor crashed three times in only {:?}", began.elapsed());
     let reply = eval(&node, "6 * 7");
     assert_eq!((reply.value.as_str(), reply.error.as_str()), ("42", ""));
     load(&node, &script("export function configure(cluster) { cluster.key('well').set('yes'); }"));

@@ -35,7 +35,7 @@ impl AgentSide {
     fn begin(part: &str, folder: &Path, node: NodeId) -> (AgentSide, Vec<String>) {
         let program = std::env::current_exe().expect("Linux knows the path of this program");
         let mut child = Command::new(program)
-            .args(["--exact", testkit::test_name!(agent_side), "--nocapture"])
+            .args(["--exact", testkit::test_name!(tasks_outlive_a_killed_daemon_and_are_found_with_their_pids), "--nocapture"])
             .env("AGENT_SIDE", part)
             .env("AGENT_FOLDER", folder)
             .env("AGENT_NODE", node.to_string())
@@ -66,13 +66,11 @@ fn say(words: impl std::fmt::Display) {
     writeln!(out, "\nsaid {words}").and_then(|()| out.flush()).expect("the test reads this output");
 }
 
-/// The entry point of the child process that the tests below start and kill. Does nothing when run as a normal test.
-#[test]
-fn agent_side() {
-    let Ok(part) = std::env::var("AGENT_SIDE") else { return };
+/// The child process that the tests below start and kill.
+fn agent_side(part: &str) {
     let folder = PathBuf::from(std::env::var("AGENT_FOLDER").expect("the parent process sets this variable"));
     let node = std::env::var("AGENT_NODE").expect("the parent process sets this variable").parse().expect("a node id");
-    match part.as_str() {
+    match part {
         "held" => {
             let strings = |all: &[&str]| all.iter().map(|text| std::ffi::CString::new(*text).expect("no NUL")).collect::<Vec<_>>();
             let touch = format!("touch {}", folder.join("ran").display());
@@ -139,6 +137,9 @@ fn a_forked_process_ends_if_its_parent_is_killed_before_the_tasks_record_is_writ
 
 #[test]
 fn tasks_outlive_a_killed_daemon_and_are_found_with_their_pids() {
+    if let Ok(part) = std::env::var("AGENT_SIDE") {
+        return agent_side(&part);
+    }
     let folder = Ground::new();
     let node = fresh_node();
     let (agent, words) = AgentSide::begin("tasks", folder.path(), node);

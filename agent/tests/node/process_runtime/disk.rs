@@ -69,10 +69,10 @@ const FROZEN: Duration = Duration::from_secs(5);
 #[test]
 fn a_hanging_disk_stops_no_task_and_lost_output_is_counted() {
     if syscall::effective_uid() != 0 {
-        return println!("left out: only root can freeze a disk");
+        return testkit::not_run("only root can freeze a disk");
     }
     if !Path::new("/dev/loop-control").exists() {
-        return println!("left out: this machine has no loop devices");
+        return testkit::not_run("this machine has no loop devices");
     }
     let folder = Ground::new();
     let disk = Disk::mount(&folder.path().join("image"), &folder.path().join("logs"));

@@ -80,7 +80,9 @@ fn a_check_that_hangs_is_killed_with_everything_it_has_started() {
         let mut order = checked(1, program(&script));
         order.spec.health.as_mut().expect("the order has a health check").timeout_ms = Some(300);
         rig.start(order).await;
-        assert_eq!(result(&rig).await.as_deref(), Some("no result within 300 ms: waits"));
+        // On a busy machine, a check may be killed before it has printed anything.
+        let unstarted = Some("no result within 300 ms".to_owned());
+        assert_eq!(change(&rig, &unstarted).await.as_deref(), Some("no result within 300 ms: waits"));
         let text = fs::read_to_string(&pids).expect("the check has written it");
         let first: Vec<u32> = text.lines().next().expect("a line").split(' ').map(|pid| pid.parse().expect("a number")).collect();
         assert!(first.len() == 2 && !first.iter().any(|pid| lives(*pid)), "{text}");

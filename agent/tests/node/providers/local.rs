@@ -299,18 +299,11 @@ fn a_log_that_grew_too_large_keeps_its_newest_half() {
     assert!(kept.len() <= 512 * 1024 && kept.starts_with("line ") && lines.ends_with(&kept), "{} bytes", kept.len());
 }
 
-/// The entry point of the child process that the next test kills. Does nothing when run as a normal test.
-#[test]
-fn launcher() {
-    let Ok(folder) = env::var(LAUNCHER) else { return };
-    provider(Path::new(&folder)).launch(&request(2)).expect("the instance is launched");
-}
-
 fn start_launcher(project: &Project) -> std::process::Child {
     let program = env::current_exe().expect("a test knows the path of its program");
     let mut command = Command::new(program);
     command
-        .args([testkit::test_name!(launcher), "--exact"])
+        .args([testkit::test_name!(a_launch_killed_at_any_moment_and_repeated_leaves_one_instance), "--exact"])
         .env(LAUNCHER, project.folder.path())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
@@ -319,23 +312,22 @@ fn start_launcher(project: &Project) -> std::process::Child {
 
 #[test]
 fn a_launch_killed_at_any_moment_and_repeated_leaves_one_instance() {
+    // This branch is the child process of `start_launcher`.
+    if let Ok(folder) = env::var(LAUNCHER) {
+        provider(Path::new(&folder)).launch(&request(2)).expect("the instance is launched");
+        return;
+    }
     let mut seed: u64 = 7;
     for round in 0..25 {
         let project = Project::new();
         let mut launcher = start_launcher(&project);
         // Wait for a random time before the kill. The random numbers are the same in every run.
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        for _ in 0..(seed >> 33) % 6000 {
-            std::thread::yield_now();
-        }
+        std::thread::park_timeout(std::time::Duration::from_micros((seed >> 33) % 30_000));
         launcher.kill().and_then(|()| launcher.wait().map(|_| ())).expect("this test started the process");
         project.provider().launch(&request(2)).expect("the repeated launch succeeds");
         let recorded = project.process("i-2").expect("the process id was recorded").pid;
-        let bound = std::time::Instant::now() + std::time::Duration::from_secs(10);
-        while !project.started().contains(&recorded) {
-            assert!(std::time::Instant::now() < bound, "round {round}: {recorded} never started");
-            std::thread::yield_now();
-        }
+        testkit::wait::eventually("the recorded process to start", || project.started().contains(&recorded));
         assert_eq!(project.alive(), [recorded], "round {round}");
         assert_eq!(states(&project), [("i-2".into(), InstanceState::Running)]);
     }

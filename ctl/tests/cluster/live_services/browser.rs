@@ -9,7 +9,10 @@ use std::{
     process::{Child, Command, Stdio},
     time::Duration,
 };
-use testkit::{project::Project, wait::wait_until};
+use testkit::{
+    project::Project,
+    wait::{BOUND, wait_until},
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -68,7 +71,7 @@ impl Browser {
     fn ask(&self, path: &str, body: &Value) -> Value {
         let port = self.driver.line.trim_end_matches('.').rsplit(' ').next().expect("the line ends with the port");
         let url = format!("http://127.0.0.1:{port}/session{}{path}", self.session);
-        let config = ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(SOON)).build();
+        let config = ureq::Agent::config_builder().http_status_as_error(false).timeout_global(Some(BOUND)).build();
         let mut answer = config.new_agent().post(&url).send(body.to_string()).expect("ChromeDriver answers");
         let answer: Value = serde_json::from_str(&answer.body_mut().read_to_string().expect("a text")).expect("it speaks JSON");
         assert!(answer["value"]["error"].is_null(), "{path}: {answer:#}");
@@ -117,10 +120,14 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
     let project = Project::new();
     project.write("cluster.js", SERVICES);
     project.ok(&["bootstrap", "--yes"]);
-    let metrics = project.ok(&["metrics"]);
-    assert!(metrics.contains("\ndisco_service_tasks_healthy{service=\"db\",project=\"/\"} 2\n"), "{metrics}");
-    assert!(metrics.contains("disco_link_connections{from=\"chatty\",to=\"db\""), "{metrics}");
-    assert!(metrics.contains("disco_node_disk_free_bytes{"), "{metrics}");
+    let metrics = || project.ok(&["metrics"]);
+    for part in [
+        "\ndisco_service_tasks_healthy{service=\"db\",project=\"/\"} 2\n",
+        "disco_link_connections{from=\"chatty\",to=\"db\"",
+        "disco_node_disk_free_bytes{",
+    ] {
+        wait_until(SOON, part, || metrics().contains(part), metrics);
+    }
 
     let page = Server::start(&mut project.command(&["ui", "--json"]), "url");
     let url = serde_json::from_str::<Value>(&page.line).expect("JSON")["url"].as_str().expect("an address").to_owned();

@@ -35,7 +35,8 @@ while (1) { my $caller = $listener->accept or next; if (!fork) { $caller->autofl
 #[test]
 fn a_port_of_a_private_service_is_reachable_on_this_machine() {
     let project = Project::new();
-    let service = format!("cluster.service('echo', {{ command: ['perl', '-e', String.raw`{ECHO}`], ports: [8080] }})");
+    let service =
+        format!("cluster.service('echo', {{ command: ['perl', '-e', String.raw`{ECHO}`], ports: [8080], health: {{ tcp: 8080 }} }})");
     declare(&project, &service);
     project.ok(&["bootstrap", "--yes"]);
     let mut forward = project.command(&["forward", "echo", "8080:0", "--json"]).stdout(Stdio::piped()).spawn().expect("disco starts");

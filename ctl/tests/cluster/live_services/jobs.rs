@@ -66,6 +66,7 @@ fn a_job_runs_once_and_a_run_of_a_schedule_can_be_begun_by_hand() {
     project.ok(&["apply", "--yes"]);
     let (_, pid) = project.running().pop().expect("one node runs");
     kill(pid);
+    wait_until(SOON, "the daemon to be gone", || project.running().is_empty(), String::new);
     project.ok(&["bootstrap", "--yes"]);
     wait_until(SOON, "the status after the restart", is_done, || project.tell());
     assert_eq!(count(), 1, "the job must not run again after a repeated apply or a node restart");

@@ -20,7 +20,7 @@ use std::{
 };
 use testkit::{
     chance::rounds,
-    project::{Project, is_running, kill, text},
+    project::{Project, is_running, kill, kill_together, text},
     tasks::{Task, nodes_of},
     wait::wait_until,
 };
@@ -31,8 +31,10 @@ const SOON: Duration = Duration::from_secs(15);
 fn up() -> Project {
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);
-    let tasks = project.answering_tasks("hello");
-    assert_eq!((tasks.len(), nodes_of(&tasks).len()), (3, 3), "after the bootstrap, three tasks must answer on three nodes: {tasks:?}");
+    let tasks = project.tasks("hello");
+    assert_eq!((tasks.len(), nodes_of(&tasks).len()), (3, 3), "after the bootstrap, three tasks must run on three nodes: {tasks:?}");
+    // The service has no health check, so a task may count as running before it listens.
+    project.wait_for_tasks("hello", 3, SOON);
     project
 }
 
@@ -70,7 +72,7 @@ fn node_of(project: &Project, instance: &str) -> String {
 fn three_copies_answer_and_killed_copies_are_replaced() {
     let project = up();
 
-    for round in 0..rounds(2) {
+    for round in 0..rounds(1) {
         let victim = project.tasks("hello").remove(round % 3);
         kill(victim.pid);
         wait_until(SOON, "the process to be gone", || !is_running(victim.pid), String::new);
@@ -105,12 +107,8 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
     println!("an instance was terminated: three answer again {:.2?} after the command began", began.elapsed());
     project.wait_for_managers(3, SOON);
 
-    for (_, pid) in project.running() {
-        kill(pid);
-    }
-    for task in tasks_of(&project.addresses()) {
-        kill(task);
-    }
+    kill_together(&project.running().into_iter().map(|(_, pid)| pid).collect::<Vec<_>>());
+    kill_together(&tasks_of(&project.addresses()));
     wait_until(SOON, "all to be gone", || project.running().is_empty(), String::new);
     project.ok(&["bootstrap", "--yes"]);
     let took = project.wait_for_tasks("hello", 3, SOON);

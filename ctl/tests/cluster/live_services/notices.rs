@@ -97,6 +97,8 @@ fn a_problem_and_its_end_are_posted_once_although_the_leader_is_killed_before_ea
     let recorded = || project.status().is_some_and(|status| status["problems"].as_array().is_some_and(|problems| problems.len() == 1));
     wait_until(SOON, "only this problem", recorded, || project.tell());
 
+    // If the first victim were still down, the next kill would take the majority.
+    project.wait_for_managers(3, SOON);
     project.write("cluster.js", &script(&receiver.url, ""));
     project.ok(&["apply", "--yes", "--no-wait"]);
     kill_leader();

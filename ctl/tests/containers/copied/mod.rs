@@ -118,7 +118,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     let away = program.with_extension("away");
     fs::rename(&program, &away).expect("the instance has its own program");
     kill_together(&project.processes_of(&address));
-    let is_lost = || project.ok(&["volume", "ls"]).contains("`disco volume restore data` goes on with the copy");
+    let is_lost = || text(&project.disco(&["volume", "ls"]).stdout).contains("`disco volume restore data` goes on with the copy");
     wait_until(SOON, "the cluster to notice that the node is lost", is_lost, || project.tell());
     project.ok(&["volume", "restore", "data", "--yes"]);
     let goes_on = || written(&project).is_some_and(|(lines, _)| lines > first);

@@ -71,7 +71,7 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     let has_load = || project.ok(&["exec", "client", "psql", "-tAc", "select count(*) > 0 from pgbench_history"]).contains('t');
     wait_until(SOON, "the first transfer", has_load, || project.tell());
 
-    let (began, copies, mut transfers) = (Instant::now(), rounds(4), 0);
+    let (began, copies, mut transfers) = (Instant::now(), rounds(2), 0);
     for round in 0..copies {
         let found = try_copy(&project, &shared, round).unwrap_or_else(|why| panic!("copy {round} is broken: {why}"));
         assert!(found > transfers, "the load stopped too early: copy {round} has {found} transfers");

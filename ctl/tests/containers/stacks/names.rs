@@ -1,18 +1,24 @@
 //! Checks the stack in `names.yaml`, which runs a DNS server. This file also contains a small DNS client, and a second DNS server.
 
-use crate::stacks::{Stacks, single::udp};
+use crate::stacks::{SOON, Stacks, single::udp};
 use std::{
     io::{self, Read as _, Write as _},
-    net::{IpAddr, TcpStream, UdpSocket},
+    net::{TcpStream, UdpSocket},
+    process::Command,
     thread,
 };
+use testkit::wait::wait_until;
 
-/// The address that the second DNS server (`other_server`) returns for every name.
+/// The address of the second DNS server. A container cannot reach a loopback address, and the test's network may have no other one.
+const OTHER_SERVER: &str = "198.51.100.53";
+/// The address that the second DNS server (`OtherServer`) returns for every name.
 const ELSEWHERE: [u8; 4] = [198, 51, 100, 9];
 
 pub fn names_are_answered(stacks: &Stacks) {
     stacks.all_contain(8053, "/", "1 names");
     let task = stacks.project.tasks("names-filter").pop().expect("it runs");
+    // The DNS server may start later than the page.
+    wait_until(SOON, "the DNS server", || udp(&task.address, 53, &question("printer.home")).is_some(), || stacks.project.tell());
     for (name, expected) in [("printer.home", [192, 0, 2, 7]), ("ads.example", [0, 0, 0, 0])] {
         let answer = udp(&task.address, 53, &question(name)).expect("an answer by UDP");
         assert!(answer.ends_with(&expected), "{name} by UDP: {answer:?}");
@@ -21,34 +27,46 @@ pub fn names_are_answered(stacks: &Stacks) {
             assert!(answer.ends_with(&expected), "{name} by TCP from {address}: {answer:?}");
         }
     }
-    let log = stacks.project.ok(&["logs", "names-filter"]);
-    assert!(log.contains("query[A] printer.home from "), "{log}");
+    let log = || stacks.project.ok(&["logs", "names-filter"]);
+    wait_until(SOON, "the last query in the log", || log().contains("query[A] ads.example from "), log);
+    let log = log();
     // The nodes of this test have loopback addresses, which cannot reach a container. So the container sees the queries as coming from its
     // node, and not from a loopback address.
     assert!(!log.contains("from 127."), "{log}");
 
     // Query a second DNS server, both from the machine and from another stack. The stack's public port 53 must not intercept these queries.
-    let server = other_server().expect("port 53 of this machine is free").to_string();
-    let answer = udp(&server, 53, &question("printer.home")).expect("an answer for the node");
+    let _server = OtherServer::start().expect("port 53 of this machine is free");
+    let answer = udp(OTHER_SERVER, 53, &question("printer.home")).expect("an answer for the node");
     assert!(answer.ends_with(&ELSEWHERE), "{answer:?}");
-    let answer = stacks.output("blog-site", &format!("busybox nslookup printer.home {server}"));
+    let answer = stacks.output("blog-site", &format!("busybox nslookup printer.home {OTHER_SERVER}"));
     assert!(answer.contains("198.51.100.9"), "{answer}");
 }
 
-/// Starts a DNS server at this machine's address. The server runs until the test ends, and gives the same answer for every name.
-fn other_server() -> io::Result<IpAddr> {
-    let probe = UdpSocket::bind(("0.0.0.0", 0))?;
-    // This sends nothing: the kernel only chooses the address from which it would send.
-    probe.connect(("192.0.2.1", 53))?;
-    let address = probe.local_addr()?.ip();
-    let server = UdpSocket::bind((address, 53))?;
-    thread::spawn(move || {
-        let mut message = [0; 512];
-        while let Ok((length, from)) = server.recv_from(&mut message) {
-            let _ = server.send_to(&answer(&message[..length]), from);
-        }
-    });
-    Ok(address)
+/// A DNS server that gives the same answer for every name. This machine has its address until the value is dropped.
+struct OtherServer;
+
+impl OtherServer {
+    fn start() -> io::Result<OtherServer> {
+        assert!(change_address("replace"), "this test needs root and the package iproute2");
+        let (guard, server) = (OtherServer, UdpSocket::bind((OTHER_SERVER, 53))?);
+        thread::spawn(move || {
+            let mut message = [0; 512];
+            while let Ok((length, from)) = server.recv_from(&mut message) {
+                let _ = server.send_to(&answer(&message[..length]), from);
+            }
+        });
+        Ok(guard)
+    }
+}
+
+impl Drop for OtherServer {
+    fn drop(&mut self) {
+        change_address("delete");
+    }
+}
+
+fn change_address(verb: &str) -> bool {
+    Command::new("ip").args(["address", verb, &format!("{OTHER_SERVER}/32"), "dev", "lo"]).status().is_ok_and(|end| end.success())
 }
 
 /// Builds the reply to a DNS query. The reply repeats the question. If the question asks for an IPv4 address (type 1), an answer record

@@ -29,7 +29,7 @@ pub fn code_logs_in_with_its_password(stacks: &Stacks) {
         let stream = std::net::TcpStream::connect((address.as_str(), 2222));
         stream.and_then(|mut stream| std::io::Read::read_exact(&mut stream, &mut greeting)).is_ok_and(|()| greeting == *b"SSH-2.0-")
     };
-    assert!(stacks.addresses.iter().all(greeting), "port 2222 must speak SSH");
+    wait_until(SOON, "port 2222 to speak SSH", || stacks.addresses.iter().all(greeting), || stacks.project.tell());
     let login = |password: &str| format!("PGPASSWORD='{password}' psql -h database -U code -d code -tAc 'SELECT 1'");
     assert!(stacks.fails("code-forge", &login("wrong")).contains("password authentication failed"));
     assert_eq!(stacks.output("code-forge", &login("four$five")), "1");

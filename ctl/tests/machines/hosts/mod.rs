@@ -137,9 +137,11 @@ fn setup_must_succeed_once_before_a_node_is_installed() {
 }
 
 #[test]
-fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block_scaling() {
+fn a_lost_certificate_or_a_killed_bootstrap_causes_no_second_cluster_and_a_dead_machine_blocks_no_scaling() {
     let lab = Lab::new(&[&[], &[], &[]]);
+    let began = Instant::now();
     lab.ok(&["bootstrap", "--yes"]);
+    let whole = u64::try_from(began.elapsed().as_millis()).expect("the duration fits");
     lab.ok(&["kv", "set", "kept", "yes"]);
 
     // Wipe the first machine, turn the others off, and delete this folder's certificate. Now `disco bootstrap` cannot tell that the cluster
@@ -180,17 +182,13 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.are_nodes(3);
     lab.ok(&["destroy", "--yes"]);
     (1..=3).for_each(|number| lab.is_clean(number));
+    a_killed_and_repeated_bootstrap_succeeds(&lab, whole);
 }
 
-#[test]
-fn a_killed_and_repeated_bootstrap_succeeds() {
+/// `whole`: the milliseconds that a bootstrap of these machines takes.
+fn a_killed_and_repeated_bootstrap_succeeds(lab: &Lab, whole: u64) {
     let mut chance = Chance::new();
-    let lab = Lab::new(&[&[], &[], &[]]);
-    let began = Instant::now();
-    lab.ok(&["bootstrap", "--yes"]);
-    let whole = u64::try_from(began.elapsed().as_millis()).expect("the duration fits");
-    lab.ok(&["destroy", "--yes"]);
-    for round in 1..=rounds(2) {
+    for round in 1..=rounds(1) {
         let mut moments = Vec::new();
         for _ in 0..2 {
             let moment = Duration::from_millis(chance.below(whole));

@@ -6,9 +6,12 @@ use sigv4_ec2::{Address, Client, Credentials, Filter, Instance};
 use std::{
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    time::{Duration, Instant},
+    time::Duration,
 };
-use testkit::cloud::Running;
+use testkit::{
+    cloud::Running,
+    wait::{SLOWER, wait_until},
+};
 
 const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Environment variables that may be set in the developer's shell, but must not leak into the test.
@@ -264,12 +267,8 @@ impl<'a> Project<'a> {
         groups.iter().flat_map(|group| &group.ingress).any(|rule| rule.lets_in_tcp(22))
     }
 
-    pub fn until(&self, what: &str, bound: Duration, mut look: impl FnMut() -> bool) {
-        let deadline = Instant::now() + bound;
-        while !look() {
-            assert!(Instant::now() < deadline, "not within {bound:?}: {what}\n{}", self.tell());
-            std::thread::park_timeout(Duration::from_millis(100));
-        }
+    pub fn until(&self, what: &str, bound: Duration, look: impl FnMut() -> bool) {
+        wait_until(bound / SLOWER, what, look, || self.tell());
     }
 
     /// The cluster's status, for the message of a failed test.

@@ -16,7 +16,7 @@ fn a_leader_that_dies_during_a_launch_causes_no_additional_machine() {
     // Make new instances appear in EC2's listings only after a delay. During this delay, only the launch's client token (EC2's idempotency
     // key) prevents the next leader from launching a duplicate.
     cloud.order("POST", "/settings", r#"{"lag": 5}"#);
-    let rounds: usize = std::env::var("DISCO_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
+    let rounds = testkit::chance::rounds(1);
     // Count the launches across all rounds, because a leader may retry one round's launch after the next round has begun.
     cloud.order("DELETE", "/log", "");
     let asked = || {

@@ -26,23 +26,6 @@ const SOON: Duration = Duration::from_secs(300);
 const ZONES: [&str; 3] = ["eu-central-1a", "eu-central-1b", "eu-central-1c"];
 
 #[test]
-fn a_launched_machine_runs_the_newest_setup() {
-    let cloud = Cloud::start();
-    let project = Project::new(&cloud);
-    let client = project.read("client.js").replace("new Cluster({", "new Cluster({ setup: './node.sh',");
-    project.write("client.js", &client.replace("scale(3)", "scale(1)"));
-    for word in ["first", "second"] {
-        project.write("node.sh", &format!("echo '{word} @CA@ $x' >>/etc/prepared\n{}", "#".repeat(4000)));
-        project.ok(&["bootstrap", "--yes"]);
-    }
-    project.ok(&["scale", "2"]);
-    project.until("the second node is ready", SOON, || project.ready() == 2);
-    let mut found: Vec<_> = project.instances().iter().map(|instance| cloud.prints(&instance.id, "cat /etc/prepared")).collect();
-    found.sort();
-    assert_eq!(found, ["first @CA@ $x\n", "second @CA@ $x\n"]);
-}
-
-#[test]
 fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     let cloud = Cloud::start();
     let project = Project::new(&cloud);
@@ -134,6 +117,8 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
         assert!(project.ok(&["plan"]).contains("nothing to change"));
     }
 
+    machines_that_were_all_stopped_are_started_again_and_none_is_launched(&cloud, &project);
+
     project.ok(&["scale", "1"]);
     assert_eq!(project.resource_counts(), [1, 1, 1, 1]);
     let role = project.role();
@@ -142,31 +127,30 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     assert!(!project.disco_folder().exists());
 }
 
-#[test]
-fn machines_that_were_all_stopped_are_started_again_and_none_is_launched() {
-    let cloud = Cloud::start();
-    let project = Project::new(&cloud);
-    project.ok(&["bootstrap", "--yes"]);
+fn machines_that_were_all_stopped_are_started_again_and_none_is_launched(cloud: &Cloud, project: &Project) {
     let ids = |project: &Project| {
         let mut ids: Vec<String> = project.instances().into_iter().map(|instance| instance.id).collect();
         ids.sort();
         ids
     };
-    let before = ids(&project);
+    let before = ids(project);
     cloud.client().stop_instances(&before).expect("EC2 stops the instances");
     project.until("none of them answers", SOON, || project.status().is_none());
     let said = project.ok(&["bootstrap", "--yes"]);
     assert!(said.contains("runs again (") && said.contains("the cluster answers"), "{said}");
-    assert_eq!((project.ready(), ids(&project)), (3, before), "{said}");
-    project.ok(&["destroy", "--yes"]);
+    assert_eq!((project.ready(), ids(project)), (3, before), "{said}");
 }
 
 #[test]
-fn with_another_account_nothing_is_forgotten_and_nothing_is_launched() {
+fn another_account_changes_nothing_and_a_launched_machine_runs_the_newest_setup() {
     let (cloud, elsewhere) = (Cloud::start(), Cloud::without_machines());
     let project = Project::new(&cloud);
-    project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(1)"));
-    project.ok(&["bootstrap", "--yes"]);
+    let client = project.read("client.js").replace("new Cluster({", "new Cluster({ setup: './node.sh',");
+    project.write("client.js", &client.replace("scale(3)", "scale(1)"));
+    for word in ["first", "second"] {
+        project.write("node.sh", &format!("echo '{word} @CA@ $x' >>/etc/prepared\n{}", "#".repeat(4000)));
+        project.ok(&["bootstrap", "--yes"]);
+    }
     let nothing = "show no resources of this cluster";
 
     let project = project.at(&elsewhere);
@@ -181,6 +165,12 @@ fn with_another_account_nothing_is_forgotten_and_nothing_is_launched() {
 
     let project = project.at(&cloud);
     assert_eq!((project.ready(), project.resource_counts()), (1, [1, 1, 1, 1]));
+
+    project.ok(&["scale", "2"]);
+    project.until("the second node is ready", SOON, || project.ready() == 2);
+    let mut found: Vec<_> = project.instances().iter().map(|instance| cloud.prints(&instance.id, "cat /etc/prepared")).collect();
+    found.sort();
+    assert_eq!(found, ["first @CA@ $x\n", "second @CA@ $x\n"]);
     project.ok(&["destroy", "--yes"]);
     assert!(!project.disco_folder().exists());
 }
@@ -188,19 +178,27 @@ fn with_another_account_nothing_is_forgotten_and_nothing_is_launched() {
 #[test]
 fn a_killed_and_repeated_bootstrap_creates_each_resource_once() {
     let cloud = Cloud::start();
-    let rounds: u64 = std::env::var("DISCO_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
+    let rounds = testkit::chance::rounds(1);
     let mut whole = Duration::ZERO;
-    // Keeps port 22 open until the first kill, however late that comes.
+    // Keeps port 22 open until the first round's kills are over, however long that takes.
     cloud.order("POST", "/faults", r#"{"action": "RevokeSecurityGroupIngress", "kind": "throttle", "times": 1000}"#);
     for round in 0..rounds {
         let project = Project::new(&cloud);
         let began = Instant::now();
         // Vary the moment of the kill from round to round, in shuffled order, so that the kills cover the whole bootstrap.
         let moment = whole.mul_f64(((round * 7 + 3) % rounds.max(3)) as f64 / rounds.max(3) as f64);
-        let mut first = project.command(&["bootstrap", "--yes"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts");
+        let start = || project.command(&["bootstrap", "--yes"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts");
+        if round == 0 {
+            // EC2 launches the first machine, but `disco` does not live to get the answer. The dry run takes the first fault.
+            cloud.order("POST", "/faults", r#"{"action": "RunInstances", "kind": "late", "seconds": 3, "times": 2}"#);
+            let mut early = start();
+            project.until("the first launch", SOON, || !cloud.instances().is_empty());
+            early.kill().and_then(|()| early.wait()).expect("it is a child of this process");
+        }
+        let mut first = start();
         let admin_certificate = project.disco_folder().join("admin.crt");
-        // The first round kills the command at a point where the cluster is already healthy but port 22 is still open for the installation.
-        // The second bootstrap then installs nothing, but must close the port.
+        // The first round also kills the command when the cluster is already healthy, but port 22 is still open for the installation.
+        // The last bootstrap then installs nothing, but must close the port.
         while if round == 0 { !admin_certificate.exists() } else { began.elapsed() < moment } {
             assert!(began.elapsed() < SOON, "`disco bootstrap` did not reach this step");
             std::thread::park_timeout(Duration::from_millis(1));

@@ -34,7 +34,10 @@ fn inside() -> bool {
         return true;
     }
     // The namespace has no internet access, so install the test cloud's dependencies first.
-    sh("cd \"$1\"; ./up </dev/null >/dev/null; ./machine prepare", &[concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/cloud")]);
+    sh(
+        "cd \"$1\"; bash -c '. ../lib.sh; cloud_python' >/dev/null; ./machine prepare",
+        &[concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/cloud")],
+    );
     let folder = tempfile::tempdir().expect("a temporary folder");
     let hosts = folder.path().join("hosts");
     fs::write(&hosts, format!("127.0.0.1 localhost\n{CLOUD} {NAME}\n")).expect("the disk works");
