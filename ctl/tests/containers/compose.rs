@@ -1,4 +1,4 @@
-//! Tests Compose files on a real cluster. The nodes run containers, so the test needs root.
+//! Tests Compose files on a real cluster. The nodes run containers, so the test needs root, or a user with ids in /etc/subuid.
 
 use std::{fs, time::Duration};
 use testkit::{

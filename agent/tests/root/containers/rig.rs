@@ -449,7 +449,7 @@ pub fn busybox(ground: &Ground) -> ImageConfig {
         for folder in ["bin", "etc", "tmp", "root"] {
             fs::create_dir(root.join(folder)).expect("the disk works");
         }
-        fs::copy("/bin/busybox", root.join("bin/busybox")).expect("this test needs the package busybox-static");
+        fs::copy(testkit::image::busybox(), root.join("bin/busybox")).expect("the disk works");
         let names = "sh cat echo env id ls mount mkdir touch chown chmod stat hostname sleep httpd wget nc ps grep kill readlink tty head su \
                      mknod cut wc ping ip true rm udpsvd sed tr unshare df tail find stty";
         for name in names.split_whitespace() {
