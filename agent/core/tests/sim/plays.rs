@@ -30,6 +30,7 @@ pub const PLAYS: &[(&str, &str)] = &[
     ("five_die_one_after_the_other", include_str!("../raft_scripts/five_die_one_after_the_other.txt")),
     ("nodes_leave_in_turn_and_return", include_str!("../raft_scripts/nodes_leave_in_turn_and_return.txt")),
     ("nodes_come_and_go", include_str!("../raft_scripts/nodes_come_and_go.txt")),
+    ("a_worker_inherits_from_all_managers", include_str!("../raft_scripts/a_worker_inherits_from_all_managers.txt")),
     ("one_seven_one", include_str!("../raft_scripts/one_seven_one.txt")),
     ("tasks_and_nodes_follow_the_load", include_str!("../raft_scripts/tasks_and_nodes_follow_the_load.txt")),
     ("a_voter_that_is_behind_votes_for_a_new_one", include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt")),
@@ -147,6 +148,7 @@ impl Stage {
                 Ok(())
             }
             ["come", "and", "go", rounds] => (0..number(rounds)?).try_for_each(|round| self.come_and_go(round)),
+            ["replace", "managers", rounds] => (0..number(rounds)?).try_for_each(|round| self.replace_managers(round)),
             ["expect", "no", "leader"] => self.world.leader().map_or(Ok(()), |host| Err(format!("n{host} leads"))),
             ["vanish", who] => {
                 let host = self.who(who)?;
@@ -257,6 +259,43 @@ impl Stage {
             self.world.run_until(self.world.now + pause_ms);
         }
         self.read("k", &value)?;
+        self.step(&["expect", "rest"])
+    }
+
+    /// All machines restart with each other's addresses, as containers do. Then the managers stop in turn, and a worker must go on.
+    fn replace_managers(&mut self, round: u64) -> Result<(), String> {
+        let mut hosts = self.world.hosts();
+        let mut addresses: Vec<String> = hosts.iter().map(|host| self.world.machines[*host].present_address().clone()).collect();
+        addresses.sort_by_cached_key(|_| self.world.rng.next());
+        self.world.network.has_moved = true;
+        for (host, address) in hosts.iter().zip(addresses) {
+            self.unplug(*host);
+            self.world.machines[*host].moved_to = Some(address);
+        }
+        // In every second round, the leader's calls to the worker fail until the last manager is asked to stop.
+        if round % 2 == 1 {
+            let workers = hosts.iter().filter(|host| self.world.machines[**host].disk.keyring.is_none());
+            self.world.network.hidden.extend(workers);
+        }
+        self.step(&["switch", "on", "all"])?;
+        self.step(&["expect", "rest"])?;
+        self.until("record of the new addresses", |world| {
+            let state = world.leader().and_then(|leader| world.replica(leader)).map(|replica| replica.state());
+            state.is_some_and(|state| state.nodes.values().all(|node| world.host_at(&node.address) == world.host_of(node.id)))
+        })?;
+        // The worker comes last. It may have become a member meanwhile, while a manager seemed unreachable.
+        hosts.sort_by_cached_key(|host| (self.world.consensus(*host).is_none(), self.world.rng.next()));
+        hosts.pop();
+        while let Some(host) = hosts.pop() {
+            let pause_ms = self.world.rng.below(500);
+            self.world.run_until(self.world.now + pause_ms);
+            if hosts.is_empty() {
+                self.world.network.heal();
+            }
+            self.stop(&[host], 0).map_err(|why| format!("round {round}: {why}"))?;
+        }
+        self.write(set("k", &round.to_string())).map_err(|why| format!("round {round}: {why}"))?;
+        self.step(&["switch", "on", "all"])?;
         self.step(&["expect", "rest"])
     }
 

@@ -24,6 +24,11 @@ impl Departures {
         self.0.contains_key(&node)
     }
 
+    /// When this leader first heard that the node departs.
+    pub(super) fn since(&self, node: NodeId) -> Option<u64> {
+        self.0.get(&node).map(|(first, _)| *first)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

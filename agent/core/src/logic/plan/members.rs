@@ -30,6 +30,8 @@ use disco_model::{
 const VOTER_SWAP_AFTER_MS: u64 = 30_000;
 /// How long a lost voter keeps its seat if no other node can take the seat. Most machines restart in less time.
 const SHRINK_AFTER_MS: u64 = 60_000;
+/// How long the last voter waits for a node that runs but cannot be called. It is enough for a second try, and less than Docker's 10 s.
+const HEIR_WAITS_MS: u64 = 7_000;
 /// The ranks for lost voters, depending on how long they have been lost. Nodes with a lower rank are chosen first.
 const LOST_RECENTLY: u8 = 4;
 const LOST_LONG_AGO: u8 = 10;
@@ -45,7 +47,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let chosen = choose(input, None);
     let departures = &input.observed.departures;
     // A former leader stays until the workers have found this one. At the address of a machine that is off, they would wait for seconds.
-    let waits = || departures.are_gathering(input.now.mono) || expects_heir(input, ALIVE_WITHIN_MS);
+    let waits = || departures.are_gathering(input.now.mono) || expects_worker(input);
     if !departures.is_empty() && (waits() || !has_heir(input, &chosen)) {
         return;
     }
@@ -61,13 +63,21 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 /// Whether a node that may vote is present and does not depart.
 fn has_heir(input: &PlanInput, chosen: &Chosen) -> bool {
     let mut staying = chosen.all().filter(|n| !input.observed.departures.contains(n.id));
-    staying.any(|n| n.id == input.me || input.can_take_part(n) && input.observed.has_heard(n.id))
+    let is_present = |n: &NodeRecord| input.observed.has_heard(n.id) || input.observed.reach().is_reached(n.id);
+    staying.any(|n| n.id == input.me || input.can_take_part(n) && is_present(n))
 }
 
-/// Whether this leader has led for less than `within_ms`, and has yet to reach a worker that may vote.
-fn expects_heir(input: &PlanInput, within_ms: u64) -> bool {
+/// Whether this node could take a departing node's vote, if this leader reaches it.
+pub(super) fn may_inherit(input: &PlanInput, node: &NodeRecord) -> bool {
+    let departures = &input.observed.departures;
+    !departures.is_empty() && !departures.contains(node.id) && input.is_alive(node) && may_vote(input, node, node.preference)
+}
+
+/// Whether this leader is new, and has yet to reach a worker that may vote.
+fn expects_worker(input: &PlanInput) -> bool {
     let mut workers = input.state.nodes.values().filter(|n| n.member.is_none() && may_vote(input, n, n.preference));
-    input.now.mono < input.observed.since + within_ms && workers.any(|n| input.can_take_part(n) && !input.observed.reach().is_reached(n.id))
+    let is_new = input.now.mono < input.observed.since + ALIVE_WITHIN_MS;
+    is_new && workers.any(|n| input.can_take_part(n) && !input.observed.reach().is_reached(n.id))
 }
 
 fn may_vote(input: &PlanInput, node: &NodeRecord, preference: Option<Role>) -> bool {
@@ -78,8 +88,11 @@ fn may_vote(input: &PlanInput, node: &NodeRecord, preference: Option<Role>) -> b
 /// Whether this leader departs, and has nobody to hand its vote to.
 pub fn nobody_stays(input: &PlanInput) -> bool {
     let departures = &input.observed.departures;
-    let waits = || departures.are_gathering(input.now.mono) || expects_heir(input, input.lost_after_ms.min(LOST_AFTER_MS));
-    departures.contains(input.me) && !waits() && !has_heir(input, &choose(input, None))
+    let Some(since) = departures.since(input.me) else { return false };
+    // If the last voter goes, the cluster stands still. So a node that was not reached yet gets the time for further tries.
+    let may_run = |node: &NodeRecord| input.now.mono < input.observed.heard_at(node.id) + input.lost_after_ms.min(LOST_AFTER_MS);
+    let expects_heir = input.now.mono < since + HEIR_WAITS_MS && input.state.nodes.values().any(|n| may_inherit(input, n) && may_run(n));
+    !departures.are_gathering(input.now.mono) && !expects_heir && !has_heir(input, &choose(input, None))
 }
 
 /// Leaves the joint configuration. The leader may belong to the old set of voters but not to the new set. This happens if the leader was

@@ -8,7 +8,7 @@
 //! address that the leader advertises. Then the leader would never get the node's answers to Raft messages. The node's reports say whether
 //! it reaches that address.
 
-use super::{Call, CallKey, Decision, PlanInput, reached::ALIVE_WITHIN_MS};
+use super::{Call, CallKey, Decision, PlanInput, members, reached::ALIVE_WITHIN_MS};
 use disco_model::{ids::NodeId, io::Obstacle, node::NodeRecord, problem::Problem};
 use std::collections::BTreeMap;
 
@@ -16,7 +16,9 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let now = input.now.mono;
     for node in input.state.nodes.values().filter(|node| node.id != input.me) {
         let is_there = input.observed.has_heard(node.id) && input.observed.heard_at(node.id) + ALIVE_WITHIN_MS >= now;
-        if is_there && input.observed.reach().is_due(node, now) && input.observed.may_call(CallKey::Test(node.id), now) {
+        // The reports of an heir may be waiting at the addresses of managers that are gone.
+        let is_wanted = is_there || !node.seated && members::may_inherit(input, node);
+        if is_wanted && input.observed.reach().is_due(node, now) && input.observed.may_call(CallKey::Test(node.id), now) {
             decisions.push(Decision::Call(Call::Test { node: node.id }));
         }
     }
