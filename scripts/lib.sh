@@ -291,7 +291,7 @@ cloud_python() {
         rm -rf "$folder/venv"
         python3 -m venv "$folder/venv" >&2 || exit
         say "installing moto and boto3 into $folder"
-        "$folder/venv/bin/pip" install -q --disable-pip-version-check 'moto[server]==5.*' boto3 >&2 || exit
+        "$folder/venv/bin/pip" install -q --no-cache-dir --disable-pip-version-check 'moto[server]==5.*' boto3 >&2 || exit
         touch "$folder/complete"
     ) 9>"$folder/lock" || die "cannot create a Python environment with moto in $folder"
     echo "$folder/venv/bin/python"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import platform
+import pwd
 import shutil
 import subprocess
 import sys
@@ -33,6 +34,7 @@ FILES = {
     "openssh-client": "ssh-keygen",
     "passwd": "useradd",
     "perl-base": "perl",
+    "procps": "/bin/kill",
     "protobuf-compiler": "protoc",
     "python3-grpcio": "/usr/lib/python3/dist-packages/grpc",
     "python3-protobuf": "/usr/lib/python3/dist-packages/google/protobuf",
@@ -50,9 +52,15 @@ def succeeds(*command: str) -> bool:
     return bool(shutil.which(command[0])) and subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
+def has_subuids() -> bool:
+    user = f"^({pwd.getpwuid(os.geteuid()).pw_name}|{os.geteuid()}):"
+    return os.geteuid() == 0 or all(succeeds("grep", "-E", user, file) for file in ("/etc/subuid", "/etc/subgid"))
+
+
 # The other needs: a test, and what to say if it fails.
 OTHERS: dict[str, tuple[Callable[[], bool], str]] = {
     "root": (lambda: os.geteuid() == 0 or succeeds("sudo", "-n", "true"), "root, or sudo without a password (run `sudo -v` first)"),
+    "subuids": (has_subuids, "root, or a line for this user in /etc/subuid and /etc/subgid"),
     "micromamba": (lambda: succeeds("micromamba", "--version"), "micromamba, for programs from conda-forge"),
     "rustfmt": (lambda: succeeds("cargo", "fmt", "--version"), "rustfmt"),
     "clippy": (lambda: succeeds("cargo", "clippy", "--version"), "clippy"),

@@ -19,18 +19,21 @@ STATIC = {"DISCO_BIN": os.path.abspath(f"target/gate/{ARCH}")}
 DIST = {"DISCO_DIST": str(TARGET / "test/dist")}
 BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
 
-# The cross-section for everybody. These tests need no root, no further package, and change nothing on the machine.
-SAMPLE = [line for line in Path(__file__).with_name("sample.txt").read_text().splitlines() if line and not line.startswith("#")]
 # They start from a release that is not the newest. scripts/soak runs them.
 OF_OLDER_RELEASES: list[str] = []
 
 DAEMONS = ["age", "bsdutils", "chromium", "chromium-driver", "curl", "groff-base", "iproute2", "man-db", "openssh-client", "openssl"]
-DAEMONS += ["perl-base", "restic"]
-WORLD = ["root", "busybox-static", "curl", "iproute2", "mount", "nftables", "openssl", "util-linux"]
+DAEMONS += ["perl-base", "procps", "restic"]
+WORLD = ["root", "busybox-static", "curl", "iproute2", "mount", "nftables", "openssl", "procps", "util-linux"]
 CONTAINERS = [*WORLD, "docker-registry", "e2fsprogs", "iptables", "passwd", "pebble", "restic", "skopeo", "uidmap", "xfsprogs"]
+ROOTLESS = ["iproute2", "procps", "subuids", "uidmap"]
 DOCKER = ["docker.io", "iptables"]
 PACKAGES = [*DOCKER, "man-db", "skopeo"]
 SHIP = ["docker-registry", "fcgiwrap", "git", "nginx-light", "openssh-client"]
+
+
+def sample(*programs: str) -> list[str]:
+    return [line for line in Path(__file__).with_name("sample.txt").read_text().splitlines() if line.partition(":")[0] in programs]
 
 
 def shell(script: str) -> list[str]:
@@ -57,15 +60,16 @@ BUILDS = [
     fetch("rust", "", "python3-venv"),
     Job("static", ["scripts/static", ARCH, "--for-tests"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
     Job("released", shell(f"folder=$(scripts/released); ln -sfn \"$folder\" '{BEFORE['DISCO_BEFORE']}'"), needs=["history"], patient=True),
+    fetch("busybox"),
     fetch("images"),
     fetch("stacks"),
     fetch("clouds", "scripts/cloud/hetzner prepare", "python3-venv"),
-    fetch("machines", "scripts/cloud/machine prepare", "root"),
+    fetch("machines", "scripts/cloud/machine prepare"),
     fetch("pc"),
     fetch("network"),
     fetch("wordpress"),
     fetch("visitors", "", "nodejs", "npm", "micromamba"),
-    fetch("builder", f"scripts/tools ship builder-{ARCH}", "binutils", "busybox-static", "ca-certificates", "micromamba"),
+    fetch("builder", f"scripts/tools ship builder-{ARCH}", "micromamba"),
     fetch("manual"),
     fetch("examples"),
 ]
@@ -82,7 +86,8 @@ BASIC = [
     Job("vectors", after=["build"], expand=whole()),
     # The tests of this folder.
     Job("gate", ["python3", "-m", "unittest", "discover", "-s", "tests", "-t", "."], folder="scripts/gate"),
-    Job("sample", after=["build"], expand=these_tests(SAMPLE)),
+    Job("sample:daemons", (), ["build"], ["iproute2", "procps"], apart=True, expand=these_tests(sample("node", "cluster"))),
+    Job("sample:containers", (), ["build", "tools:busybox"], ROOTLESS, apart=True, expand=these_tests(sample("containers"))),
 ]
 # The gate has these histories in the part `sim`.
 SEEDS = Job("seeds", after=["build"], patient=True, expand=whole("--seeds", "40", program="sim"))
@@ -107,7 +112,7 @@ GATE = [
     *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
     # Images, containers, volumes, stacks, and certificates from pebble. Some tests create a user, who runs containers without root.
     *(
-        Job(name, after=["build", "tools:images", "tools:stacks"], needs=CONTAINERS, apart=True, expand=each_test())
+        Job(name, after=["build", "tools:busybox", "tools:images", "tools:stacks"], needs=CONTAINERS, apart=True, expand=each_test())
         for name in ("root", "containers")
     ),
     # The EC2 client against moto, behind a proxy that injects faults, and beside boto3. These tests share one test cloud.
@@ -144,7 +149,14 @@ GATE = [
     scenes("scenes:habits", "habits"),
     # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
-    Job("machines", (), ["build", "static", "tools:clouds", "tools:machines"], CONTAINERS, apart=True, env=STATIC, expand=each_test()),
+    Job(
+        "machines",
+        after=["build", "static", "tools:busybox", "tools:clouds", "tools:machines"],
+        needs=CONTAINERS,
+        apart=True,
+        env=STATIC,
+        expand=each_test(),
+    ),
     # What needs real systemd or control group controllers, in an emulated machine that has them.
     Job("machine", (), ["build", "static", "tools:pc"], ["iproute2", "passwd", "systemd", "util-linux"], env=STATIC, expand=whole()),
     # The memory of a node in every state that has a budget.
@@ -174,7 +186,7 @@ GATE = [
     ),
     Job("packages:install", ["ctl/tests/packages", DIST["DISCO_DIST"]], ["packages:pack"], [*WORLD, *PACKAGES], apart=True),
     # The README's `scripts/up` and `scripts/down`, in this clone.
-    Job("up", ["ctl/tests/up"], ["static", "tools:images"], ["iproute2", "passwd", "uidmap", "util-linux"], apart=True, env=STATIC),
+    Job("up", ["ctl/tests/up"], ["static", "tools:images"], [*ROOTLESS, "passwd", "util-linux"], apart=True, env=STATIC),
 ]
 
 EXTRA = [

@@ -32,7 +32,7 @@ def built() -> dict[str, tuple[str, str]]:
 
 def running(job: Job, program: str, *arguments: str) -> Job:
     file, folder = built()[program]
-    return replace(job, command=[file, *arguments], folder=folder, expand=None)
+    return replace(job, command=[file, *arguments], folder=folder, env={**job.env, "CARGO_MANIFEST_DIR": folder}, expand=None)
 
 
 def whole(*arguments: str, program: str = "") -> Expand:

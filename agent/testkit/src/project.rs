@@ -302,6 +302,8 @@ impl Drop for Project {
         for task in memprof::tasks_of(&addresses) {
             kill(task);
         }
+        // Without root, the files of containers belong to other users.
+        let _ = disco_os::user_namespace::delete(self.path());
     }
 }
 

@@ -52,8 +52,8 @@ WITH_CURL = 'cluster.service("app", { image: "app", keys: "write", volumes: ["/u
 # For each page: words of a block, and its rule. The first match counts.
 RULES: dict[str, dict[str, Rule]] = {
     "README.md": {
+        "scripts/up": Rule("parsed", "starts a build and the tests; `scripts/test up` runs `scripts/up`"),
         "apt install": Rule("elsewhere", "tutorial"),
-        "scripts/up": Rule("parsed", "starts a build and the tests; `scripts/test up` runs its first line"),
         "": Rule("elsewhere", "wordpress"),
     },
     "docs/apply.md": {
