@@ -130,7 +130,7 @@ fn a_rotation_begins_only_with_all_managers_and_continues_under_a_new_leader() {
     for stage in ["introduced", "certifying", "showing"] {
         let wanted = |status: &v1::Status| status.ca.as_ref().is_some_and(|ca| ca.stage == stage && ca.waits_for.is_empty());
         nodes[other].until(stage, wanted);
-        // The restarted node can count as not ready again for a moment.
+        // On a busy machine, an election may come between.
         until("every node is ready for the next stage", BOUND, || nodes[other].write(advance(stage)).ok());
     }
     until("nodes trust only the new CA", BOUND, || nodes.iter().all(|node| trusted(node).len() == 1).then_some(()));

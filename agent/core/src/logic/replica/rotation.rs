@@ -178,7 +178,9 @@ impl Replica {
 
     /// Handles another node's report about its certificate status.
     pub(super) fn handle_reported_certificate_status(&mut self, node: NodeId, certificate_status: CertificateStatus) {
-        if self.state.rotation.is_some() && self.state.nodes.get(&node).is_some_and(|n| n.certificate_status != certificate_status) {
+        // A node that has just started reports the default, until its driver has told it the status.
+        let is_news = |known| certificate_status != known && certificate_status != CertificateStatus::default();
+        if self.state.rotation.is_some() && self.state.nodes.get(&node).is_some_and(|n| is_news(n.certificate_status)) {
             self.propose_soon(Command::NodeCertificateStatus { node, certificate_status });
         }
     }

@@ -3,6 +3,7 @@
 use crate::alone::world::World;
 use disco_core::logic::token::key_of;
 use disco_model::{
+    authority::{CertificateStatus, NextKeys},
     command::{Command, Joiner, KINDS_KNOWN},
     ids::{NodeId, RequestId, Ticket},
     ingress::{VisitorLimit, VisitorTrouble},
@@ -101,6 +102,21 @@ fn status(world: &mut World) -> StatusView {
     match ask(world, Principal::Admin, Request::Read { stale: true, query: Query::Status }) {
         Answer::Read { view: View::Status(status), .. } => *status,
         other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_node_that_starts_again_stays_ready_for_the_next_stage_of_a_new_ca() {
+    let mut world = in_2027();
+    let secret = token(&mut world, HOUR);
+    world.ask(Principal::Admin, Op::CaRotate(Box::new(NextKeys { ca: vec![8], ca_key: vec![8], join_key: vec![8], term: 1 })));
+    join(&mut world, &secret, 2);
+    let ready = CertificateStatus { newest_trusted_ca: disco_core::logic::token::ca_mark(&[8]), ..CertificateStatus::default() };
+    let wall_ms = world.now.wall;
+    for reported in [ready, CertificateStatus::default()] {
+        report_of(&mut world, 2, 1 << 30, wall_ms, |report| report.certificate_status = reported);
+        world.advance(1_000);
+        assert_eq!(world.replica.state().nodes[&NodeId(2)].certificate_status, ready);
     }
 }
 
