@@ -10,5 +10,6 @@ mod linked;
 mod pushed;
 mod renewed;
 mod stacks;
+mod stored;
 mod versions;
 mod waits;

@@ -1,0 +1,47 @@
+// `make` puts `kind` (the release's newest kind of command), `version` and `stack` before this text.
+const from = (first, options) => (kind >= first ? options : {});
+
+export async function init() {
+  const provider = await LocalProvider.init({ name: "local" });
+  return new Cluster({ name: "example", provider, min_nodes: 2, below_min: "keep", max_nodes: 7, max_launches_per_hour: 4, replace_after: "2h" });
+}
+
+export function configure(cluster) {
+  if (version == 0) return;
+  cluster.key("motd").set("declared");
+  const stop = { signal: "SIGKILL", timeout: "3s" };
+  cluster.service("web", {
+    command: ["sleep", "9999999"], cwd: "/", stop, replicas: 2, ports: [8080, { port: 53, protocol: "udp" }], memory: "64MiB", cpus: 0.1,
+    env: { VERSION: `${version}`, ...from(7, { PASSWORD: kind >= 7 && secret("password") }) },
+    restart: { policy: "on-failure", backoff: "200ms", max: 5 },
+    health: { grace: "100ms", ...from(7, { grace: "2m", command: ["true"], every: "1s", timeout: "20s", failures: 9 }) },
+    update: { order: "stop-first", parallel: 2, rollback: false, deadline: "3m" },
+    ...from(7, { links: ["db"], after: { db: "started" } }),
+    ...from(8, { reserve: { memory: "8MiB", cpus: 0.01 } }),
+  });
+  // No node has this label, so the options of these services need not work on the machine.
+  const nowhere = { place: { labels: { zone: "none" }, avoid: ["web"] }, replicas: "every-node" };
+  cluster.service("agent", { ...nowhere, command: ["agent", "--all"], user: "nobody", restart: { policy: "never" } });
+  if (kind < 7) return;
+
+  cluster.stack(stack);
+  cluster.backups({ to: "node", rate: "5MiB", keep: "366d" });
+  // A nightly copy would begin whenever the folder is opened.
+  cluster.volume("data", { backup: false });
+  cluster.service("db", {
+    image: "app", command: ["/busybox", "sleep", "9999999"], stop, ports: [5432], health: { grace: "100ms" },
+    volumes: ["data:/data", "/bin/busybox:/busybox:ro"], files: { "/etc/password": secret("password"), "/etc/motd": "declared file" },
+  });
+  cluster.service("nightly", { command: ["true"], schedule: { cron: "0 3 29 2 *", overlap: true } });
+  cluster.service("outside", { external: "127.0.0.1:9" });
+  cluster.service("everything", {
+    ...nowhere, image: "app", entrypoint: ["/entry"], command: ["serve", secret("password")], ports: [80, { port: 81, public: 8181 }],
+    tmpfs: ["/scratch"], shm: "8MiB", read_only: true, hostname: "all", init: true, capabilities: { add: ["NET_ADMIN"], drop: ["CHOWN"] },
+    devices: ["/dev/fuse"], hosts: { registry: "192.0.2.7" }, pids: 100, limits: { nofile: 1024 }, health: { http: "/up" }, public: true,
+    ...from(8, {
+      sysctls: { "net.core.somaxconn": 512 }, tty: true, stdin_open: true, groups: [44], no_new_privileges: true, seccomp: false, keys: "read",
+      dns: ["192.0.2.53"], dns_search: ["example.org"], dns_options: ["ndots:2"], domainname: "example.org", mtu: 1400, networks: { back: ["all"] },
+      public: { names: true, compress: true, sticky: true, allow: ["192.0.2.0/24"], headers: { response: { server: "all" } }, timeout: "2m" },
+    }),
+  });
+}
