@@ -259,6 +259,8 @@ pub enum Input {
     },
     /// SIGHUP: run the script's `configure` again.
     ReloadScript,
+    /// Whether other managers still need pushed images that only this node has. A departing node stays for them.
+    ImagesAwaited(bool),
     /// SIGTERM: transfer leadership, then `Effect::Stop`.
     Shutdown,
     /// Like `Shutdown`, but this process then executes another version of the program. The tasks always keep running in this case.

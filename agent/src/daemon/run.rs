@@ -50,6 +50,7 @@ use disco_core::logic::{
 use disco_model::{
     ids::{ClusterId, NodeId},
     io::{Input, Keyring, Restored},
+    node::OnStop,
     runner::NodeInfo,
 };
 use disco_net::{ingress::Ingress, links, links::Links};
@@ -425,7 +426,7 @@ fn begin(
         spawner.0.spawn(address::follow(config.clone(), own_address, handle.clone(), program.store.clone())),
         spawner.0.spawn(keys.clone().renew_when_due(api.clone())),
         spawner.0.spawn(memory::give_back(api.activity.clone())),
-        spawner.0.spawn(handle_signals(signals, handle.clone(), config.clone(), program.store.clone())),
+        spawner.0.spawn(handle_signals(signals, handle.clone(), config.clone(), program.store.clone(), images.clone())),
     ];
     log::info!("node {} ({}) of cluster {} listens on {}", identity.node, identity.name, identity.cluster, config.listen);
     let applied =
@@ -517,7 +518,7 @@ fn check_certificate(trust: &Trust, identity: &Identity) -> Result<(), RunError>
 
 /// SIGTERM and SIGINT ask the replica to hand over leadership and stop. A second such signal ends the process at once.
 /// SIGHUP reloads the log filter and runs the script again.
-async fn handle_signals(signals: Signals, handle: ReplicaHandle, config: Config, programs: ProgramStore) {
+async fn handle_signals(signals: Signals, handle: ReplicaHandle, config: Config, programs: ProgramStore, images: Arc<Images>) {
     let mut asked = false;
     loop {
         match signals.next().await {
@@ -525,6 +526,9 @@ async fn handle_signals(signals: Signals, handle: ReplicaHandle, config: Config,
             Ok(Signal::Stop) => {
                 asked = true;
                 programs.stay();
+                if config.on_stop == OnStop::Leave {
+                    images.watch_handover();
+                }
                 handle.report(Input::Shutdown);
             }
             Ok(Signal::Reload) => {

@@ -3,7 +3,7 @@
 
 use super::{Images, Transfer, manifest::Blob, order::Work};
 use async_io::Timer;
-use disco_model::{container::Image, digest::Digest};
+use disco_model::{container::Image, digest::Digest, io::Input};
 use std::{
     collections::BTreeSet,
     os::fd::OwnedFd,
@@ -13,6 +13,9 @@ use std::{
 
 /// How often a manager tries again to get images that it lacks.
 const TRY_AGAIN: Duration = Duration::from_secs(30);
+
+/// How often a departing node asks whether another manager has its images.
+const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// The images that this node must have.
 #[derive(Default)]
@@ -73,6 +76,39 @@ impl Images {
             images = missing;
             Timer::after(TRY_AGAIN).await;
         }
+    }
+
+    /// Call it before this node departs. Reports `Input::ImagesAwaited` at once, and then keeps the replica up to date in the background.
+    pub(crate) fn watch_handover(self: &Arc<Images>) {
+        let mut left: Vec<Digest> = self.pushed.lock().0.iter().copied().collect();
+        let Some(neighbours) = self.neighbours.as_ref().filter(|_| !left.is_empty()) else { return };
+        neighbours.replica.report(Input::ImagesAwaited(true));
+        let (images, replica) = (self.clone(), neighbours.replica.clone());
+        let watching = async move {
+            let mut are_awaited = false;
+            while !left.is_empty() {
+                // A manager that is busy with the copy may answer too late.
+                are_awaited = images.are_awaited(&mut left).await.unwrap_or(are_awaited);
+                replica.report(Input::ImagesAwaited(are_awaited));
+                Timer::after(ASK_AGAIN).await;
+            }
+        };
+        neighbours.peers.spawner().0.spawn(watching).detach();
+    }
+
+    /// Drops the last images of `left` while another node has them. Returns whether a manager needs the next one. `None`: none answers.
+    async fn are_awaited(&self, left: &mut Vec<Digest>) -> Option<bool> {
+        let neighbours = self.neighbours.as_ref()?;
+        while let Some(digest) = left.last().copied() {
+            if self.complete(digest).await.is_some() {
+                let sources = neighbours.sources(digest).await;
+                if let (None, answers) = neighbours.ask(digest, &sources.nodes, true).await {
+                    return (answers.is_pushed || sources.nodes.is_empty()).then_some(answers.is_pushed);
+                }
+            }
+            left.pop();
+        }
+        Some(false)
     }
 
     /// Returns the images that must be kept even if no task needs them: pushed images, and images that are being transferred.

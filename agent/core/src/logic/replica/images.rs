@@ -11,14 +11,18 @@ use disco_model::{
     query::{Answer, ImageSources},
 };
 
-/// The list of images that was last sent to the driver.
 #[derive(Default)]
-pub(super) struct Images(Vec<Image>);
+pub(super) struct Images {
+    /// The list that was last sent to the driver.
+    kept: Vec<Image>,
+    /// See `Input::ImagesAwaited`.
+    pub(super) are_awaited: bool,
+}
 
 impl Images {
     fn sources(&self, digest: Digest, state: &State, config: &Config, seat: &OwnSeat, contact: &Contact) -> ImageSources {
         let me = config.node;
-        let is_pushed = self.0.iter().any(|image| image.digest == Some(digest));
+        let is_pushed = self.kept.iter().any(|image| image.digest == Some(digest));
         let nodes: Vec<(NodeId, String)> = match seat.consensus() {
             Some(_) => state.nodes_with_image(digest, is_pushed, me).into_iter().map(|n| (n.id, n.address.clone())).collect(),
             // A worker knows only managers.
@@ -31,8 +35,8 @@ impl Images {
     /// Sends the image driver the list of images that this node must keep, if the list changed. On a worker, the list is empty.
     pub(super) fn refresh(&mut self, state: &State, seat: &OwnSeat, outbox: &mut Outbox) {
         let images = if seat.is_member() { state.images_of_managers() } else { Vec::new() };
-        if images != self.0 {
-            self.0.clone_from(&images);
+        if images != self.kept {
+            self.kept.clone_from(&images);
             outbox.push(Effect::Images(images));
         }
     }

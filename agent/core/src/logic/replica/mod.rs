@@ -314,6 +314,7 @@ impl Replica {
             }
             Input::Demand(demand) => self.tasks.handle_demand(demand),
             Input::Removed => self.tasks.handle_removed(self.now.mono),
+            Input::ImagesAwaited(are_awaited) => self.tasks.images.are_awaited = are_awaited,
             Input::Shutdown => self.handle_shutdown(),
             Input::Restart => self.stop_within(0),
             Input::Confirmed => self.handle_confirmed(),

@@ -1,7 +1,8 @@
 //! Stops the node after SIGTERM. A leader transfers leadership first. The node keeps its membership and identity. Its tasks keep running
 //! unless the configuration says otherwise.
 //!
-//! With `OnStop::Leave` the node also waits until it no longer votes, so that the others do not need it for a majority.
+//! With `OnStop::Leave` the node also waits until it no longer votes, so that the others do not need it for a majority, and until
+//! another manager has its pushed images.
 
 use super::{Replica, own_seat::OwnSeat};
 use crate::logic::{plan, raft::Consensus};
@@ -69,8 +70,12 @@ impl Replica {
         let is_unsettled = || group.pending || votes && (group.is_joint() || self.with_plan_input(plan::nobody_stays) != Some(true));
         let all_go = stopping.leader_departs_at.is_some_and(|at| at + LAST_HEARTBEATS * self.config.timings.heartbeat_ms < self.now.mono);
         let hands_over = stopping.departs && !all_go && self.contact.leaderless_for_ms(self.now.mono) < LEADERLESS_MS && is_unsettled();
-        if !stopping.is_due(&self.seat, hands_over || self.tasks.are_ending(), self.now.mono) {
+        let sends_images = stopping.departs && self.tasks.images.are_awaited;
+        if !stopping.is_due(&self.seat, hands_over || sends_images || self.tasks.are_ending(), self.now.mono) {
             return;
+        }
+        if sends_images {
+            self.outbox.log(Level::Warn, "no other manager has this node's pushed images yet: start it again, or send them again".into());
         }
         if stopping.departs && votes {
             self.outbox.log(Level::Warn, "no node has taken this node's vote: keep its data, because the cluster may need it".into());
