@@ -19,13 +19,15 @@ STATIC = {"DISCO_BIN": os.path.abspath(f"target/gate/{ARCH}")}
 DIST = {"DISCO_DIST": str(TARGET / "test/dist")}
 BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
 
-# They start from a release that is not the newest. scripts/soak runs them.
-OF_OLDER_RELEASES: list[str] = []
+# These tests begin with the programs of a release, which DISCO_BEFORE names.
+UPGRADE = "containers:renewed::a_cluster_of_a_release_is_upgraded_and_no_request_fails"
+BY_HAND = "cluster:upgrade::a_release_without_upgrades_can_be_replaced_manually_while_clients_write"
 
 DAEMONS = ["age", "bsdutils", "chromium", "chromium-driver", "curl", "groff-base", "iproute2", "man-db", "openssh-client", "openssl"]
 DAEMONS += ["perl-base", "procps", "restic"]
 WORLD = ["root", "busybox-static", "curl", "iproute2", "mount", "nftables", "openssl", "procps", "util-linux"]
 CONTAINERS = [*WORLD, "docker-registry", "e2fsprogs", "iptables", "passwd", "pebble", "restic", "skopeo", "uidmap", "xfsprogs"]
+WITH_IMAGES = ["build", "tools:busybox", "tools:images", "tools:stacks"]
 ROOTLESS = ["iproute2", "procps", "subuids", "uidmap"]
 DOCKER = ["docker.io", "iptables"]
 PACKAGES = [*DOCKER, "man-db", "skopeo"]
@@ -107,14 +109,16 @@ GATE = [
     Job("references", ["scripts/references"], ["build"]),
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
     Job("node", after=["build", "tools:clouds"], needs=DAEMONS, apart=True, expand=each_test()),
-    Job("cluster", after=["build"], needs=DAEMONS, apart=True, expand=each_test(without=OF_OLDER_RELEASES)),
+    Job("cluster", after=["build"], needs=DAEMONS, apart=True, expand=each_test(without=[BY_HAND])),
     *(Job(name, after=["build"], needs=["iproute2", "restic"], apart=True, expand=each_test()) for name in ("restic", "wire")),
     *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
     # Images, containers, volumes, stacks, and certificates from pebble. Some tests create a user, who runs containers without root.
     *(
-        Job(name, after=["build", "tools:busybox", "tools:images", "tools:stacks"], needs=CONTAINERS, apart=True, expand=each_test())
+        Job(name, after=WITH_IMAGES, needs=CONTAINERS, apart=True, expand=each_test(without=[UPGRADE]))
         for name in ("root", "containers")
     ),
+    # Upgrades a cluster of the newest release, with containers, a volume, its copies and a public site, while clients call it.
+    Job("upgrade", (), [*WITH_IMAGES, "released"], CONTAINERS, apart=True, env=BEFORE, expand=these_tests([UPGRADE])),
     # The EC2 client against moto, behind a proxy that injects faults, and beside boto3. These tests share one test cloud.
     Job("cloud", after=["build", "tools:clouds"], needs=["iproute2"], apart=True, expand=whole("--nocapture")),
     # Cuts, pauses and kills five real daemons while clients write.
@@ -224,6 +228,8 @@ LONG = [
     longer("ship", "ship", "ship --soak"),
     longer("image", "scenes:node-image", "node-image --soak"),
     longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
+    Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=these_tests([UPGRADE])),
+    Job("long:by-hand", (), ["build"], DAEMONS, apart=True, expand=these_tests([BY_HAND])),
     longer("old-volumes", "docker:kept", "kept upgrade"),
     longer("old-network", "network", "network upgrade"),
 ]
