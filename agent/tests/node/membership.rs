@@ -5,7 +5,8 @@ use disco_pki::{Authority, Identity, KeyFiles};
 use proto::v1::{self, write_request::Op};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use testkit::{
-    daemon::Daemon,
+    daemon::{Daemon, address, ask, block_on},
+    relay::Relay,
     wait::{BOUND, until},
 };
 use tonic::Code;
@@ -320,4 +321,36 @@ fn a_leader_that_stops_transfers_the_leadership_first() {
     }
     let back = nodes[0].until("all nodes are ready again", whole);
     assert_eq!(back.nodes.len(), 3, "the nodes and their identities must be the same");
+}
+
+#[test]
+fn a_node_that_leaves_stays_until_its_heir_has_the_pushed_images() {
+    let (place, advertised) = (address(), address());
+    let relay = Relay::start(&advertised, &place);
+    let mut first =
+        Daemon::placed(&place, &advertised, None, "originate = true\ncluster_name = \"test\"\nname = \"n1\"\non_stop = \"leave\"\n");
+    first.start();
+    first.until("the node leads", |status| status.leader.is_some());
+    let archive = std::fs::read(testkit::image::archive(first.folder(), "web")).expect("the archive was just written");
+    let mut pieces = vec![v1::ImagePiece { name: "web".into(), ..Default::default() }];
+    pieces.extend(archive.chunks(16 << 10).map(|data| v1::ImagePiece { data: data.into(), ..Default::default() }));
+    let pushed = ask(&first.data().join("control.sock"), async |mut disco| {
+        let mut replies = disco.push_image(futures_lite::stream::iter(pieces)).await?.into_inner();
+        loop {
+            if let Some(v1::push_progress::Progress::Done(pushed)) = replies.message().await?.expect("the push has a result").progress {
+                return Ok(tonic::Response::new(pushed));
+            }
+        }
+    });
+    let digest: disco_model::digest::Digest = pushed.expect("the node takes the image").digest.parse().expect("it is a digest");
+
+    // On this line, the copy takes longer than the handover of the vote.
+    relay.delay(60);
+    let second = Daemon::join("n2", &first.token("manager"), &[&place]);
+    first.until("n2 is a learner", |status| status.learners.len() == 1);
+    assert_eq!(first.stop().code(), Some(0), "{}", first.log());
+    second.until("n2 has the vote", |status| managers(status) == ["n2"]);
+    let (key, query) = (first.node_certificate(), v1::ImageQuery { digest: digest.bytes().to_vec(), only_here: true });
+    let reply = block_on(async |spawner| second.channel(spawner, Some(&key)).peer_client().image_documents(query).await);
+    assert!(!reply.expect("n2 answers").into_inner().documents.is_empty(), "n2 lacks the image:\n{}\n{}", first.log(), second.log());
 }
