@@ -10,6 +10,7 @@ tools=${DISCO_TOOLS:-$cache/tools}
 export DISCO_TOOLS=$tools
 # An ordinary user's PATH lacks these on Debian.
 export PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin
+case ${CI-} in 0 | false) unset CI ;; esac
 
 say() { printf '%s\n' "$*" >&2; }
 die() { say "error: $*"; exit 2; }
@@ -41,6 +42,7 @@ install_missing() {
 install_packages() {
     local answer= sudo=()
     command -v apt-get >/dev/null || { say "error: missing: $*; install them and run this again"; return 1; }
+    [ "$(id -u)" = 0 ] || command -v sudo >/dev/null || { say "error: there is no sudo; as root, run: apt install $*"; return 1; }
     if [ -z "${CI-}" ]; then
         say "These packages are missing: $*"
         [ ! -t 0 ] || read -rp "Install them on this machine? Some packages start a service. [y/N] " answer
@@ -55,7 +57,7 @@ install_packages() {
 need_toolchain() {
     command -v cargo >/dev/null || [ ! -x "$HOME/.cargo/bin/cargo" ] || PATH=$HOME/.cargo/bin:$PATH
     command -v cargo >/dev/null || die "there is no cargo in PATH; install Rust first (these scripts do not install it)"
-    install_missing cc build-essential
+    command -v cc >/dev/null || install_packages gcc libc6-dev
 }
 
 # Installs Python and its venv module, which Debian packages separately.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
+import re
 import signal
 import sys
 import time
@@ -25,38 +25,39 @@ scripts/test              for everybody: format, unit tests, the logic, simulate
 scripts/test all          the gate, which CI runs. It needs root or sudo, and asks before it installs packages
 scripts/test changed      what your changes since main can reach
 scripts/test extra        what runs only before a release
-scripts/test PART...      these parts; PART:TEXT has only the tests whose names contain TEXT
+scripts/test PART...      these parts. Of an end-to-end part, PART:TEXT has only the tests whose names contain TEXT
 
-It ends with 1 if a test has failed. A test that cannot run here is listed with the reason; if CI is set, that is a failure too.
-The logs are in target/test/logs. DISCO_CORES is the number of cores that tests may keep busy.
+It ends with 1 if a test has failed. A test that cannot run here is listed with the reason. That is a failure too if you have
+named its part, or if CI is set. The logs are in target/test/logs. DISCO_CORES is the number of cores that tests may keep busy.
 """
 
 
-def narrowed(expand: Expand, words: Sequence[str]) -> Expand:
+def narrowed(expand: Expand, texts: Sequence[str]) -> Expand:
     def matching(job: Job) -> list[Job]:
-        if found := [each for each in expand(job) if any(word.partition(":")[2] in each.name for word in words)]:
-            return found
-        raise LookupError(f"no test matches `{'`, `'.join(words)}`")
+        found = {each.name.removeprefix(job.name): each for each in expand(job)}
+        for text in texts:
+            if not any(text in name for name in found):
+                hint = f"; to choose among tests that share a process: cargo test --workspace --locked {text}"
+                raise LookupError(f"`{job.name}` has no job with `{text}` in its name{hint}")
+        return [each for name, each in found.items() if any(text in name for text in texts)]
 
     return matching
 
 
 def choose(words: Sequence[str]) -> list[Job]:
     """The jobs of these groups, parts and tests."""
-    words = [part for word in words for part in GROUPS.get(word, [word])]
-    chosen: dict[str, Job] = {}
-    for word in words:
-        part = word.partition(":")[0]
-        of_part = [job for job in JOBS if job.part == part]
-        if not of_part:
-            raise LookupError(f"there is no part `{part}`")
-        if part in words or (named := [job for job in of_part if job.name.startswith(word)]):
-            chosen |= {job.name: job for job in (of_part if part in words else named)}
-        elif expand := of_part[0].expand:
-            chosen[of_part[0].name] = replace(of_part[0], expand=narrowed(expand, [each for each in words if each.startswith(f"{part}:")]))
+    whole: set[str] = set()
+    texts: dict[str, list[str]] = {}
+    for word in (part for given in words for part in GROUPS.get(given, [given])):
+        if named := {job.name for job in JOBS if word in (job.part, job.name)}:
+            whole |= named
+        elif owners := [job.name for job in JOBS if job.expand and word.startswith(f"{job.name}:")]:
+            texts.setdefault(owners[0], []).append(word.removeprefix(f"{owners[0]}:"))
         else:
-            raise LookupError(f"`{part}` has no test `{word}`; it has: {' '.join(job.name for job in of_part)}")
-    return list(chosen.values())
+            others = [job.name for job in JOBS if job.part == word.partition(":")[0]]
+            raise LookupError(f"there is no `{word}`, only: {' '.join(others)}" if others else f"there is no part `{word}`")
+    some = [replace(job, expand=narrowed(job.expand, texts[job.name])) for job in JOBS if job.expand and job.name in texts.keys() - whole]
+    return [job for job in JOBS if job.name in whole] + some
 
 
 def with_earlier(jobs: Sequence[Job], can_run: Callable[[Job], bool]) -> list[Job]:
@@ -68,26 +69,30 @@ def with_earlier(jobs: Sequence[Job], can_run: Callable[[Job], bool]) -> list[Jo
     return with_release([chosen[job.name] for job in JOBS if job.name in chosen])
 
 
-def run(jobs: Sequence[Job]) -> bool:
+def run(jobs: Sequence[Job], cores: float, *, all_must_run: bool) -> bool:
     logs = TARGET / "test/logs"
-    shutil.rmtree(logs, ignore_errors=True)
-    logs.mkdir()
+    logs.mkdir(exist_ok=True)
+    (logs / "times.tsv").write_text("began\tseconds\tCPU seconds\tjob\n")
 
     def on_end(job: Job, outcome: Outcome) -> None:
         print(report.progress(job, outcome, time.monotonic() - runner.began), flush=True)
         with (logs / "times.tsv").open("a") as file:
             print(*(f"{seconds:.1f}" for seconds in (outcome.began_s, outcome.wall_s, outcome.cpu_s)), job.name, sep="\t", file=file)
 
-    cores = float(os.environ.get("DISCO_CORES") or len(os.sched_getaffinity(0)))
     runner = Runner(logs, weights.read(), cores, needs.obstacle, on_end)
     print(f"Each test gets a line when it ends. A first build takes several minutes; the logs are in {os.path.relpath(logs)}.", flush=True)
     runner.run(jobs)
     ended = list(runner.ended.values())
-    if os.environ.get("DISCO_REWRITE"):
+    if os.environ.get("DISCO_WEIGH"):
         weights.write(ended, runner.weights)
-    print(report.summary(ended, runner.log, time.monotonic() - runner.began))
-    bad = [Verdict.FAILED, Verdict.NOT_RUN] if os.environ.get("CI") else [Verdict.FAILED]
+    print(report.summary(ended, runner.log, time.monotonic() - runner.began, all_must_run=all_must_run))
+    bad = [Verdict.FAILED, Verdict.NOT_RUN] if all_must_run else [Verdict.FAILED]
     return not any(outcome.verdict in bad for _, outcome in ended)
+
+
+def refuse(why: str) -> int:
+    print(f"error: {why}", file=sys.stderr)
+    return 2
 
 
 def main(words: Sequence[str]) -> int:
@@ -98,25 +103,30 @@ def main(words: Sequence[str]) -> int:
     try:
         jobs = choose(words or ["basic"])
     except LookupError as error:
-        print(f"error: {error}\n\n{usage}", file=sys.stderr)
-        return 2
+        return refuse(f"{error}\n\n{usage}")
+    cores = os.environ.get("DISCO_CORES") or str(len(os.sched_getaffinity(0)))
+    if not re.fullmatch(r"[1-9]\d*(\.\d+)?", cores):
+        return refuse(f"DISCO_CORES must be a number from 1 up, not `{cores}`")
     (TARGET / "test").mkdir(parents=True, exist_ok=True)
     with (TARGET / "test/lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            print("error: scripts/test is running in this clone already; wait for it, or end it", file=sys.stderr)
-            return 2
+            return refuse("scripts/test is running in this clone already; wait for it, or end it")
         if {*words} - {"basic"}:
             needs.install(with_earlier(jobs, needs.lacks_only_packages))
-        for number in (signal.SIGHUP, signal.SIGTERM):
-            signal.signal(number, signal.default_int_handler)
-        try:
-            return 0 if run(with_earlier(jobs, lambda job: not needs.obstacle(job))) else 1
-        except KeyboardInterrupt:
-            print("error: interrupted", file=sys.stderr)
-            return 130
+        all_must_run = bool(os.environ.get("CI") or {*words} - {*GROUPS})
+        return 0 if run(with_earlier(jobs, lambda job: not needs.obstacle(job)), float(cores), all_must_run=all_must_run) else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(refuse("interrupted"))
+    except PermissionError as error:
+        sys.exit(refuse(f"{error}; after a run as root, try `sudo chown -R $USER {TARGET}`"))
+    except OSError as error:
+        sys.exit(refuse(str(error)))

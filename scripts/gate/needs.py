@@ -59,7 +59,7 @@ def has_subuids() -> bool:
 
 # The other needs: a test, and what to say if it fails.
 OTHERS: dict[str, tuple[Callable[[], bool], str]] = {
-    "root": (lambda: os.geteuid() == 0 or succeeds("sudo", "-n", "true"), "root, or sudo without a password (run `sudo -v` first)"),
+    "root": (lambda: os.geteuid() == 0 or succeeds("sudo", "-n", "true"), "root, or sudo without a password, or after `sudo -v`"),
     "subuids": (has_subuids, "root, or a line for this user in /etc/subuid and /etc/subgid"),
     "micromamba": (lambda: succeeds("micromamba", "--version"), "micromamba, for programs from conda-forge"),
     "rustfmt": (lambda: succeeds("cargo", "fmt", "--version"), "rustfmt"),
@@ -97,4 +97,4 @@ def obstacle(job: Job) -> str:
     others = [OTHERS[need][1] for need in lacking if need in OTHERS]
     if others:
         return f"it needs {', and '.join(others)}"
-    return f"it needs packages (`sudo apt install {' '.join(lacking)}`)" if lacking else ""
+    return f"it needs packages (`sudo apt install --no-install-recommends {' '.join(lacking)}`)" if lacking else ""

@@ -7,9 +7,10 @@ import platform
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from shlex import quote
 
 from job import Job
-from programs import MESSAGES, TARGET, each_test, scenarios, these_tests, units, whole
+from programs import MESSAGES, TARGET, scenarios, tests, units, whole
 
 ARCH = platform.machine()
 TOOLS = os.environ["DISCO_TOOLS"]
@@ -20,8 +21,8 @@ DIST = {"DISCO_DIST": str(TARGET / "test/dist")}
 BEFORE = {"DISCO_BEFORE": str(TARGET / "test/released")}
 
 # These tests begin with the programs of a release, which DISCO_BEFORE names.
-UPGRADE = "containers:renewed::a_cluster_of_a_release_is_upgraded_and_no_request_fails"
-BY_HAND = "cluster:upgrade::a_release_without_upgrades_can_be_replaced_manually_while_clients_write"
+UPGRADE = "renewed::a_cluster_of_a_release_is_upgraded_and_no_request_fails"
+BY_HAND = "upgrade::a_release_without_upgrades_can_be_replaced_manually_while_clients_write"
 
 DAEMONS = ["age", "bsdutils", "chromium", "chromium-driver", "curl", "groff-base", "iproute2", "man-db", "openssh-client", "openssl"]
 DAEMONS += ["perl-base", "procps", "restic"]
@@ -34,8 +35,10 @@ PACKAGES = [*DOCKER, "man-db", "skopeo"]
 SHIP = ["docker-registry", "fcgiwrap", "git", "nginx-light", "openssh-client"]
 
 
-def sample(*programs: str) -> list[str]:
-    return [line for line in Path(__file__).with_name("sample.txt").read_text().splitlines() if line.partition(":")[0] in programs]
+def sample(program: str, *after: str, needs: Sequence[str] = ("iproute2", "procps")) -> Job:
+    lines = Path(__file__).with_name("sample.txt").read_text().splitlines()
+    names = [line.partition(":")[2] for line in lines if line.startswith(f"{program}:")]
+    return Job(f"sample:{program}", (), ["build", *after], needs, apart=True, expand=tests(program, only=names))
 
 
 def shell(script: str) -> list[str]:
@@ -48,7 +51,8 @@ def cargo(name: str, script: str, *, after: Sequence[str] = ("build",), needs: S
 
 
 def fetch(name: str, script: str = "", *needs: str) -> Job:
-    return Job(f"tools:{name}", shell(script or f"scripts/tools {name}"), needs=["debian", *needs], patient=True, lock="tools")
+    command = shell(script or f"scripts/tools {name}")
+    return Job(f"tools:{name}", command, needs=["debian", "ca-certificates", *needs], patient=True, lock="tools")
 
 
 def scenes(name: str, command: str = "", *, after: Sequence[str] = (), needs: Sequence[str] = ()) -> Job:
@@ -58,10 +62,10 @@ def scenes(name: str, command: str = "", *, after: Sequence[str] = (), needs: Se
 
 BUILD = "cargo build --workspace --bins --examples --tests --locked --message-format=json-render-diagnostics"
 BUILDS = [
-    cargo("build", f"take_crates debug; {BUILD} >'{MESSAGES}'", after=()),
+    cargo("build", f"take_crates debug; {BUILD} >{quote(str(MESSAGES))}", after=()),
     fetch("rust", "", "python3-venv"),
     Job("static", ["scripts/static", ARCH, "--for-tests"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
-    Job("released", shell(f"folder=$(scripts/released); ln -sfn \"$folder\" '{BEFORE['DISCO_BEFORE']}'"), needs=["history"], patient=True),
+    Job("released", shell('built=$(scripts/released); ln -sfn "$built" "$DISCO_BEFORE"'), needs=["history"], patient=True, env=BEFORE),
     fetch("busybox"),
     fetch("images"),
     fetch("stacks"),
@@ -77,7 +81,7 @@ BUILDS = [
 ]
 
 BASIC = [
-    Job("fmt", ["cargo", "fmt", "--all", "--check"], needs=["rustfmt"], patient=True),
+    Job("fmt", shell("cargo fmt --all --check || die 'run: cargo fmt --all'"), needs=["rustfmt"], patient=True),
     # The tests in `src/`.
     Job("unit", after=["build"], needs=["tzdata"], expand=units),
     # The rules for the source code, the crates and the dependencies.
@@ -88,8 +92,9 @@ BASIC = [
     Job("vectors", after=["build"], expand=whole()),
     # The tests of this folder.
     Job("gate", ["python3", "-m", "unittest", "discover", "-s", "tests", "-t", "."], folder="scripts/gate"),
-    Job("sample:daemons", (), ["build"], ["iproute2", "procps"], apart=True, expand=these_tests(sample("node", "cluster"))),
-    Job("sample:containers", (), ["build", "tools:busybox"], ROOTLESS, apart=True, expand=these_tests(sample("containers"))),
+    sample("node"),
+    sample("cluster"),
+    sample("containers", "tools:busybox", needs=ROOTLESS),
 ]
 # The gate has these histories in the part `sim`.
 SEEDS = Job("seeds", after=["build"], patient=True, expand=whole("--seeds", "40", program="sim"))
@@ -106,20 +111,18 @@ GATE = [
     cargo("clippy", "cargo clippy --workspace --all-targets --locked -- -D warnings", needs=["clippy"]),
     cargo("doc", "RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked; cargo test --workspace --locked --doc"),
     # Compares the pages of commands, settings and limits with the tables in the code.
-    Job("references", ["scripts/references"], ["build"]),
+    Job("references", ["scripts/references"], ["build"], ["groff-base"]),
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
-    Job("node", after=["build", "tools:clouds"], needs=DAEMONS, apart=True, expand=each_test()),
-    Job("cluster", after=["build"], needs=DAEMONS, apart=True, expand=each_test(without=[BY_HAND])),
-    *(Job(name, after=["build"], needs=["iproute2", "restic"], apart=True, expand=each_test()) for name in ("restic", "wire")),
+    Job("node", (), ["build", "tools:busybox", "tools:clouds"], [*DAEMONS, "root", "e2fsprogs", "mount"], apart=True, expand=tests()),
+    Job("cluster", after=["build"], needs=DAEMONS, apart=True, expand=tests(without=[BY_HAND])),
+    *(Job(name, after=["build"], needs=["root", "iproute2", "restic"], apart=True, expand=tests()) for name in ("restic", "wire")),
     *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
     # Images, containers, volumes, stacks, and certificates from pebble. Some tests create a user, who runs containers without root.
-    *(
-        Job(name, after=WITH_IMAGES, needs=CONTAINERS, apart=True, expand=each_test(without=[UPGRADE]))
-        for name in ("root", "containers")
-    ),
+    Job("root", after=WITH_IMAGES, needs=CONTAINERS, apart=True, expand=tests()),
+    Job("containers", after=[*WITH_IMAGES, "tools:clouds"], needs=CONTAINERS, apart=True, expand=tests(without=[UPGRADE])),
     # Upgrades a cluster of the newest release, with containers, a volume, its copies and a public site, while clients call it.
-    Job("upgrade", (), [*WITH_IMAGES, "released"], CONTAINERS, apart=True, env=BEFORE, expand=these_tests([UPGRADE])),
-    # The EC2 client against moto, behind a proxy that injects faults, and beside boto3. These tests share one test cloud.
+    Job("upgrade", (), [*WITH_IMAGES, "released"], CONTAINERS, apart=True, env=BEFORE, expand=tests("containers", only=[UPGRADE])),
+    # The EC2 client against moto, behind a proxy that injects faults, and compared with boto3. These tests share one test cloud.
     Job("cloud", after=["build", "tools:clouds"], needs=["iproute2"], apart=True, expand=whole("--nocapture")),
     # Cuts, pauses and kills five real daemons while clients write.
     *(
@@ -156,10 +159,10 @@ GATE = [
     Job(
         "machines",
         after=["build", "static", "tools:busybox", "tools:clouds", "tools:machines"],
-        needs=CONTAINERS,
+        needs=[*CONTAINERS, "openssh-client"],
         apart=True,
         env=STATIC,
-        expand=each_test(),
+        expand=tests(),
     ),
     # What needs real systemd or control group controllers, in an emulated machine that has them.
     Job("machine", (), ["build", "static", "tools:pc"], ["iproute2", "passwd", "systemd", "util-linux"], env=STATIC, expand=whole()),
@@ -228,8 +231,8 @@ LONG = [
     longer("ship", "ship", "ship --soak"),
     longer("image", "scenes:node-image", "node-image --soak"),
     longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
-    Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=these_tests([UPGRADE])),
-    Job("long:by-hand", (), ["build"], DAEMONS, apart=True, expand=these_tests([BY_HAND])),
+    Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=tests("containers", only=[UPGRADE])),
+    Job("long:by-hand", (), ["build"], DAEMONS, apart=True, expand=tests("cluster", only=[BY_HAND])),
     longer("old-volumes", "docker:kept", "kept upgrade"),
     longer("old-network", "network", "network upgrade"),
 ]

@@ -25,7 +25,9 @@ def built() -> dict[str, tuple[str, str]]:
     found = {}
     for message in map(json.loads, MESSAGES.read_text().splitlines()):
         if message["reason"] == "compiler-artifact" and message["profile"]["test"]:
-            name = ("" if message["target"]["kind"] == ["test"] else "unit:") + message["target"]["name"]
+            kind, name = message["target"]["kind"][0], message["target"]["name"]
+            # A package's library and program may have the same name.
+            name = {"test": name, "bin": f"unit:{name}-bin"}.get(kind, f"unit:{name}")
             found[name] = (message["executable"], os.path.dirname(message["manifest_path"]))
     return found
 
@@ -44,27 +46,23 @@ def units(job: Job) -> list[Job]:
     return [replace(running(job, name, "--test-threads=2"), name=name) for name in built() if name.startswith("unit:")]
 
 
-@cache
-def tests_of(program: str) -> list[str]:
-    listed = subprocess.run([built()[program][0], "--list", "--format=terse"], capture_output=True, text=True, check=True).stdout
-    return [line.removesuffix(": test") for line in listed.splitlines()]
+def tests(program: str = "", *, only: Sequence[str] = (), without: Sequence[str] = ()) -> Expand:
+    """Tests of a program, each in a process of its own; by default all of the program with the part's name."""
 
+    def expand(job: Job) -> list[Job]:
+        whose = program or job.part
+        listed = subprocess.run([built()[whose][0], "--list", "--format=terse"], capture_output=True, text=True, check=True).stdout
+        names = [line.removesuffix(": test") for line in listed.splitlines()]
+        if unknown := {*only, *without} - {*names}:
+            raise LookupError(f"`{whose}` has no test `{'`, `'.join(unknown)}`")
+        # A test that is marked as ignored would pass without running.
+        return [
+            replace(running(job, whose, "--exact", name, "--include-ignored", "--nocapture"), name=f"{job.name}:{name}")
+            for name in only or names
+            if name not in without
+        ]
 
-def one_test(job: Job, name: str) -> Job:
-    program, _, test = name.partition(":")
-    if test not in tests_of(program):
-        raise LookupError(f"there is no test `{name}`")
-    # A test that is marked as ignored would pass without running.
-    return replace(running(job, program, "--exact", test, "--include-ignored", "--nocapture"), name=name)
-
-
-def each_test(*, without: Sequence[str] = ()) -> Expand:
-    """Each test of the part's program, in a process of its own."""
-    return lambda job: [one_test(job, name) for test in tests_of(job.part) if (name := f"{job.part}:{test}") not in without]
-
-
-def these_tests(names: Sequence[str]) -> Expand:
-    return lambda job: [one_test(job, name) for name in names]
+    return expand
 
 
 def scenarios(*, without: Sequence[str]) -> Expand:

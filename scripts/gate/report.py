@@ -49,14 +49,17 @@ def table(ended: Ended, wall_s: float) -> str:
     return "\n".join([*rows, row("in all", [outcome for _, outcome in ended]), f"The run took {clock(wall_s)} minutes."])
 
 
-def summary(ended: Ended, log: Callable[[Job], Path], wall_s: float) -> str:
+def summary(ended: Ended, log: Callable[[Job], Path], wall_s: float, *, all_must_run: bool) -> str:
     failed, not_run = ([each for each in ended if each[1].verdict is verdict] for verdict in (Verdict.FAILED, Verdict.NOT_RUN))
+    reasons: dict[str, list[str]] = {}
+    for job, outcome in not_run:
+        reasons.setdefault(outcome.reason, []).append(job.name)
     return "\n".join(
         [
-            *(f"\n== why {job.name} failed ({log(job)})\n{excerpt(log(job))}" for job, _ in failed if log(job).exists()),
+            *(f"\n== why {job.name} failed ({log(job)})\n{excerpt(log(job))}" for job, outcome in failed if outcome.wall_s),
             f"\n{table(ended, wall_s)}",
-            *(f"not run: {job.name}: {outcome.reason}" for job, outcome in not_run),
-            *(f"error: {outcome.reason}" if outcome.reason else f"error: failed: scripts/test '{job.name}'" for job, outcome in failed),
+            *(f"{'error: ' * all_must_run}not run: {', '.join(names)}: {reason}" for reason, names in reasons.items()),
+            *(f"error: to repeat: scripts/test {job.name}" if end.wall_s else f"error: {end.reason}" for job, end in failed),
             f"{len(ended) - len(failed) - len(not_run)} passed, {len(failed)} failed, {len(not_run)} skipped",
         ]
     )

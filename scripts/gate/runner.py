@@ -18,8 +18,8 @@ from schedule import to_start
 from weights import Weight
 
 HERE = Path(__file__).resolve().parent
-# Only a test that hangs reaches this limit. In scripts/soak, a test may take hours.
-TEST_S_MAX = 0 if os.environ.get("DISCO_SOAK") or os.environ.get("DISCO_ROUNDS") else 1500
+# Only a job that hangs reaches its limit. In scripts/soak, a test may take hours.
+TEST_S_MAX, PATIENT_S_MAX = (0, 0) if os.environ.get("DISCO_SOAK") or os.environ.get("DISCO_ROUNDS") else (1500, 4500)
 # Of patient jobs, those that others wait for go first.
 NICE_AWAITED, NICE_LAST = 5, 14
 # What `sudo` passes on to a job.
@@ -80,8 +80,9 @@ class Runner:
         except (LookupError, OSError, subprocess.CalledProcessError) as error:
             self.end(job, Outcome(Verdict.FAILED, str(error)))
             return []
-        known = {*self.ended, *(other.name for other in self.waiting), *(other.name for other, _, _ in self.running.values())}
-        return [other for other in found if other.name not in known]
+        # Two parts may have the same test.
+        others = [*self.waiting, *(each[0] for each in (*self.ended.values(), *self.running.values()))]
+        return [new for new in found if not any(new.command == other.command for other in others)]
 
     def nice(self, job: Job) -> int:
         if not job.patient:
@@ -91,9 +92,9 @@ class Runner:
     def start(self, job: Job) -> None:
         self.waiting.remove(job)
         log = self.log(job)
-        log.with_suffix(".not-run").touch()
+        log.with_suffix(".not-run").write_text("")
         env = {**os.environ, **job.env, "DISCO_NOT_RUN": str(log.with_suffix(".not-run"))}
-        command = [sys.executable, "-I", str(HERE / "supervise.py"), str(self.nice(job)), str(0 if job.patient else TEST_S_MAX)]
+        command = [sys.executable, "-I", str(HERE / "supervise.py"), str(self.nice(job)), str(PATIENT_S_MAX if job.patient else TEST_S_MAX)]
         if job.apart and (os.geteuid() == 0 or "root" in job.needs):
             command.append(str(HERE.parent / "apart"))
         if "root" in job.needs and os.geteuid() != 0:

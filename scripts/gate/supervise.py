@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-PR_SET_CHILD_SUBREAPER = 36
+PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 # How long a job may clean up after SIGTERM.
 GRACE_S = 15
 
@@ -81,7 +81,8 @@ def run(command: list[str], nice: int, limit_s: int) -> int:
 
 
 def main() -> int:
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    for option, value in ((PR_SET_CHILD_SUBREAPER, 1), (PR_SET_PDEATHSIG, signal.SIGTERM)):
+        ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
     folder = os.environ["TMPDIR"] = tempfile.mkdtemp()
     # Some tests run programs as another user, who needs access to the subfolders.
     os.chmod(folder, 0o711)

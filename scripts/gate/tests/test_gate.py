@@ -40,6 +40,21 @@ class Schedule(unittest.TestCase):
             self.assertLessEqual(set(job.after), {earlier.name for earlier in JOBS[:place] if not earlier.expand}, job.name)
 
 
+class Choice(unittest.TestCase):
+    def names(self, *words):
+        jobs = [Job("a", expand=lambda _: [Job("a:one"), Job("a:two")]), Job("b:x"), Job("b:y")]
+        with mock.patch.object(main, "JOBS", jobs):
+            return [each.name for job in main.choose(words) for each in (job.expand(job) if job.expand else [job])]
+
+    def test_words_name_parts_and_tests(self):
+        self.assertEqual(self.names("a:on", "b"), ["b:x", "b:y", "a:one"])
+        self.assertEqual(self.names("a:on", "a", "b:y"), ["a:one", "a:two", "b:y"])
+
+    def test_each_word_must_name_something(self):
+        for wrong in ("c", "b:z", "a:three"):
+            self.assertRaises(LookupError, self.names, "a:one", "b:x", wrong)
+
+
 class Verdicts(unittest.TestCase):
     def setUp(self):
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -79,10 +94,13 @@ class Verdicts(unittest.TestCase):
         self.verdicts(sh("daemon", f'setsid sleep 1000 & echo "/proc/$! $TMPDIR" >{self.folder}/left'))
         self.assertEqual([os.path.exists(path) for path in (self.folder / "left").read_text().split()], [False, False])
 
-    def test_what_did_not_run_fails_in_ci(self):
-        (self.folder / "test").mkdir()
-        for ci, passes in (("", True), ("true", False)):
-            with mock.patch.object(main, "TARGET", self.folder), mock.patch.dict(os.environ, CI=ci, DISCO_REWRITE=""):
-                with redirect_stdout(StringIO()) as said:
-                    self.assertEqual(main.run([sh("half", 'echo why >>"$DISCO_NOT_RUN"')]), passes)
-                self.assertIn("not run: half: why\n0 passed, 0 failed, 1 skipped", said.getvalue())
+    def test_what_did_not_run_fails_in_ci_and_if_it_was_named(self):
+        jobs = [sh("half", 'echo why >>"$DISCO_NOT_RUN"')]
+        for ci, word, status in (("", "all", 0), ("true", "all", 1), ("", "half", 1)):
+            with (
+                mock.patch.multiple(main, TARGET=self.folder, JOBS=jobs, GROUPS={"all": ["half"]}),
+                mock.patch.dict(os.environ, CI=ci, DISCO_WEIGH=""),
+                redirect_stdout(StringIO()) as said,
+            ):
+                self.assertEqual(main.main([word]), status)
+            self.assertIn("not run: half: why\n0 passed, 0 failed, 1 skipped", said.getvalue())

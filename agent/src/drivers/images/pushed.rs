@@ -85,6 +85,7 @@ impl Images {
         neighbours.replica.report(Input::ImagesAwaited(true));
         let (images, replica) = (self.clone(), neighbours.replica.clone());
         let watching = async move {
+            // If no manager ever answers, all are stopping, and nobody would fetch the images.
             let mut are_awaited = false;
             while !left.is_empty() {
                 // A manager that is busy with the copy may answer too late.
