@@ -67,6 +67,8 @@ BUILDS = [
     Job("static", ["scripts/static", ARCH, "--for-tests"], ["tools:rust"], ["binutils"], patient=True, lock="target/static"),
     Job("released", shell('built=$(scripts/released); ln -sfn "$built" "$DISCO_BEFORE"'), needs=["history"], patient=True, env=BEFORE),
     fetch("busybox"),
+    # scripts/release reads the crates of all systems.
+    fetch("crates", "cargo fetch --locked"),
     fetch("images"),
     fetch("stacks"),
     fetch("clouds", "scripts/cloud/hetzner prepare", "python3-venv"),
@@ -113,7 +115,13 @@ GATE = [
     # Compares the pages of commands, settings and limits with the tables in the code.
     Job("references", ["scripts/references"], ["build"], ["groff-base"]),
     # Real daemons and clusters whose processes are killed, and whose services are declared, moved, replaced and rolled back.
-    Job("node", (), ["build", "tools:busybox", "tools:clouds"], [*DAEMONS, "root", "e2fsprogs", "mount"], apart=True, expand=tests()),
+    Job(
+        "node",
+        after=["build", "tools:busybox", "tools:clouds", "tools:crates"],
+        needs=[*DAEMONS, "root", "e2fsprogs", "mount"],
+        apart=True,
+        expand=tests(),
+    ),
     Job("cluster", after=["build"], needs=DAEMONS, apart=True, expand=tests(without=[BY_HAND])),
     *(Job(name, after=["build"], needs=["root", "iproute2", "restic"], apart=True, expand=tests()) for name in ("restic", "wire")),
     *(Job(name, after=["build"], expand=whole()) for name in ("hostile", "verdict")),
