@@ -17,7 +17,7 @@ class Job:
     after: Sequence[str] = ()
     # What the machine must have: keys of `needs.FILES` and `needs.OTHERS`.
     needs: Sequence[str] = ()
-    # It has no deadlines, like a build. So it gets only the CPU time that the other jobs leave, and has no weight.
+    # It has no deadlines, like a build. It gets one core if others wait for it, and otherwise the CPU time that they leave.
     patient: bool = False
     # Of the jobs with the same lock, one runs at a time.
     lock: str = ""

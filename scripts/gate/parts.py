@@ -107,9 +107,7 @@ GATE = [
     Job("lint:workflow", shell("conda_tool actionlint; actionlint .github/workflows/*.yml"), needs=["micromamba"], patient=True),
     # A mutant is a deliberate bug. The simulator must find each mutant, and must find no bug in the unchanged code.
     # The time limit for a mutant is long, because the job may get little CPU time.
-    cargo("sim:build", "sim --seed 1"),
-    Job("sim:mutants", shell("sim --mutants --budget 3000"), ["sim:build"], patient=True),
-    Job("sim:histories", shell("sim --seeds 1000"), ["sim:build"], patient=True),
+    Job("sim", shell("sim --seeds 1000; sim --mutants --budget 3000"), ["build"], patient=True),
     cargo("clippy", "cargo clippy --workspace --all-targets --locked -- -D warnings", needs=["clippy"]),
     cargo("doc", "RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked; cargo test --workspace --locked --doc"),
     # Compares the pages of commands, settings and limits with the tables in the code.

@@ -20,8 +20,8 @@ from weights import Weight
 HERE = Path(__file__).resolve().parent
 # Only a job that hangs reaches its limit. In scripts/soak, a test may take hours.
 TEST_S_MAX, PATIENT_S_MAX = (0, 0) if os.environ.get("DISCO_SOAK") or os.environ.get("DISCO_ROUNDS") else (1500, 4500)
-# Of patient jobs, those that others wait for go first.
-NICE_AWAITED, NICE_LAST = 5, 14
+# For patient jobs that no other waits for.
+NICE = 14
 # What `sudo` passes on to a job.
 PASSED_ON = re.compile("PATH|HOME|TMPDIR|CI|PYTHON.*|DISCO_.*|CARGO.*|RUST.*|CLOUD_.*")
 
@@ -43,7 +43,8 @@ class Runner:
         self.waiting = list(jobs)
         try:
             while self.waiting or self.running:
-                for job in to_start(self.ready(), [job for job, _, _ in self.running.values()], self.weights, self.cores):
+                ready, running = self.ready(), [job for job, _, _ in self.running.values()]
+                for job in to_start(ready, running, self.awaited(), self.weights, self.cores):
                     self.start(job)
                 if self.running or self.waiting:
                     self.reap()
@@ -84,17 +85,16 @@ class Runner:
         others = [*self.waiting, *(each[0] for each in (*self.ended.values(), *self.running.values()))]
         return [new for new in found if not any(new.command == other.command for other in others)]
 
-    def nice(self, job: Job) -> int:
-        if not job.patient:
-            return 0
-        return NICE_AWAITED if any(job.name in other.after for other in self.waiting) else NICE_LAST
+    def awaited(self) -> set[str]:
+        return {name for job in self.waiting for name in job.after}
 
     def start(self, job: Job) -> None:
         self.waiting.remove(job)
         log = self.log(job)
         log.with_suffix(".not-run").write_text("")
         env = {**os.environ, **job.env, "DISCO_NOT_RUN": str(log.with_suffix(".not-run"))}
-        command = [sys.executable, "-I", str(HERE / "supervise.py"), str(self.nice(job)), str(PATIENT_S_MAX if job.patient else TEST_S_MAX)]
+        nice = NICE if job.patient and job.name not in self.awaited() else 0
+        command = [sys.executable, "-I", str(HERE / "supervise.py"), str(nice), str(PATIENT_S_MAX if job.patient else TEST_S_MAX)]
         if job.apart and (os.geteuid() == 0 or "root" in job.needs):
             command.append(str(HERE.parent / "apart"))
         if "root" in job.needs and os.geteuid() != 0:

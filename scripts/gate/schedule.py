@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 
 from job import Job
 from weights import USUAL, Weight
 
 
-def to_start(ready: Sequence[Job], running: Sequence[Job], weights: Mapping[str, Weight], cores: float) -> list[Job]:
-    """The longest tests start first, so that they do not run alone at the end. Tests together weigh at most `cores`."""
+def to_start(ready: Sequence[Job], running: Sequence[Job], awaited: Set[str], weights: Mapping[str, Weight], cores: float) -> list[Job]:
+    """The longest tests start first, so that they do not run alone at the end. They fill the `cores` that awaited builds leave."""
 
     def weight(job: Job) -> Weight:
-        return Weight(0, 0) if job.patient else weights.get(job.name, USUAL)
+        return Weight(0, 1 if job.name in awaited else 0) if job.patient else weights.get(job.name, USUAL)
 
     locks = {job.lock for job in running}
     load = sum(weight(job).cores for job in running)
     full = False
     chosen = []
-    for job in sorted(ready, key=lambda job: -weight(job).seconds):
+    for job in sorted(ready, key=lambda job: (not job.patient, -weight(job).seconds)):
         if job.lock and job.lock in locks:
             continue
         # Once a test does not fit, no shorter one passes it: they would keep it out for ever.

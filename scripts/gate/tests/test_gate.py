@@ -24,16 +24,21 @@ class Schedule(unittest.TestCase):
     def started(self, ready, running=""):
         weights = {"a": Weight(90, 1.5), "b": Weight(60, 1), "c": Weight(30, 0.5), "huge": Weight(5, 3)}
         jobs = {name: Job(name) for name in weights} | {name: Job(name, patient=True, lock="cargo") for name in ("x", "y")}
-        return " ".join(job.name for job in to_start([jobs[n] for n in ready.split()], [jobs[n] for n in running.split()], weights, 2))
+        ready, running = ([jobs[name] for name in names.split()] for names in (ready, running))
+        return " ".join(job.name for job in to_start(ready, running, {"y"}, weights, 2))
 
     def test_tests_start_longest_first_while_they_fit(self):
         self.assertEqual(self.started("c a"), "a c")
         self.assertEqual(self.started("c a", running="b"), "")
         self.assertEqual(self.started("huge"), "huge")
 
-    def test_builds_have_no_weight_and_share_no_lock(self):
+    def test_builds_start_at_once_but_share_no_lock(self):
         self.assertEqual(self.started("b x y", running="a"), "x")
         self.assertEqual(self.started("y c", running="x"), "c")
+
+    def test_only_an_awaited_build_takes_a_core_from_the_tests(self):
+        self.assertEqual(self.started("b c x"), "x b c")
+        self.assertEqual(self.started("b c y"), "y b")
 
     def test_a_job_stands_below_those_that_it_needs(self):
         for place, job in enumerate(JOBS):

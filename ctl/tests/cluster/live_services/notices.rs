@@ -98,7 +98,7 @@ fn a_problem_and_its_end_are_posted_once_although_the_leader_is_killed_before_ea
     wait_until(SOON, "only this problem", recorded, || project.tell());
 
     // If the first victim were still down, the next kill would take the majority.
-    project.wait_for_managers(3, SOON);
+    wait_until(SOON, "three managers", || project.ready_managers() == 3 && project.running().len() == 3, || project.tell());
     project.write("cluster.js", &script(&receiver.url, ""));
     project.ok(&["apply", "--yes", "--no-wait"]);
     kill_leader();

@@ -221,7 +221,13 @@ fn workers_of_a_lost_node_start_elsewhere(stacks: &Stacks) {
     fs::rename(&program, program.with_extension("away")).expect("the instance has its own program");
     kill_together(&project.processes_of(lost));
     let began = Instant::now();
-    let is_new = |task: &testkit::tasks::Task| task.address != *lost && task.pid != 0 && workers.iter().all(|old| old.id != task.id);
-    wait_until(SOON, "a new worker on another node", || project.tasks("flows-worker").iter().any(is_new), || project.tell());
+    // Without its queue or database, a worker ends at once. So a task that has ended counts too.
+    let is_new = |task: &serde_json::Value| {
+        let has_started = !task["pid"].is_null() || !task["exit"].is_null();
+        task["service"] == "flows-worker" && task["address"] != **lost && has_started && workers.iter().all(|old| task["id"] != old.id)
+    };
+    let has_new = |service: &serde_json::Value| service["tasks"].as_array().is_some_and(|tasks| tasks.iter().any(is_new));
+    let started = || project.status().is_some_and(|status| status["services"].as_array().is_some_and(|all| all.iter().any(has_new)));
+    wait_until(SOON, "a new worker on another node", started, || project.tell());
     println!("stacks: a lost node's worker started elsewhere after {:.1?}", began.elapsed());
 }
