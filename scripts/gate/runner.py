@@ -82,7 +82,7 @@ class Runner:
             self.end(job, Outcome(Verdict.FAILED, str(error)))
             return []
         # Two parts may have the same test.
-        others = [*self.waiting, *(each[0] for each in (*self.ended.values(), *self.running.values()))]
+        others = [*self.waiting, *(other for other, _ in self.ended.values()), *(other for other, _, _ in self.running.values())]
         return [new for new in found if not any(new.command == other.command for other in others)]
 
     def awaited(self) -> set[str]:
