@@ -10,7 +10,9 @@ from job import Job, Outcome, Verdict
 
 FILE = Path(__file__).with_name("weights.tsv")
 # A cluster that mostly waits still needs a core now and then, and in time.
-CORES_MIN = 0.25
+CORES_MIN = 0.34
+# A test that is measured beside others gets less than it would take.
+MARGIN = 1.2
 
 
 class Weight(NamedTuple):
@@ -33,6 +35,6 @@ def write(ended: list[tuple[Job, Outcome]], before: Mapping[str, Weight]) -> Non
         if outcome.verdict is not Verdict.PASSED:
             weights |= {job.name: before[job.name]} if job.name in before else {}
         elif not job.patient and outcome.wall_s > USUAL.seconds:
-            weights[job.name] = Weight(outcome.wall_s, max(CORES_MIN, outcome.cpu_s / outcome.wall_s))
+            weights[job.name] = Weight(outcome.wall_s, max(CORES_MIN, MARGIN * outcome.cpu_s / outcome.wall_s))
     rows = [f"{weight.seconds:.0f}\t{weight.cores:.2f}\t{name}\n" for name, weight in sorted(weights.items())]
     FILE.write_text("".join(["seconds\tcores\ttest\n", *rows]))
