@@ -288,7 +288,7 @@ declare class Cluster {
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
    * `key`: a secret that contains ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3").
    * `rate`: the speed limit of each copy, in bytes/s; default "20MiB".
-   * `keep`: copies are kept at least this long, and up to twice as long; default "60d", from "1d" to "366d".
+   * `keep`: a copy is deleted at this age, or earlier if its node lacks room; default "60d", from "1d" to "366d".
    */
   backups(options: { to?: "node" | "s3" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
   /**
@@ -345,6 +345,7 @@ type EventName =
   | "volume.renamed" | "volume.copies_deleted" // the latter: before `keep` was over, or the last ones; `text` says why
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // a removed volume keeps its data until "volume.deleted"
   | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
+  | "node.room" // a node that is short of room has deleted images; `text` says which
   | "managers.changed" // `text` names the nodes that vote now
   | "image.pushed" | "image.removed"
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"

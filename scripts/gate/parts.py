@@ -160,11 +160,13 @@ GATE = [
     scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
     scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
     scenes("scenes:habits", "habits"),
+    # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
+    scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
     # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
     Job(
         "machines",
-        after=["build", "static", "tools:busybox", "tools:clouds", "tools:machines"],
+        after=["build", "static", "tools:busybox", "tools:clouds", "tools:images", "tools:machines"],
         needs=[*CONTAINERS, "openssh-client"],
         apart=True,
         env=STATIC,
@@ -223,7 +225,6 @@ EXTRA = [
 ]
 
 
-
 def longer(name: str, job_name: str, command: str, *after: str) -> Job:
     """A program in ctl/tests/docker, with the needs of this job of the gate."""
     job = next(job for job in GATE if job.name == job_name)
@@ -235,6 +236,7 @@ LONG = [
     longer("network", "network", "network half_close full_table runner_is_replaced"),
     longer("visitors", "visitors", "visitors a_minute"),
     longer("ship", "ship", "ship --soak"),
+    replace(longer("year", "trouble", "trouble year", "static"), patient=True),
     longer("image", "scenes:node-image", "node-image --soak"),
     longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
     Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=tests("containers", only=[UPGRADE])),

@@ -120,6 +120,11 @@ impl Index {
         packs
     }
 
+    /// Each pack once for each time that an index file lists it.
+    pub(crate) fn listed_packs(&self) -> &[Id] {
+        &self.packs
+    }
+
     /// Number of chunks and trees.
     pub(crate) fn len(&self) -> usize {
         self.sorted.len() + self.fresh.len()

@@ -30,6 +30,7 @@ mod parent;
 mod pause;
 mod pieces;
 mod place;
+mod prune;
 mod repository;
 mod restore;
 mod seal;
@@ -51,6 +52,7 @@ pub use check::{Share, check, read_back};
 pub use copy::copy;
 pub use error::Error;
 pub use place::{Folder, Place, is_name};
+pub use prune::{Expired, prune};
 pub use restore::{Unfinished, restore};
 
 /// The maximum number of bytes that [`Place::get`] returns.
@@ -178,15 +180,4 @@ pub fn snapshots(place: &mut dyn Place, secret: &Secret) -> Result<Vec<Snapshot>
         folders: file.paths.iter().map(|path| path.trim_start_matches('/').to_owned()).collect(),
     };
     Ok(snapshots.into_iter().map(public).collect())
-}
-
-/// Removes a snapshot. Its data stays in the repository. Space is freed only when a new repository replaces the old one, which happens from
-/// time to time.
-///
-/// # Errors
-/// An operation on `place` failed, or there is no such snapshot.
-pub fn forget(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<(), Error> {
-    Repository::open(place, secret)?.snapshot(snapshot)?;
-    let name = format!("snapshots/{snapshot}");
-    place.delete(&name).map_err(place_error("delete", &name))
 }

@@ -1,6 +1,6 @@
 //! Merges small index files, so that the number of files that a copy or a restore reads does not grow with the number of copies.
 //!
-//! A node may add files to a repository, but never delete one. So the small files stay, and the merged file names them in `supersedes`.
+//! A node may add files to a repository, but never delete one. So the small files stay until the next pruning, and the merged file names them in `supersedes`.
 //! Readers begin with the longest files, and skip those that are superseded. So a merge is one write, which neither a crash nor a reader
 //! can see in part, and the small files stand in if the merged one is lost.
 

@@ -71,7 +71,8 @@ impl<'a> Packs<'a> {
             Built::Compressed { id, plain_length, mut bytes } => {
                 bytes.splice(..0, [0; NONCE_BYTES]);
                 let usual = std::mem::replace(&mut self.buffer, bytes);
-                self.append(&mut repository.index, BlobKind::Tree, id, plain_length)?;
+                self.append(BlobKind::Tree, id, plain_length)?;
+                repository.index.add(&id);
                 self.buffer = usual;
                 self.upload(repository.place).map(|()| id)
             }
@@ -88,11 +89,29 @@ impl<'a> Packs<'a> {
             return Err(self.spool.overflow());
         }
         let plain = self.fill_buffer(bytes).map_err(self.spool_error())?;
-        self.append(index, kind, id, plain).map(|()| id)
+        self.append(kind, id, plain)?;
+        index.add(&id);
+        Ok(id)
+    }
+
+    /// Stores a blob whose present pack is to be deleted.
+    pub(crate) fn store_again(&mut self, place: &mut dyn Place, kind: BlobKind, id: Id, bytes: &[u8]) -> Result<(), Error> {
+        let plain = self.fill_buffer(bytes).map_err(self.spool_error())?;
+        self.append(kind, id, plain)?;
+        self.upload(place)
+    }
+
+    /// Uploads all remaining packs, and lists them in an index file together with `others`.
+    pub(crate) fn flush_with(&mut self, place: &mut dyn Place, others: Vec<IndexPack>) -> Result<(), Error> {
+        self.finish(false)?;
+        self.finish(true)?;
+        self.upload(place)?;
+        self.unlisted.packs.extend(others);
+        self.list(place)
     }
 
     /// Encrypts the blob in `buffer`, and appends it to a pack.
-    fn append(&mut self, index: &mut Index, kind: BlobKind, id: Id, plain: u32) -> Result<(), Error> {
+    fn append(&mut self, kind: BlobKind, id: Id, plain: u32) -> Result<(), Error> {
         self.key.seal_in_place(&mut self.buffer);
         let is_tree = kind == BlobKind::Tree;
         if self.open[usize::from(is_tree)].is_none() {
@@ -106,7 +125,6 @@ impl<'a> Packs<'a> {
         pack.blobs.push(IndexBlob { id, kind, offset, length: self.buffer.len() as u32, uncompressed_length: plain });
         let is_full = pack.length >= PACK_BYTES || pack.blobs.len() >= INDEX_BLOBS;
         result.map_err(self.spool_error())?;
-        index.add(&id);
         self.new_bytes += self.buffer.len() as u64;
         if is_full { self.finish(is_tree) } else { Ok(()) }
     }

@@ -55,11 +55,22 @@ pub fn is_name(name: &str) -> bool {
     }
 }
 
+const UNFINISHED: &str = ".new-";
+
 /// A repository in a folder of this machine. `restic -r FOLDER` opens it.
 #[derive(Clone, Debug)]
 pub struct Folder(pub PathBuf);
 
 impl Folder {
+    /// Deletes the files that a killed [`Place::put`] has left. No other one may be under way.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn delete_unfinished(&self) -> io::Result<()> {
+        let mut left = fs::read_dir(&self.0)?.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(UNFINISHED));
+        left.try_for_each(|entry| fs::remove_file(entry.path()))
+    }
+
     fn path(&self, name: &str) -> io::Result<PathBuf> {
         if is_name(name) {
             Ok(self.0.join(name))
@@ -75,7 +86,7 @@ impl Place for Folder {
         let folder = path.parent().expect("the path of a file has a folder");
         fs::create_dir_all(folder)?;
         // Write to a temporary name first, so that a crash cannot leave half a file under the real name.
-        let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(&self.0)?;
+        let mut file = tempfile::Builder::new().prefix(UNFINISHED).tempfile_in(&self.0)?;
         let written = io::copy(&mut content.take(length), &mut file)?;
         if written != length {
             return Err(io::Error::new(ErrorKind::UnexpectedEof, format!("got {written} of {length} bytes")));

@@ -201,6 +201,11 @@ impl<'a> Repository<'a> {
         if blob.is(&sha256(&plain)) { Ok(plain) } else { Err(damaged(&name, "a blob in it does not match its digest")) }
     }
 
+    /// Whether [`Repository::blob`] can read these blobs.
+    pub(crate) fn fits_in_memory(&self, positions: &[usize]) -> bool {
+        positions.iter().all(|position| self.index.at(*position).is_some_and(|(_, blob)| blob.plain_length() <= BLOB_BYTES_MAX))
+    }
+
     pub(crate) fn locate(&self, position: usize) -> Result<(Id, Blob), Error> {
         self.index.at(position).ok_or_else(|| damaged("a blob", "its pack is not in the index"))
     }

@@ -18,6 +18,10 @@ impl Spool<'_> {
         Spool { folder: &options.spool, room: options.spool_bytes_max }
     }
 
+    pub(crate) fn in_memory() -> Spool<'static> {
+        Spool { folder: Path::new("memory"), room: 0 }
+    }
+
     pub(crate) fn file(self) -> Result<File, Error> {
         let in_memory = || Ok(memfd_create("spool", MemfdFlags::CLOEXEC)?.into());
         if self.room < BYTES_MIN { in_memory() } else { tempfile::tempfile_in(self.folder) }.map_err(|error| self.failed(error))

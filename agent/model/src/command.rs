@@ -32,7 +32,7 @@ use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// The newest kind of command this build understands.
-pub const KINDS_KNOWN: u32 = 8;
+pub const KINDS_KNOWN: u32 = 9;
 /// The newest kind allowed in clusters that were created before `State::kinds_allowed` existed.
 pub const KINDS_BEFORE_CEILING: u32 = 5;
 
@@ -483,6 +483,14 @@ pub enum Command {
         #[n(1)]
         last: bool,
     },
+    /// Makes room on the disk of this node.
+    #[n(240)]
+    NodeRoom {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        step: super::condition::RoomStep,
+    },
 }
 
 impl Command {
@@ -500,7 +508,7 @@ impl Command {
             ServiceImage { service: name, .. } | ServiceRun(name) => Topic::Copies(owner(name)),
             Scale(_) => Topic::Size,
             BuildStart(_) => Topic::Cluster,
-            NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | Load(_) => Topic::Leader,
+            NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | NodeRoom { .. } | Load(_) => Topic::Leader,
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
             InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
@@ -522,7 +530,7 @@ impl Command {
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
             Configure(change) => change.launch.is_some(),
-            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | Load(_) => false,
+            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | NodeRoom { .. } | Load(_) => false,
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
@@ -563,6 +571,7 @@ impl Command {
             TaskSeen { tasks, .. } if tasks.iter().any(|task| task.has_new_fields()) => 7,
             TaskPlace { .. } | TaskStop(_) | TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } => 2,
             Piece { .. } => 8,
+            NodeRoom { .. } => 9,
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,

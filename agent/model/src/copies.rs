@@ -87,6 +87,53 @@ pub struct Repository {
     /// follow it to its next name.
     #[n(24)]
     pub is_displaced: Option<bool>,
+    /// Set while the repository has data that no copy needs any more (kind 9, as is the next field).
+    #[n(25)]
+    pub pruning: Option<Pruning>,
+    /// For how long leaders have seen that no volume has its name. See `VolumeChange::Waited`.
+    #[n(26)]
+    pub waited_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Pruning {
+    /// Counts the requests, so that the answer to one does not settle a later one.
+    #[n(0)]
+    pub round: u64,
+    /// The newest copy that was taken off the list. The older ones that are not listed go with it.
+    #[n(1)]
+    pub up_to: Option<EarlierCopy>,
+}
+
+/// An order to delete copies from a repository, and the data that only they need.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PruneOrder {
+    pub repository: u64,
+    pub round: u64,
+    pub keeper: Access,
+    pub secret: SecretValue,
+    pub retention: Retention,
+}
+
+/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`. Each is an id, or its first digits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Retention {
+    #[n(0)]
+    pub up_to: Option<String>,
+    #[n(1)]
+    pub held: Option<String>,
+    #[n(2)]
+    pub kept: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PruneError {
+    /// A message for the user.
+    #[n(0)]
+    pub why: String,
+    /// A file of the repository is missing or was changed.
+    #[n(1)]
+    pub is_damage: bool,
 }
 
 /// Where the files of a repository are stored.
@@ -123,6 +170,8 @@ impl Repository {
             held: None,
             read_until_ms: None,
             is_displaced: None,
+            pruning: None,
+            waited_ms: None,
         }
     }
 

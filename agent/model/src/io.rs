@@ -8,8 +8,9 @@ use super::{
     backup::PlainBackup,
     certificate::{CertificateCall, Certified},
     comparison::StateFacts,
+    condition::Condition,
     container::Image,
-    copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep},
+    copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep, PruneError, PruneOrder},
     copy_progress::CopyProgress,
     disk::{DiskAnswer, DiskCall, DiskOrder},
     dns::DnsCall,
@@ -42,21 +43,13 @@ pub struct Clocks {
     pub wall_ms: u64,
     /// The cluster's time, if the node leads.
     pub cluster_ms: u64,
-    pub disk: DiskFacts,
+    /// How long the slowest write of the last minute to the sender's store took.
+    pub disk_slowest_ms: u64,
     /// Identifies the sending process, as in `Report`.
     pub boot: u64,
     /// See `Report::departs`. This way, a new leader knows it at once.
     pub departs: bool,
     pub state: Option<StateFacts>,
-}
-
-/// What a manager knows about the disk that holds its copy of the log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskFacts {
-    /// How long the slowest write of the last minute took.
-    pub slowest_ms: u64,
-    /// The number of free bytes. Set only if the disk is almost full.
-    pub free: Option<u64>,
 }
 
 /// Why other nodes cannot connect to a node that is able to connect to them.
@@ -79,8 +72,8 @@ pub enum Input {
     Persisted {
         number: u64,
     },
-    /// The store's disk has only this many bytes free. `None`: it has enough free space again.
-    DiskFree(Option<u64>),
+    /// The result of this node's test of itself. Sent after the start, and after each change.
+    Conditions(Vec<Condition>),
     /// The store failed. The node must stop, because otherwise it would confirm data that is not durable.
     StoreFailed {
         why: String,
@@ -160,6 +153,19 @@ pub enum Input {
         volume: u64,
         step: Option<(u64, MoveStep)>,
         outcome: CopyOutcome,
+    },
+    /// Answer to `Effect::Prune`.
+    Pruned {
+        repository: u64,
+        /// See `Pruning::round`.
+        round: u64,
+        outcome: Result<(), PruneError>,
+    },
+    /// Answer to `Effect::LookAtPaths`: those that exist and are no empty folder. `None`: the node has not answered.
+    PathsSeen {
+        node: NodeId,
+        asked: Vec<String>,
+        filled: Option<Vec<String>>,
     },
     /// Answer to `Effect::UploadBackup`. The error is a message for the user.
     BackupUploaded {
@@ -355,6 +361,16 @@ pub enum Effect {
     },
     /// Copy a volume into its repository, or restore the volume from there; answered by `VolumeCopied`.
     CopyVolume(Box<CopyOrder>),
+    /// Delete old copies from a repository; answered by `Pruned`.
+    Prune(Box<PruneOrder>),
+    /// This node no longer leads, so it must stop pruning and writing to buckets, which have no lock. There are no answers.
+    LeaveRepositories,
+    /// Ask a node what it has at these paths; answered by `PathsSeen`.
+    LookAtPaths {
+        node: NodeId,
+        address: String,
+        paths: Vec<String>,
+    },
     /// Delete this repository, given by its number, from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),
     /// Encrypt the cluster's own backup, and store it in this folder of a bucket; answered by `BackupUploaded { id }`.

@@ -6,6 +6,12 @@
 
 /// The length of one Raft tick.
 pub const TICK_MS: u64 = 50;
+/// How often a node tests its disks and its processes.
+pub const SELF_TEST_EVERY_MS: u64 = 10_000;
+/// The kernel ends the runner, `discod links` or `discod ingress` if it has hung for this long. The node then starts a new one.
+pub const WATCHDOG_MS: u64 = 20_000;
+/// A node reports at most this many results of its test.
+pub const CONDITIONS_MAX: usize = 32;
 /// A node counts as lost once it has been silent for this long, or sooner if its provider reports it as stopped.
 pub const LOST_AFTER_MS: u64 = 5_000;
 /// Once a node has been silent for this long, the provider is asked whether the node's process is hung.
@@ -291,15 +297,14 @@ pub(crate) const VOLUME_BYTES_MIN: u64 = 16 << 20;
 pub(crate) const VOLUME_BYTES_MAX: u64 = 15 << 40;
 /// Maximum number of repositories in the cluster. A repository is a folder with the copies of one volume.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
-/// Maximum number of repositories with copies of the same volume. Two are usual; each damage and each change of place adds one. Beyond
+/// Maximum number of repositories with copies of the same volume. One is usual; each damage and each change of place adds one. Beyond
 /// the limit, the repository with the shortest history is deleted before its time, and an event says so.
 pub const REPOSITORIES_PER_VOLUME_MAX: usize = 12;
 /// A first copy of more than this waits for a person, and no update waits for it. It takes long, and its traffic may cost money.
 pub const COPY_UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// All stored data of a repository is read back within this time, a share after each copy.
 pub const COPIES_READ_WITHIN_MS: u64 = 7 * 24 * 3_600_000;
-/// Copies go into the same repository for this long, and then into a new one. The space of old copies is freed only when their whole
-/// repository is deleted. `keep` in cluster.js overrides this duration, and must lie between the two limits below.
+/// A copy is deleted at this age. `keep` in cluster.js overrides this duration, and must lie between the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
 pub(crate) const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
 pub(crate) const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
@@ -376,6 +381,14 @@ pub const LAYER_ENTRIES_MAX: u64 = 4_000_000;
 pub const LAYER_DEPTH_MAX: usize = 256;
 /// Maximum size of the names and attributes of one file in an archive.
 pub const ARCHIVE_HEADER_BYTES_MAX: usize = 256 * 1024;
+/// From this use on, a node deletes unused images, old versions and old copies from the disk with its data dir.
+pub const DISK_SHORT_PERCENT: u8 = 88;
+/// From this use of its bytes or inodes on, a disk is a problem, until it is below `DISK_SHORT_PERCENT` again.
+pub const DISK_FULL_PERCENT: u8 = 90;
+/// A disk with this much free space is neither short nor full, however large it is.
+pub const DISK_AMPLE_BYTES: u64 = 10 * 1024 * 1024 * 1024;
+/// The store, the daemon and the runner each set this much aside, so that they can work on a full disk.
+pub const DISK_RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 /// Images and imported data must leave 1/`DISK_PART_LEFT` of the disk free. That amount is clamped to the two bounds below. The reserve is
 /// needed because a node with a full disk cannot write its copy of the replicated log.
 pub const DISK_PART_LEFT: u64 = 20;

@@ -82,6 +82,14 @@ pub struct Relay {
 }
 
 impl LinkTable {
+    /// The ports on which at least one task of the target listens. If the target is outside the cluster, returns the port in the
+    /// target's address.
+    pub fn ports_of<'a>(&'a self, target: &str) -> impl Iterator<Item = u16> + use<'a> {
+        let target = self.targets.get(target);
+        let external = target.and_then(|target| target.external.as_ref()?.rsplit_once(':')?.1.parse().ok());
+        target.into_iter().flat_map(|target| &target.endpoints).flat_map(|endpoint| endpoint.ports.keys().copied()).chain(external)
+    }
+
     pub fn all_published(&self) -> impl Iterator<Item = &PublishedPort> {
         self.published.iter().chain(&self.published_too)
     }

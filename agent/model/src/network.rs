@@ -122,6 +122,9 @@ pub enum NetworkLimit {
     },
     #[n(5)]
     Visitors(#[n(0)] super::visitor_load::VisitorTrouble),
+    /// Why a public port cannot be opened.
+    #[n(6)]
+    PortClosed(#[n(0)] String),
     /// The output of this service does not reach its `logs.to`.
     #[n(240)]
     Drain(#[n(0)] String, #[n(1)] super::log_drain::DrainTrouble),
@@ -193,6 +196,11 @@ pub struct Member {
 }
 
 impl Member {
+    /// Whether tasks that packets could reach go through the proxy, as those do that sleep.
+    pub fn may_sleep(&self) -> bool {
+        self.is_proxied && !self.takers.is_empty()
+    }
+
     /// The address of the service itself, which no task ever has.
     pub fn address(&self) -> Option<Address> {
         self.blocks.first().map(|block| Address(block.0 + 1))

@@ -23,7 +23,13 @@ coded! {
         NodeHasOldData = "node_has_old_data" { node: String },
         NodeLabelsRefused = "node_labels_refused" { node: String, why: String },
         NodeClockWrong = "node_clock_wrong" { node: String, ahead_ms: i64 },
-        NodeDiskFull = "node_disk_full" { node: String, free: u64 },
+        /// `disk`: a folder on it, or a volume. An earlier release does not say.
+        NodeDiskFull = "node_disk_full" { node: String, free: u64, disk: Option<String> },
+        NodeDiskFails = "node_disk_fails" { node: String, disk: String, why: String },
+        NodeProcessFails = "node_process_fails" { node: String, process: String, why: String },
+        NodePortClosed = "node_port_closed" { node: String, why: String },
+        NodeStoreDamaged = "node_store_damaged" { node: String, why: String },
+        StartFails = "start_fails" { node: String, service: String, why: String },
         NodeShareFull = "node_share_full" { node: String, disk: u64 },
         NodeDiskSlow = "node_disk_slow" { node: String, took_ms: u64, max_ms: u64 },
         NodeNetworkFails = "node_network_fails" { node: String, why: String },
@@ -79,6 +85,8 @@ coded! {
         CopyOverdue = "copy_overdue" { volume: String, age_ms: Option<u64>, why: Option<String> },
         /// `snapshot` is the last copy that has the data.
         VolumeShrunk = "volume_shrunk" { volume: String, bytes: u64, had_bytes: u64, snapshot: String },
+        /// `on_loss` has replaced the volume with a copy. `newer`: the given-up volume with the later writes, while its node is a member.
+        VolumeWritesDropped = "volume_writes_dropped" { volume: String, copy_age_ms: u64, newer: Option<String> },
         BucketKeyMissing = "bucket_key_missing" { bucket: String, why: String },
         BackupFails = "backup_fails" { bucket: String, why: String },
         CertificateFails = "certificate_fails" { name: String, why: String },
@@ -94,7 +102,11 @@ coded! {
 
 use Problem::*;
 
-const GIVE_UP: &str = "`disco volume rm` gives up a volume and its data";
+const GIVE_UP: &str = "`disco volume move` takes a volume to another node, and `disco volume rm` gives up its data";
+
+/// The way out for a node whose store or keys are damaged.
+pub const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. Then remove this node with `disco node rm`, \
+                              and let it join again with an empty data dir. If it was the only manager, the cluster needs `disco restore`";
 
 impl Problem {
     pub fn set_aside(node: String, had_writes: bool) -> Problem {
@@ -133,7 +145,13 @@ impl Problem {
             NodeHasOldData { node } => format!("old data of {node}"),
             NodeLabelsRefused { node, .. } => format!("labels of {node}"),
             NodeClockWrong { node, .. } => format!("clock of {node}"),
-            NodeDiskFull { node, .. } => format!("disk of {node}"),
+            NodeDiskFull { node, disk: None, .. } => format!("disk of {node}"),
+            NodeDiskFull { node, disk: Some(disk), .. } => format!("disk of {node} with {disk}"),
+            NodeDiskFails { node, disk, .. } => format!("writes to {disk} on {node}"),
+            NodeProcessFails { node, process, .. } => format!("{process} of {node}"),
+            NodePortClosed { node, why } => format!("port of {node}: {why}"),
+            NodeStoreDamaged { node, .. } => format!("store of {node}"),
+            StartFails { node, service, .. } => format!("service {service} on {node}"),
             NodeShareFull { node, .. } => format!("share of {node}"),
             NodeDiskSlow { node, .. } => format!("slow disk of {node}"),
             NodeNetworkFails { node, .. } => format!("network of {node}"),
@@ -180,6 +198,7 @@ impl Problem {
             DiskStray { disk } => format!("disk {disk}"),
             CopyOverdue { volume, .. } => format!("copies of {volume}"),
             VolumeShrunk { volume, .. } => format!("data of {volume}"),
+            VolumeWritesDropped { volume, .. } => format!("writes to {volume}"),
             BucketKeyMissing { bucket, .. } => format!("copies to s3://{bucket}"),
             BackupFails { .. } => "backup".into(),
             CertificateFails { name, .. } => format!("certificate for {name}"),
@@ -208,9 +227,13 @@ impl fmt::Display for Problem {
             NodeLost { node, why, copied_volume, copy_age_ms, kept_because } => {
                 write!(f, "node {node} is lost: {why}")?;
                 if let Some((name, age)) = copied_volume.as_ref().zip(copy_age_ms.map(rough)) {
-                    write!(f, "; the newest copy of volume {name} is {age} old, and `disco volume restore {name}` restores it")?;
+                    write!(
+                        f,
+                        "; its services may still run and write there. Only if its machine is off and will not return, `disco volume \
+                         restore {name}` continues with the newest copy of volume {name}, which is {age} old"
+                    )?;
                 }
-                kept_because.iter().try_for_each(|why| write!(f, "; its machine is not replaced, because {why}: {GIVE_UP}"))
+                kept_because.iter().try_for_each(|why| write!(f, "; its machine is not replaced, because {why}"))
             }
             NodeUnreachable { node: to, leader: from, address } | LeaderUnreachable { node: from, leader: to, address } => {
                 write!(f, "{from} cannot reach {to} at {address}: is the port open, and is that the address of {to}?")
@@ -251,8 +274,26 @@ impl fmt::Display for Problem {
                 let (wrong, direction) = (rough(ahead_ms.unsigned_abs()), if *ahead_ms > 0 { "ahead" } else { "behind" });
                 write!(f, "the clock of node {node} is {wrong} {direction}: correct it, or let the machine use a time server")
             }
-            NodeDiskFull { node, free } => {
-                write!(f, "the disk of node {node} is almost full ({} free): a manager stops when it cannot write", size(*free))
+            NodeDiskFull { node, free, disk: Some(volume) } if !volume.starts_with('/') => {
+                write!(f, "volume {volume} on node {node} is almost full ({} free): delete files in it, or raise its size", size(*free))
+            }
+            NodeDiskFull { node, free, disk } => {
+                let (with, free) = (disk.as_ref().map(|path| format!(" with {path}")).unwrap_or_default(), size(*free));
+                write!(f, "the disk of node {node}{with} is almost full ({free} free): `disco node df {node}` shows what takes the space")
+            }
+            NodeDiskFails { node, disk, why } => write!(
+                f,
+                "node {node} cannot write to the disk with {disk}: {why}; `dmesg` there has the cause. Repair the file system, and reboot"
+            ),
+            NodeProcessFails { node, process, why } => {
+                write!(f, "`discod {process}` on node {node} {why}: if this lasts, see `journalctl -u disco -u disco-runner` there")
+            }
+            NodePortClosed { node, why } => write!(f, "node {node} {why}: free the port there, and the node opens it by itself"),
+            NodeStoreDamaged { node, why } => {
+                write!(f, "node {node} only keeps its tasks running, because {why}. Do not use an older copy of the store: {JOIN_AGAIN}")
+            }
+            StartFails { node, service, why } => {
+                write!(f, "node {node} cannot start service {service}: {why}; its tasks prefer other nodes for ten minutes")
             }
             NodeDiskSlow { node, took_ms, max_ms } => {
                 let [took, max] = [took_ms, max_ms].map(|ms| *ms as f64 / 1000.0);
@@ -410,6 +451,13 @@ impl fmt::Display for Problem {
                 size(*had_bytes),
                 restore_command(volume, snapshot)
             ),
+            VolumeWritesDropped { volume, copy_age_ms, newer } => {
+                write!(f, "volume {volume} lacks acknowledged writes: `on_loss` has restored a copy that was {} old", rough(*copy_age_ms))?;
+                if let Some(newer) = newer {
+                    write!(f, ". The later writes are in {newer}, which `disco volume ls` shows")?;
+                }
+                write!(f, "; `disco volume accept {volume}` says that you have seen this")
+            }
             BucketKeyMissing { bucket, why } => write!(f, "copies to s3://{bucket} need a key: {why}"),
             BackupFails { bucket, why } => write!(f, "cannot store the cluster's backup in s3://{bucket}: {why}"),
             CertificateFails { name, why } => write!(f, "no new certificate for {name}: {why}"),

@@ -4,6 +4,7 @@
 use super::{
     authority::CertificateStatus,
     comparison::{LogPosition, StateFacts},
+    condition::Condition,
     docker::DockerSeen,
     ids::{MemberId, NodeId},
     network::NetworkLimit,
@@ -59,6 +60,7 @@ pub struct Report {
     pub offer: Box<Offer>,
     pub old_processes: Vec<OldProcess>,
     pub network_limits: Vec<NetworkLimit>,
+    pub conditions: Vec<Condition>,
     /// `None`: the node does not know yet.
     pub docker: Option<Box<DockerSeen>>,
     /// Only members have a state.

@@ -97,6 +97,18 @@ pub struct TaskUsage {
     pub busy_us: u64,
 }
 
+/// One thing that takes space on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct DiskUse {
+    /// `volume`, `container`, `images`, `copies`, `logs` or `other`.
+    #[n(0)]
+    pub kind: String,
+    #[n(1)]
+    pub name: String,
+    #[n(2)]
+    pub bytes: u64,
+}
+
 /// A message to the program of an [`ExecOrder`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ExecInput {
@@ -204,6 +216,16 @@ pub enum Request {
         #[n(1)]
         keep: Option<Vec<Digest>>,
     },
+    /// The first and only request on a connection of its own. A list of `DiskState` follows: the runner's own disk, and those that
+    /// running tasks write to.
+    #[n(13)]
+    Disks,
+    /// The first and only request on a connection of its own. A list of [`DiskUse`] follows.
+    #[n(14)]
+    DiskUse,
+    /// The first and only request on a connection of its own. The answer says whether this path exists and is no empty folder.
+    #[n(15)]
+    IsFilled(#[n(0)] String),
     /// Work on the data of a volume. This is the first and only request on a connection of its own. [`VolumeAnswer`] follows.
     #[n(12)]
     Volume {

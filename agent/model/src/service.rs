@@ -117,7 +117,8 @@ pub struct ServiceSpec {
     /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms` decides.
     #[n(17)]
     pub health: Option<Health>,
-    /// The milestones that other services must reach before this service starts for the first time or is updated. Restarts do not wait.
+    /// The milestones that other services must reach before this service starts for the first time or is updated. At a boot, it waits
+    /// for those on its own node.
     #[n(18)]
     pub after: Option<BTreeMap<String, Milestone>>,
     /// If set, the program does not run permanently. It is started at the scheduled times and runs until it exits.

@@ -77,6 +77,9 @@ pub struct ServiceRecord {
     /// See `ServiceSpec::deploy`.
     #[n(18)]
     pub deploy: Option<Box<DeployRecord>>,
+    /// If the service mounts host paths: the node of the task that was forgotten last (kind 9).
+    #[n(32)]
+    pub last_node: Option<super::ids::NodeId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

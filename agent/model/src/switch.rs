@@ -15,12 +15,14 @@ pub struct SwitchOrder {
     pub node: NodeId,
     #[n(1)]
     pub table: NetworkTable,
-    /// By the full name of a member: the TCP ports at which the proxy takes its connections.
+    /// By the full name of a member: the TCP ports at which the proxy takes its connections, or [`EVERY_PORT`].
     #[n(2)]
     pub proxied: BTreeMap<String, Vec<u16>>,
     #[n(3)]
     pub forwarded: Vec<ForwardedPort>,
 }
+
+pub const EVERY_PORT: u16 = 0;
 
 /// A public port of this node that leads to tasks on other nodes. The sender has bound it, so no other program loses its visitors.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

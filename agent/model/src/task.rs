@@ -228,7 +228,13 @@ pub struct TaskOrder {
     /// The task on this node whose network the container shares (`NetworkMode::Service`).
     #[n(34)]
     pub joins: Option<TaskNumber>,
+    /// The image of the version before the one in force. A node that has it keeps it for a rollback.
+    #[n(35)]
+    pub earlier_image: Option<super::digest::Digest>,
 }
+
+/// The reason of `TaskEvent::Failed` for a task that was running when its machine began to shut down. Such a task starts again.
+pub const SHUT_DOWN: &str = "its machine was shut down";
 
 impl TaskOrder {
     /// Whether data would be lost if the task counted as started before its container is complete.

@@ -34,11 +34,25 @@ pub struct VolumeRecord {
     /// Set once it was renamed (kind 8). A service that still asks for one of these names waits, instead of beginning empty.
     #[n(5)]
     pub former_names: Option<Vec<String>>,
+    /// Set from a restore by `on_loss` until a person has seen it (kind 9).
+    #[n(6)]
+    pub dropped: Option<DroppedWrites>,
+}
+
+/// The writes that a volume lacks, because a copy has replaced it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct DroppedWrites {
+    /// How old the copy was then.
+    #[n(0)]
+    pub copy_age_ms: u64,
+    /// The number of the volume that has them.
+    #[n(1)]
+    pub volume: u64,
 }
 
 impl VolumeRecord {
     pub fn new(node: NodeId, made_ms: u64, number: u64) -> VolumeRecord {
-        VolumeRecord { node, made_ms, number, is_filled: None, restored_ms: None, former_names: None }
+        VolumeRecord { node, made_ms, number, is_filled: None, restored_ms: None, former_names: None, dropped: None }
     }
 
     pub fn had_name(&self, name: &str) -> bool {
@@ -76,11 +90,24 @@ pub struct GivenUpVolume {
     #[n(7)]
     #[cbor(default)]
     pub is_replaced: bool,
+    /// See `VolumeChange::Waited` (kind 9).
+    #[n(8)]
+    pub waited_ms: Option<u64>,
 }
 
 impl GivenUpVolume {
     pub fn new(name: String, record: VolumeRecord, since_ms: u64) -> GivenUpVolume {
-        GivenUpVolume { name, record, since_ms, is_over: false, import: None, copy: None, stays: false, is_replaced: false }
+        GivenUpVolume {
+            name,
+            record,
+            since_ms,
+            is_over: false,
+            import: None,
+            copy: None,
+            stays: false,
+            is_replaced: false,
+            waited_ms: None,
+        }
     }
 
     /// How long the data is kept after `since_ms`. `None`: until a user deletes it.
@@ -337,7 +364,7 @@ pub enum VolumeChange {
         #[n(2)]
         replace: bool,
     },
-    /// A person says that this volume has lost its data on purpose. See [`Repository::held`].
+    /// A person has seen that this volume has lost data. See [`Repository::held`] and [`VolumeRecord::dropped`].
     #[n(23)]
     Accept(#[n(0)] String),
     /// Chooses the standby node for this volume and those that are used with it. `None`: the volume needs none any more.
@@ -359,6 +386,18 @@ pub enum VolumeChange {
         #[n(2)]
         problem: String,
     },
+    /// This round of pruning is done. See [`Repository::pruning`].
+    #[n(26)]
+    Pruned {
+        #[n(0)]
+        repository: u64,
+        #[n(1)]
+        round: u64,
+    },
+    /// The leader has run for this many more milliseconds. Data that waits for its deletion adds them up, because no monotonic clock
+    /// survives a reboot, and a wall clock may be wrong.
+    #[n(27)]
+    Waited(#[n(0)] u64),
 }
 
 impl VolumeChange {
@@ -366,6 +405,7 @@ impl VolumeChange {
     pub(crate) fn kind(&self) -> u32 {
         use self::VolumeChange::*;
         match self {
+            Pruned { .. } | Waited(_) => 9,
             Damaged { .. } | Rename { .. } | Accept(_) | Standby { .. } | Unpacked { .. } => 8,
             Copied { copy, .. } if copy.facts.is_some() => 8,
             Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => 7,
@@ -383,6 +423,7 @@ impl VolumeChange {
             // The leader proposes these changes when a node reports the result of its work.
             Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
             Lost { .. } | Disk { .. } | Located { .. } | Damaged { .. } | Standby { .. } | Unpacked { .. } => Topic::Leader,
+            Pruned { .. } | Waited(_) => Topic::Leader,
         }
     }
 }

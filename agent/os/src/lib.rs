@@ -7,6 +7,8 @@
 #[cfg(target_os = "linux")]
 pub mod descriptor;
 pub mod digest;
+#[cfg(target_os = "linux")]
+pub mod disk;
 pub mod folder;
 pub mod frame;
 pub mod helpers;
@@ -19,6 +21,8 @@ pub mod plain_file;
 pub mod port_holder;
 pub mod probe;
 pub mod process;
+#[cfg(target_os = "linux")]
+pub mod reserve;
 #[cfg(target_os = "linux")]
 pub mod resident;
 pub mod room;

@@ -40,7 +40,9 @@ pub fn lock(path: &Path) -> Result<File, LockError> {
 /// # Errors
 /// As write(2).
 pub fn write_pid(lock: &mut File) -> io::Result<()> {
-    lock.set_len(0)?;
+    // The file keeps its block, which a full disk would not give it again.
+    let line = format!("{}\n", std::process::id());
     lock.seek(SeekFrom::Start(0))?;
-    writeln!(lock, "{}", std::process::id())
+    lock.write_all(line.as_bytes())?;
+    lock.set_len(line.len() as u64)
 }

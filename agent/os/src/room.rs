@@ -22,13 +22,6 @@ pub fn size(on: &Path) -> io::Result<(u64, u64)> {
     Ok((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
 }
 
-/// Returns the free space in bytes on the disk that holds `on`, but only if it is too little for a manager. This matters because a manager
-/// stops when it cannot write its log.
-pub fn too_little(on: &Path) -> Option<u64> {
-    let (all, free) = size(on).ok()?;
-    Some(free).filter(|free| *free < (all / DISK_PART_LEFT).min(DISK_BYTES_LEFT_MIN))
-}
-
 fn of(all: u64, free: u64) -> u64 {
     free.saturating_sub((all / DISK_PART_LEFT).clamp(DISK_BYTES_LEFT_MIN, DISK_BYTES_LEFT_MAX))
 }

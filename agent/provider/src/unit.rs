@@ -99,7 +99,10 @@ WantedBy=multi-user.target
 /// `/etc/systemd/system/disco-runner.service`.
 ///
 /// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like `ProtectSystem` or `NoNewPrivileges`. When
-/// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` adds routing rules that prevent the services' Unix
+/// systemd restarts the runner, the tasks keep running (`KillMode`). At a shutdown, the runner stops them while the network and their
+/// scope are still there (`After`), and each has the time that it has declared (`TimeoutStopSec`).
+///
+/// `ExecStartPre` adds routing rules that prevent the services' Unix
 /// users from reaching the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails,
 /// for example because the program `ip` is missing. Outside a cloud, such a failure does no harm. The rules are marked `protocol kernel`,
 /// because systemd-networkd deletes foreign rules unless they have this mark. Port 53 is exempt: at Google and Oracle, the machine's
@@ -107,6 +110,7 @@ WantedBy=multi-user.target
 pub(crate) const RUNNER_UNIT_TEXT: &str = "\
 [Unit]
 Description=Tasks of the Disco node
+After=disco-tasks.scope network.target remote-fs.target
 StartLimitIntervalSec=0
 
 [Service]
@@ -115,6 +119,7 @@ ExecStartPre=-/bin/sh -c 'ip rule add pref 5079 to 169.254.169.254 dport 53 uidr
 ExecStart=/usr/local/lib/disco/discod runner --folder /var/lib/disco-runner --logs /var/lib/disco/logs --user disco --socket /run/disco/runner.sock
 Restart=always
 RestartSec=0.1
+TimeoutStopSec=infinity
 KillMode=process
 OOMPolicy=continue
 OOMScoreAdjust=-900

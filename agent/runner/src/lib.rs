@@ -19,6 +19,7 @@ mod compat;
 pub mod container;
 pub mod copies;
 pub mod copying;
+mod disks;
 pub mod docker;
 mod exec;
 pub mod layers;
@@ -39,6 +40,7 @@ pub mod renewal;
 mod running;
 mod scope;
 mod share;
+mod shutdown;
 mod stage;
 mod start;
 pub mod storage;
@@ -232,6 +234,8 @@ impl Prepared {
         let lease = lease::NodeLease::read(&folder);
         let switch = SharedSwitch::find(folder.clone());
         let tasks = Tasks::open(folder.clone(), node)?;
+        let _signal = spawner.spawn(shutdown::watch(tasks.clone(), node.is_none(), messages.clone()));
+        let _watchdog = spawner.spawn(syscall::Watchdog::keep_fed());
         let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), daemon: data_dir, lease };
         let mut supervisor = Supervisor::new(node, means, switch.clone(), output.clone(), spawner.clone(), messages.clone());
         supervisor.adopt().await;
@@ -308,12 +312,10 @@ async fn serve(
         Ok(Some(Request::Hello(node))) => attend(connection, node, stream, spawner, messages).await,
         Ok(Some(Request::Exec(order))) => serve_exec(&stream, order, None, &messages).await,
         Ok(Some(Request::ExecAs { order, user })) => serve_exec(&stream, order, Some(user), &messages).await,
-        Ok(Some(Request::Usage)) => {
-            let (answer, tasks) = async_channel::bounded(1);
-            let _ = messages.send(Message::Running { answer }).await;
-            let tasks = tasks.recv().await.unwrap_or_default();
-            disco_os::frame::send(&mut &*stream, &helpers::unblock(move || usage::of_tasks(tasks)).await).await
-        }
+        Ok(Some(Request::Usage)) => answer(&stream, running(&messages).await, usage::of_tasks).await,
+        Ok(Some(Request::Disks)) => answer(&stream, running(&messages).await, move |tasks| disks::test(top(&layers), &tasks)).await,
+        Ok(Some(Request::DiskUse)) => answer(&stream, layers, |layers| disks::usage(top(&layers))).await,
+        Ok(Some(Request::IsFilled(path))) => answer(&stream, path, |path| disco_os::disk::is_filled(path.as_ref()).unwrap_or(true)).await,
         Ok(Some(Request::Layer { digest, bytes, below })) => {
             let _ = messages.send(Message::Unpacking).await;
             let served = layers::unpack(&layers, &stream, bytes, digest, &below).await;
@@ -337,8 +339,7 @@ async fn serve(
         Ok(Some(Request::Docker { socket, query })) => Box::pin(docker::serve(&stream, Path::new(&socket), query)).await,
         Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
             let _ = messages.send(Message::Unpacking).await;
-            let runner = layers.parent().unwrap_or(&layers);
-            let served = volume_data::serve(runner, &stream, (cluster, device), (&name, number), (work, size), &messages).await;
+            let served = volume_data::serve(top(&layers), &stream, (cluster, device), (&name, number), (work, size), &messages).await;
             let _ = messages.send(Message::ExecOver).await;
             served
         }
@@ -368,6 +369,26 @@ async fn serve(
     }
 }
 
+/// The runner's folder.
+fn top(layers: &Path) -> &Path {
+    layers.parent().unwrap_or(layers)
+}
+
+/// Sends the result of work that may wait for a disk.
+async fn answer<T: Send + 'static, A: minicbor::Encode<()> + Send + 'static>(
+    stream: &Async<UnixStream>,
+    input: T,
+    work: impl FnOnce(T) -> A + Send + 'static,
+) -> io::Result<()> {
+    disco_os::frame::send(&mut &*stream, &helpers::unblock(move || work(input)).await).await
+}
+
+async fn running(messages: &Sender<Message>) -> Vec<record::TaskFile> {
+    let (answer, tasks) = async_channel::bounded(1);
+    let _ = messages.send(Message::Running { answer }).await;
+    tasks.recv().await.unwrap_or_default()
+}
+
 /// Runs a program of `disco exec` or `disco run`.
 async fn serve_exec(
     stream: &Async<UnixStream>,
@@ -389,10 +410,7 @@ async fn serve_exec(
 
 /// Returns `keep` plus the layers that are in use by running tasks.
 async fn with_used(keep: Vec<Digest>, messages: &Sender<Message>) -> BTreeSet<Digest> {
-    let (answer, tasks) = async_channel::bounded(1);
-    let _ = messages.send(Message::Running { answer }).await;
-    let tasks = tasks.recv().await.unwrap_or_default();
-    let images = tasks.into_iter().filter_map(|task| task.image);
+    let images = running(messages).await.into_iter().filter_map(|task| task.image);
     keep.into_iter().chain(images.flat_map(|image| image.layers)).collect()
 }
 

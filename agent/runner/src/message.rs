@@ -77,6 +77,12 @@ pub(crate) enum Message {
     Over(TaskNumber, TaskEvent),
     /// The TCP ports on which this task listens in its own network.
     Listening(TaskNumber, Vec<u16>),
+    /// The machine is shutting down. `ends_tasks`: the runner is asked to stop, and its tasks go first.
+    ShutDown {
+        ends_tasks: bool,
+    },
+    /// Like `Over`, for an end that is in doubt (`shutdown.rs`).
+    OverInDoubt(TaskNumber, TaskEvent),
     /// The links of this task are open.
     Linked(TaskNumber),
     /// The switch and the name server know these tasks of this node.

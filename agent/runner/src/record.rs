@@ -10,10 +10,12 @@ use disco_model::{
     container::ImageConfig,
     ids::NodeId,
     limits,
+    migration::awaits_program,
     network::{Address, Attachment},
+    service::RestartPolicy,
     task::{Exit, TaskEvent, TaskNumber, TaskOrder},
 };
-use disco_os::{folder, plain_file, process, process::ProcessRecord};
+use disco_os::{folder, plain_file, process, process::ProcessRecord, reserve::Reserve};
 use minicbor::{Decode, Encode};
 use std::{
     collections::BTreeMap,
@@ -29,6 +31,8 @@ const RECORD_BYTES_MAX: u64 = 4 * limits::SERVICE_SPEC_BYTES_MAX as u64;
 
 /// The name of the file that exists once a health check has passed.
 const PASSED: &str = "healthy";
+/// The name of the file that exists while the task's end is in doubt (`shutdown.rs`). It is empty, so a full disk can take it.
+const IN_DOUBT: &str = "in-doubt";
 /// The name of the file with the `HeldFiles` of a container's last start.
 pub(crate) const HELD: &str = "held";
 /// The name of a file that exists while a container takes files over. A runner that finds it knows that the program has not started.
@@ -118,6 +122,17 @@ pub struct Stopping {
 }
 
 impl TaskFile {
+    /// A program of `disco run` does not, because its caller is gone.
+    pub(crate) fn returns_after_shutdown(&self) -> bool {
+        !awaits_program(&self.order.service)
+    }
+
+    /// Whether the restart policy alone might not bring the task back after a shutdown.
+    pub(crate) fn may_end_for_good(&self) -> bool {
+        let restart = self.order.spec.restart;
+        self.returns_after_shutdown() && (restart.policy != RestartPolicy::Always || restart.max.is_some())
+    }
+
     pub fn number(&self) -> TaskNumber {
         self.order.number
     }
@@ -213,13 +228,8 @@ impl Tasks {
     /// file. Skipping those two syncs saves time, because waiting for the disk is the slowest part of starting a task. It is safe, because
     /// only a power cut can lose the entries, and a power cut also ends the task.
     pub fn write(&self, task: &TaskFile) -> io::Result<()> {
+        Reserve::of(&self.path).make_way();
         process::replace(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
-    }
-
-    /// Records that a task was asked to stop or has ended, without waiting for the disk. If a power cut loses this update, the task is
-    /// later reported as ended for an unknown reason.
-    pub fn update(&self, task: &TaskFile) -> io::Result<()> {
-        process::replace_unsynced(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
     }
 
     /// `None` if the task has no record.
@@ -279,6 +289,16 @@ impl Tasks {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
+    }
+
+    /// Waits for the disk. If that fails, the task's end counts as it did before.
+    pub(crate) fn set_doubt(&self, number: TaskNumber, is_in_doubt: bool) {
+        let file = self.folder(number).join(IN_DOUBT);
+        let _ = if is_in_doubt { fs::write(&file, []) } else { fs::remove_file(&file) }.and_then(|()| process::sync_folder_of(&file));
+    }
+
+    pub(crate) fn is_in_doubt(&self, number: TaskNumber) -> bool {
+        self.folder(number).join(IN_DOUBT).exists()
     }
 
     pub(crate) fn has_passed(&self, number: TaskNumber) -> bool {

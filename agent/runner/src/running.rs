@@ -23,6 +23,7 @@ pub(super) struct Running {
     pub checks: Option<Checks>,
     /// Forget the task as soon as it has ended.
     pub forget: bool,
+    pub is_stopping: bool,
     /// The numbers of its volumes.
     volumes: Vec<u64>,
     /// The daemon has paused the task.
@@ -61,6 +62,7 @@ impl Running {
             linked,
             checks: None,
             forget: false,
+            is_stopping: task.stopping.is_some(),
             volumes: task.order.volumes.clone(),
             is_paused: false,
             is_copied: false,
@@ -93,7 +95,7 @@ impl Running {
 
     /// Asks the task to stop. If the channel is full, the request is dropped, because several stop requests are already waiting.
     pub(crate) fn stop(&mut self, wish: StopWish) {
-        self.joins = None;
+        (self.joins, self.is_stopping) = (None, true);
         self.checks.iter_mut().for_each(Checks::rest);
         let _ = self.stop.try_send(wish);
         // The task may still be waiting for its links to open. The stop request is handled only after the program has started, so let the
@@ -120,6 +122,13 @@ impl Running {
         self.is_paused = on;
         if !self.is_copied {
             self.freeze(number, on).await;
+        }
+    }
+
+    /// Ends any pause, because a paused task would not hear its signal.
+    pub(crate) async fn resume(&mut self, number: TaskNumber) {
+        if self.is_paused || self.is_copied {
+            self.freeze(number, false).await;
         }
     }
 

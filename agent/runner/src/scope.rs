@@ -55,6 +55,8 @@ impl Scope {
         let mut command = Command::new("systemd-run");
         command.args(["--quiet", "--scope", "--collect", "--unit", UNIT, "--slice", "system.slice"]);
         command.args(["--property=Delegate=yes", "--property=TasksMax=infinity"]);
+        // At a shutdown the order is reversed, so the runner can stop the tasks before systemd signals them.
+        command.arg("--property=Before=disco-runner.service");
         command.arg(format!("--uid={uid}")).arg(format!("--gid={gid}")).arg("--");
         command
     }

@@ -2,11 +2,9 @@
 
 use super::message::Message;
 use async_channel::Sender;
-use disco_os::helpers;
+use disco_os::{disk::bytes_in, helpers};
 use std::{
-    fs,
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -25,23 +23,4 @@ pub(crate) async fn watch(runner: PathBuf, logs: PathBuf, max: u64, connection: 
         let _ = messages.try_send(Message::Counted { connection, is_full: bytes > max });
         async_io::Timer::after(PAUSE_MIN.max(began.elapsed() * PAUSE_FACTOR)).await;
     }
-}
-
-/// Like `du -x`. Ignores errors, because tasks delete files at any time.
-fn bytes_in(top: &Path) -> u64 {
-    let device = fs::metadata(top).map(|about| about.dev()).ok();
-    let (mut bytes, mut folders) = (0, vec![top.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-            match entry.metadata() {
-                Ok(about) if !about.is_dir() => bytes += about.blocks() * 512 / about.nlink().max(1),
-                Ok(about) if Some(about.dev()) == device => {
-                    bytes += about.blocks() * 512;
-                    folders.push(entry.path());
-                }
-                _ => {}
-            }
-        }
-    }
-    bytes
 }

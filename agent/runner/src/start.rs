@@ -20,7 +20,7 @@ use disco_model::{
     secret::{SecretValue, TaskSecrets},
     task::TaskOrder,
 };
-use disco_os::{syscall, syscall::Program, user::User};
+use disco_os::{reserve::Reserve, syscall, syscall::Program, user::User};
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
@@ -52,6 +52,7 @@ pub(crate) fn start(
     if let Some(before) = &before {
         end_last_run(before).map_err(|error| format!("its last run has not ended: {error}"))?;
     }
+    Reserve::of(means.tasks.top()).make_way();
     means.lease.check(&request.order.spec)?;
     if request.order.spec.container.is_some() {
         let (started, building) = container::start(node, means, switch, request, before, taken)?;

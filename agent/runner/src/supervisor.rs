@@ -22,7 +22,7 @@ use super::{
     renewal::Wish,
     running,
     running::Running,
-    share,
+    share, shutdown,
     stage::{Means, Request, Started},
     start,
     watch::{StopWish, Watched},
@@ -35,7 +35,7 @@ use disco_model::{
     migration::awaits_program,
     runner::{NodeInfo, Reply},
     share::{Share, ShareTrouble},
-    task::{Exit, TaskCall, TaskEvent, TaskNumber},
+    task::{Exit, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber},
 };
 use disco_os::{helpers, syscall::ProcessHandle, user::Users};
 use futures_lite::FutureExt;
@@ -44,7 +44,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 /// If the daemon started this runner, the runner exits after this long without tasks, or at once if the daemon is gone too. The daemon
@@ -94,6 +94,9 @@ pub(crate) struct Supervisor {
     trouble: ShareTrouble,
     /// See `share::watch`.
     counting: Option<smol::Task<()>>,
+    daemon_left: Option<Instant>,
+    /// Set while the machine shuts down: whether the runner ends its tasks, and then itself.
+    shutdown: Option<bool>,
 }
 
 impl Supervisor {
@@ -125,6 +128,8 @@ impl Supervisor {
             seated: BTreeSet::new(),
             trouble: ShareTrouble::default(),
             counting: None,
+            daemon_left: None,
+            shutdown: None,
         }
     }
 
@@ -142,7 +147,7 @@ impl Supervisor {
                 Message::Call { .. } => {}
                 Message::Left { connection } => {
                     if self.is_of(connection) {
-                        self.daemon = None;
+                        (self.daemon, self.daemon_left) = (None, Some(Instant::now()));
                         if self.ends_idle && self.is_idle() {
                             return Stopped::Idle;
                         }
@@ -206,6 +211,12 @@ impl Supervisor {
                     self.remove(number, event).await;
                     self.when_idle();
                 }
+                Message::OverInDoubt(number, event) => {
+                    let event = self.settle(number, event).await;
+                    self.remove(number, event).await;
+                    self.when_idle();
+                }
+                Message::ShutDown { ends_tasks } => self.shutdown = self.shutdown.max(Some(ends_tasks)),
                 Message::Listening(number, ports) => {
                     if let Some(running) = self.running.get_mut(&number) {
                         running.listening = Some(ports.clone());
@@ -235,7 +246,10 @@ impl Supervisor {
                 Message::Idle { starts } if self.starts == starts && self.is_idle() => return Stopped::Idle,
                 Message::Idle { .. } => {}
             }
-            if self.replaced && self.is_idle() {
+            if self.shutdown == Some(true) {
+                self.stop_for_shutdown().await;
+            }
+            if self.replaced && self.is_idle() || self.shutdown == Some(true) && self.running.is_empty() {
                 return Stopped::Idle;
             }
             if self.beside == 0
@@ -245,6 +259,30 @@ impl Supervisor {
             }
         }
         Stopped::Idle
+    }
+
+    /// Stops the tasks whose turn has come, each as it is declared.
+    async fn stop_for_shutdown(&mut self) {
+        let mut tasks = self.recorded().await;
+        tasks.retain(|task| self.running.contains_key(&task.number()));
+        for task in shutdown::due(&tasks) {
+            let Some(running) = self.running.get_mut(&task.number()).filter(|running| !running.is_stopping) else { continue };
+            let (signal, timeout_ms) = (task.order.spec.stop_signal, task.order.spec.stop_timeout_ms);
+            running.resume(task.number()).await;
+            running.stop(StopWish { signal, timeout_ms, failure: task.returns_after_shutdown().then(|| SHUT_DOWN.into()), drains: false });
+        }
+    }
+
+    /// Decides whether a doubtful end was the program's own, if that can be known yet.
+    async fn settle(&self, number: TaskNumber, event: TaskEvent) -> TaskEvent {
+        if self.shutdown.is_some() {
+            return TaskEvent::Failed { exit: Exit::Unknown, why: SHUT_DOWN.into() };
+        }
+        if self.daemon.is_some() || self.daemon_left.is_none_or(|at| at.elapsed() > shutdown::LASTS) {
+            let tasks = self.means.tasks.clone();
+            helpers::unblock(move || tasks.set_doubt(number, false)).await;
+        }
+        event
     }
 
     /// Reports the end of a task that has no process any more.
@@ -290,6 +328,8 @@ impl Supervisor {
 
     /// Finds the tasks that were started by another runner, or by this process before its program was replaced.
     pub(crate) async fn adopt(&mut self) {
+        let tasks = self.means.tasks.clone();
+        helpers::unblock(move || shutdown::settle_last_boot(&tasks)).await;
         for task in self.recorded().await.into_iter().filter(|task| task.exit.is_none()) {
             let process = task.process().hold().unwrap_or_else(|error| {
                 log::warn!("cannot look for the process of task {}: {error}", task.id());
@@ -353,6 +393,10 @@ impl Supervisor {
         let (share, connection) = (daemon.node.share, daemon.connection);
         self.daemon = Some(daemon);
         self.set_share(share, connection);
+        if self.shutdown.is_none() {
+            let (tasks, numbers) = (self.means.tasks.clone(), Vec::from_iter(known.iter().map(TaskFile::number)));
+            helpers::unblock(move || numbers.into_iter().for_each(|number| tasks.set_doubt(number, false))).await;
+        }
         for task in known {
             let event = match self.running.get(&task.number()) {
                 Some(running) => running.up(true),
@@ -444,8 +488,8 @@ impl Supervisor {
             return true;
         }
         let Some(node) = self.daemon.as_ref().map(|daemon| daemon.node.clone()) else { return true };
-        if self.trouble.is_full {
-            self.tell(number, TaskEvent::NotStarted { why: share::FULL.into() });
+        if let Some(why) = self.shutdown.map(|_| SHUT_DOWN).or(self.trouble.is_full.then_some(share::FULL)) {
+            self.tell(number, TaskEvent::NotStarted { why: why.into() });
             return true;
         }
         let taken: BTreeSet<u16> = self.running.values().flat_map(|running| running.ports.values().copied()).collect();
@@ -523,7 +567,7 @@ impl Supervisor {
         let (pid, looks) = (task.pid, task.has_own_network().then(|| self.messages.clone()));
         let first_pause = task.first_pause();
         let watched = Watched { task, tasks: self.means.tasks.clone(), cgroups: self.means.cgroups.clone(), wishes, is_child, output };
-        let messages = self.messages.clone();
+        let (messages, is_service) = (self.messages.clone(), !self.ends_idle);
         let watch = async move {
             if let Some(building) = building {
                 let built = building.finish(opened, || !watched.wishes.is_empty()).await;
@@ -545,8 +589,18 @@ impl Supervisor {
                 }
                 std::future::pending().await
             };
-            let event = watched.until_ended(process).or(shorten).or(look).await;
-            let _ = messages.send(Message::Over(number, event)).await;
+            let shorten = async {
+                shorten.await;
+                std::future::pending().await
+            };
+            let (event, is_in_doubt) = watched.until_ended(process).or(shorten).or(look).await;
+            if is_in_doubt {
+                async_io::Timer::after(shutdown::SIGNALS_APART).await;
+                if is_service && shutdown::has_begun().await {
+                    let _ = messages.send(Message::ShutDown { ends_tasks: false }).await;
+                }
+            }
+            let _ = messages.send(if is_in_doubt { Message::OverInDoubt(number, event) } else { Message::Over(number, event) }).await;
         };
         self.spawner.spawn(watch.or(lapse)).detach();
     }

@@ -52,7 +52,7 @@ pub(crate) fn give_up(means: &Means, task: &mut TaskFile, why: &str) {
     // Store the reason in the record. If the daemon misses our answer, it repeats its start call, and the runner then answers from the
     // record.
     (task.exit, task.failure) = (Some(Exit::Unknown), Some(why.to_owned()));
-    if let Err(error) = means.tasks.update(task) {
+    if let Err(error) = means.tasks.write(task) {
         log::warn!("cannot record why task {} did not start: {error}", task.id());
     }
 }

@@ -102,7 +102,9 @@ struct Stop {
 impl Stop {
     /// Continues a stop that was begun by an earlier runner, or by this runner before its program was replaced.
     fn resume(begun: Option<Stopping>, failure: Option<String>) -> Stop {
-        let Some(Stopping { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else { return Stop::default() };
+        let Some(Stopping { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else {
+            return Stop { failure, ..Stop::default() };
+        };
         let left = Duration::from_millis(until_ms).saturating_sub(monotonic());
         Stop { deadline: Some(Instant::now() + left), told_group: Some(signal), failure }
     }
@@ -132,8 +134,9 @@ pub(super) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
 }
 
 impl Watched {
-    /// `process`: the task's first process. `None`: it has ended already.
-    pub(crate) async fn until_ended(mut self, process: Option<ProcessHandle>) -> TaskEvent {
+    /// `process`: the task's first process. `None`: it has ended already. Also returns whether the end is in doubt (`shutdown.rs`).
+    pub(crate) async fn until_ended(mut self, process: Option<ProcessHandle>) -> (TaskEvent, bool) {
+        let has_run = process.is_some();
         let mut stop = Stop::resume(self.task.stopping, self.task.failure.clone());
         let mut exit = None;
         if let Some(process) = process {
@@ -150,13 +153,18 @@ impl Watched {
                 }
             }
         }
+        let is_in_doubt = has_run && self.task.stopping.is_none() && self.task.may_end_for_good();
+        if is_in_doubt {
+            let (tasks, number) = (self.tasks.clone(), self.task.number());
+            search(move || tasks.set_doubt(number, true)).await;
+        }
         self.other_processes(&mut stop).await;
         self.task.failure = stop.failure;
         let event = self.finish(exit).await;
         if let Some(output) = self.output.take() {
             output.ended(LAST_WORDS).await;
         }
-        event
+        (event, is_in_doubt)
     }
 
     /// Waits until the task's first process has ended.
@@ -257,7 +265,7 @@ impl Watched {
         self.task.stopping = Some(Stopping { signal, until_ms: until.as_millis() as u64 });
         self.task.failure = stop.failure.clone();
         let (tasks, task) = (self.tasks.clone(), self.task.clone());
-        if let Err(error) = search(move || tasks.update(&task)).await {
+        if let Err(error) = search(move || tasks.write(&task)).await {
             log::warn!("cannot record that task {} was asked to stop: {error}", self.task.id());
         }
     }
@@ -378,7 +386,7 @@ fn try_finish(task: &mut TaskFile, is_child: bool, seen: Option<Exit>, tasks: &T
     }
     container::clean(task);
     task.exit = Some(exit);
-    if let Err(error) = tasks.update(task) {
+    if let Err(error) = tasks.write(task) {
         log::warn!("cannot record how task {} ended: {error}", task.id());
     }
     Some(task.end())

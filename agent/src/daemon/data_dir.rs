@@ -222,7 +222,11 @@ impl DataDir {
         self.save(ASSIGNMENT, &codec::encode(&Assignment { index, tasks, sealed, links, ingress })).inspect_err(|_| {
             // Report the write error, even if this clean-up fails too.
             let _ = fs::remove_file(self.file(ASSIGNMENT));
-        })
+        })?;
+        // The orders are all that a node with a damaged store has. This thread must not wait for the disk again (see `save`).
+        let path = self.file(ASSIGNMENT);
+        drop(disco_os::helpers::unblock(move || process::sync_folder_of(&path)));
+        Ok(())
     }
 
     /// Writes a file without syncing its folder. After a power cut, the file may therefore revert to its previous content. We accept this

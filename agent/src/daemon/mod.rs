@@ -23,6 +23,7 @@ pub mod run;
 mod runner;
 mod saved_state;
 mod script;
+mod self_test;
 mod server;
 mod service_manager;
 mod shed;
@@ -52,6 +53,7 @@ pub fn main(build: Build) -> ExitCode {
         Some(argument) if argument == "__unpack" => unpack::main(arguments),
         Some(argument) if argument == "__fill" => fill::main(arguments),
         Some(argument) if argument == "__copy" => child::main(arguments),
+        Some(argument) if argument == "__prune" => drivers::copies::pruning::main(),
         Some(argument) if argument == "runner" => runner::main(arguments),
         Some(argument) if argument == "links" => forwarder::main(Resident::Links, arguments),
         Some(argument) if argument == "ingress" => forwarder::main(Resident::Ingress, arguments),

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::drivers::{
     acme,
-    api::{Api, KeySockets, activity::Work, backup, copies, tasks::load, volumes},
+    api::{Api, KeySockets, activity::Work, backup, copies, disk_use, pruning, tasks::load, volumes},
     dns,
     drains::Drains,
     inbox::{Inbox, ReplicaHandle},
@@ -18,6 +18,7 @@ use crate::drivers::{
 };
 use disco_core::logic::replica::Replica;
 use disco_model::{
+    copies::Access,
     io::{Effect, Input, Level},
     task::TaskCall,
 };
@@ -47,7 +48,12 @@ pub(crate) struct Pump {
     pub inbox: Inbox,
     pub handle: ReplicaHandle,
     pub peers: Peers,
-    pub store: StoreHandle,
+    /// `None`: it is damaged, so the node takes no seat.
+    pub store: Option<StoreHandle>,
+    /// Whether the tasks go on when the daemon is asked to stop.
+    pub keeps_tasks: bool,
+    /// See `Effect::LeaveRepositories`.
+    pub in_repositories: Vec<smol::Task<()>>,
     pub provider: Option<Provider>,
     pub runtime: Runtime,
     pub links: Links,
@@ -117,15 +123,27 @@ impl Pump {
         if let Input::TasksFound { orders } = &input {
             self.key_sockets.adopt(&self.api, orders);
         }
+        // The machine may be shutting down, and a task that ends because of that has not finished.
+        if matches!(input, Input::Shutdown) && self.keeps_tasks {
+            self.runtime.leave();
+        }
         if matches!(input, Input::Provided { .. }) {
             self.api.activity.note(Work::Routine);
         }
         self.replica.handle(input, self.clock.now());
     }
 
+    fn work_in_repository(&mut self, work: smol::Task<()>) {
+        self.in_repositories.retain(|other| !other.is_finished());
+        self.in_repositories.push(work);
+    }
+
     fn carry_out(&mut self, effect: Effect) -> Option<Ended> {
         match effect {
-            Effect::Persist { number, batch } => self.store.persist(number, batch),
+            Effect::Persist { number, batch } => match &self.store {
+                Some(store) => store.persist(number, batch),
+                None => return Some(Ended { failed: true, why: "the store is damaged".into() }),
+            },
             Effect::Send { node, address, to, messages, clocks } => self.peers.send(node, &address, to, messages, clocks),
             Effect::SendSnapshot { node, address, to, message, data } => self.peers.send_snapshot(node, &address, to, message, data),
             Effect::Reply { ticket, answer } => self.handle.answer(ticket, answer),
@@ -137,7 +155,11 @@ impl Pump {
             Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
             Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
             Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
-            Effect::CopyVolume(order) => copies::carry_out(&self.api, *order),
+            Effect::CopyVolume(order) if matches!(order.keeper, Access::Node(_)) => copies::carry_out(&self.api, *order).detach(),
+            Effect::CopyVolume(order) => self.work_in_repository(copies::carry_out(&self.api, *order)),
+            Effect::Prune(order) => self.work_in_repository(pruning::carry_out(&self.api, *order)),
+            Effect::LeaveRepositories => self.in_repositories.clear(),
+            Effect::LookAtPaths { node, address, paths } => disk_use::look_at(&self.api, node, address, paths),
             Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),
             Effect::Provide { id, call, script } => match &self.provider {
                 Some(provider) => {

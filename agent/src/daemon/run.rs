@@ -22,6 +22,7 @@ use super::{
     replica_config::replica_config,
     saved_state::SavedState,
     script,
+    self_test::SelfTest,
     server::{ListenError, Server},
     service_manager::ServiceManager,
     shed,
@@ -46,15 +47,18 @@ use crate::drivers::{
 use disco_core::logic::{
     replica,
     replica::{Build, Replica},
+    seal::Sealer,
 };
 use disco_model::{
+    condition::Condition,
     ids::{ClusterId, NodeId},
     io::{Input, Keyring, Restored},
     node::OnStop,
+    problem::JOIN_AGAIN,
     runner::NodeInfo,
 };
 use disco_net::{ingress::Ingress, links, links::Links};
-use disco_os::{helpers, machine, room, syscall, syscall::Resource};
+use disco_os::{helpers, machine, syscall, syscall::Resource};
 use disco_pki::{CallerVerifier, FilesError, JoinToken, KeyFiles, PkiError, Trust};
 use disco_provider::ProviderError;
 use disco_provider::aws::AwsConfig;
@@ -63,18 +67,9 @@ use futures_lite::{
     future::{BoxedLocal, block_on, or},
 };
 use proto::Spawner;
-use std::{
-    fs::File,
-    io,
-    pin::Pin,
-    process::ExitCode,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{fs::File, io, pin::Pin, process::ExitCode, sync::Arc, time::Duration};
 
+const STORE: &str = "store.redb";
 /// Exit code: the daemon stopped as asked.
 const STOPPED: u8 = 0;
 /// Exit code: the daemon failed, or its configuration is invalid.
@@ -125,10 +120,6 @@ enum RunError {
     Ended(String),
 }
 
-/// The hint that tells the user how to recover from a damaged data dir.
-const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. Then remove this node with `disco node rm`, and let \
-                          it join again with an empty data dir. If it was the only manager, the cluster needs `disco restore`";
-
 impl RunError {
     fn hint(&self) -> Option<String> {
         match self {
@@ -142,7 +133,7 @@ impl RunError {
             RunError::Join(JoinError::Refused { .. } | JoinError::OtherCluster { .. }) => {
                 Some("make a new token with `disco token create` and set it as `token`".into())
             }
-            RunError::Store(StoreError::Corrupt { .. } | StoreError::Missing { .. } | StoreError::Foreign { .. }) => {
+            RunError::Store(error) if error.is_damage() => {
                 Some(format!("do not use an older copy of the store: the cluster could lose writes. Instead, {JOIN_AGAIN}"))
             }
             RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
@@ -216,19 +207,29 @@ fn live(config: Config, build: Build) -> Result<(), RunError> {
     telemetry::start(config.log.clone());
     let programs = ProgramStore::open(data_dir.path(), build.kinds_known).map_err(RunError::Programs)?;
     upgrade::become_chosen(&programs).map_err(RunError::Programs)?;
+    let tried = Store::try_in_child(&data_dir.file(STORE));
     let signals_fd = signals::block_signals().map_err(|error| RunError::System("block signals", error))?;
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
     // Do not use `smol::block_on`. It makes this thread compete with the reactor's thread for polling the kernel, which wakes the reactor's
     // thread ten times per event. With the `block_on` of `futures_lite`, an event wakes each of the two threads only once.
-    let ended = block_on(executor.run(node(config, data_dir, signals_fd, spawner, Program { store: programs.clone(), build })))?;
+    let ended = block_on(executor.run(node(config, (data_dir, tried), signals_fd, spawner, Program { store: programs.clone(), build })))?;
     if !ended.failed {
         upgrade::become_next(&programs).map_err(|error| RunError::System("start the next program", error))?;
     }
     if ended.failed { Err(RunError::Ended(ended.why)) } else { Ok(()) }
 }
 
-async fn node(config: Config, data_dir: DataDir, signals_fd: File, spawner: Spawner, program: Program) -> Result<Ended, RunError> {
+/// `tried`: the result of `Store::try_in_child`.
+async fn node(
+    config: Config,
+    (data_dir, tried): (DataDir, Result<(), StoreError>),
+    signals_fd: File,
+    spawner: Spawner,
+    program: Program,
+) -> Result<Ended, RunError> {
+    // A node that joins would open the store too.
+    let tried = if data_dir.identity()?.is_some() { tried } else { Ok(tried?) };
     let signals = Signals::new(signals_fd).map_err(|error| RunError::System("read signals", error))?;
     let advertised = config.advertised(config.listen)?;
     // Boxed to save stack memory: see `RunningNode`.
@@ -239,7 +240,7 @@ async fn node(config: Config, data_dir: DataDir, signals_fd: File, spawner: Spaw
         Ok(None)
     };
     match or(becoming, stop).await? {
-        Some(identity) => Ok(begin(config, data_dir, identity, advertised, signals, spawner, program)?.live().await),
+        Some(identity) => Ok(begin(config, (data_dir, tried), identity, advertised, signals, spawner, program)?.live().await),
         None => Ok(Ended { failed: false, why: "asked to stop".into() }),
     }
 }
@@ -276,7 +277,7 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
 /// was never returned to the kernel.
 struct RunningNode {
     ended: BoxedLocal<Ended>,
-    background: [smol::Task<()>; 4],
+    background: [smol::Task<()>; 5],
 }
 
 impl RunningNode {
@@ -294,7 +295,7 @@ impl RunningNode {
 #[inline(never)]
 fn begin(
     config: Config,
-    data_dir: DataDir,
+    (data_dir, tried): (DataDir, Result<(), StoreError>),
     mut identity: Identity,
     advertised: String,
     signals: Signals,
@@ -308,16 +309,33 @@ fn begin(
     keys.trust.install_all(&certificates, &key, known).map_err(unusable)?;
     check_certificate(&keys.trust, &identity)?;
     // Opening the store writes to it, so we read the key and the certificates first. If they are damaged, the store stays untouched.
-    let store_path = data_dir.file("store.redb");
-    let mut store = Store::open(&store_path, Expect::Existing)?;
-    let restored = store.load();
+    let store_path = data_dir.file(STORE);
+    let has_tasks = || data_dir.assignment(&Sealer::new(&key)).is_ok_and(|orders| orders.is_some_and(|orders| !orders.tasks.is_empty()));
+    let (mut store, damage) = match tried.and_then(|()| Store::open(&store_path, Expect::Existing)) {
+        Ok(store) => (Some(store), None),
+        // Its tasks need no store, so the node goes on like a worker.
+        Err(error) if error.is_damage() && !identity.originating && has_tasks() => {
+            let damage = Condition::StoreDamaged(error.to_string());
+            print_error(&error.into());
+            (None, Some(damage))
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let restored = store.as_mut().map(Store::load).unwrap_or_default();
     if identity.originating && restored.member.is_some() {
         identity.originating = false;
         data_dir.save_identity(&identity)?;
     }
-    let keyring = keyring_of(&keys, &restored, identity.originating)?;
+    let keyring = if store.is_some() {
+        keyring_of(&keys, &restored, identity.originating)?
+    } else {
+        // The keyring may be the only one, so it stays. With it, `disco` believes this node when it says what is wrong.
+        keys.trust.set_keyring(keys.files.keyring()?.as_ref()).map_err(KeysError::Keyring)?;
+        None
+    };
 
     let (handle, inbox) = inbox::open();
+    damage.iter().for_each(|damage| handle.report(Input::Conditions(vec![damage.clone()])));
     let trust = keys.trust.clone();
     let peers = Peers::new(spawner.clone(), handle.clone(), Box::new(move |expected| trust.client_tls(expected)));
     let callers = CallerVerifier::new(identity.cluster, keys.trust.clone(), syscall::effective_uid());
@@ -380,6 +398,17 @@ fn begin(
     let (script, scripted) = script::open(handle.clone(), setting);
     let server = Server::listen(&config, &data_dir, &keys.trust, &api, shed::room(script.clone()), links.clone())?;
 
+    let self_test = SelfTest {
+        data_dir: data_dir.path().to_owned(),
+        runner: runtime.runner.clone(),
+        links: links.clone(),
+        ingress: ingress.clone(),
+        fetches: runtime.fetches.clone(),
+        room: images.room.clone(),
+        replica: handle.clone(),
+        spawner: spawner.clone(),
+        lasting: damage,
+    };
     let key_sockets = KeySockets::new(data_dir.file(disco_model::key_socket::FOLDER));
     let saved = SavedState::open(data_dir, identity, &key)?;
     let own_address = advertised.clone();
@@ -400,18 +429,12 @@ fn begin(
         )?),
         None => None,
     };
-    let (replica_handle, was_low) = (handle.clone(), AtomicBool::new(false));
-    let completion = move |result: Result<u64, String>| match result {
-        Ok(number) => {
-            replica_handle.report(Input::Persisted { number });
-            let free = room::too_little(&store_path);
-            if was_low.swap(free.is_some(), Ordering::Relaxed) || free.is_some() {
-                replica_handle.report(Input::DiskFree(free));
-            }
-        }
-        Err(why) => replica_handle.report(Input::StoreFailed { why }),
+    let replica_handle = handle.clone();
+    let completion = move |result: Result<u64, String>| {
+        replica_handle.report(result.map_or_else(|why| Input::StoreFailed { why }, |number| Input::Persisted { number }));
     };
-    let store = store::spawn(store, Box::new(completion)).map_err(|error| RunError::System("start the store's thread", error))?;
+    let store = store.map(|store| store::spawn(store, Box::new(completion))).transpose();
+    let store = store.map_err(|error| RunError::System("start the store's thread", error))?;
 
     // An administrator may have replaced the program while the node was not running, or an earlier daemon may have left a renewal undone.
     let replica_handle = handle.clone();
@@ -425,6 +448,7 @@ fn begin(
     let background = [
         spawner.0.spawn(address::follow(config.clone(), own_address, handle.clone(), program.store.clone())),
         spawner.0.spawn(keys.clone().renew_when_due(api.clone())),
+        spawner.0.spawn(self_test.run()),
         spawner.0.spawn(memory::give_back(api.activity.clone())),
         spawner.0.spawn(handle_signals(signals, handle.clone(), config.clone(), program.store.clone(), images.clone())),
     ];
@@ -446,6 +470,8 @@ fn begin(
         handle,
         peers,
         store,
+        keeps_tasks: config.on_stop == OnStop::Keep,
+        in_repositories: Vec::new(),
         provider,
         runtime,
         links,

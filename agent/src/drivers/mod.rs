@@ -17,5 +17,6 @@ pub mod notify;
 pub mod peers;
 pub mod programs;
 pub(crate) mod provider_script;
+pub mod room;
 pub mod runtime;
 pub mod store;

@@ -9,6 +9,7 @@ use async_channel::Sender;
 use disco_model::{image::owner, local_files::is_image_name};
 use futures_lite::FutureExt as _;
 use proto::v1::{self, push_progress::Progress};
+use proto::wire::refusal::code_of;
 use std::{
     fs::File,
     io::{self, IsTerminal as _, Read as _, stdin},
@@ -171,6 +172,8 @@ impl Archive {
                 Some(Err(status)) => {
                     let failure = Failure::negative(what).because_of(&status);
                     return Err(match owner(name) {
+                        // The archive was not the cause.
+                        _ if code_of(&status) != "invalid" => failure,
                         Some(_) if is_image_name(name) => failure,
                         // The image comes from an archive file beside cluster.js, so Docker does not know it by this name.
                         Some(_) => failure.hint("`docker save IMAGE -o FILE` writes a suitable archive"),

@@ -183,7 +183,7 @@ fn problems(status: &v1::Status) -> Vec<Finding> {
             Failure::negative(text).hint(match code {
                 "no_leader" => "start the missing managers; if they are lost for good, `disco recover` continues without them",
                 "node_lost" => "start its machine, or remove the node with `disco node rm`",
-                "node_disk_full" | "node_disk_slow" => "free or replace the disk, or make another node a manager with `disco node promote`",
+                "node_disk_slow" => "replace the disk, or make another node a manager with `disco node promote`",
                 _ => "do what the message says; `disco events` shows when it began",
             })
         } else {

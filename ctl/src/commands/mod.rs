@@ -33,6 +33,7 @@ mod logs;
 pub mod metrics;
 pub mod names;
 pub mod node;
+mod node_df;
 mod node_image;
 pub mod plan;
 pub mod project;

@@ -1,6 +1,6 @@
-//! `disco node ls | inspect | drain | promote | demote | rm`: the cluster's nodes.
+//! `disco node ls | inspect | df | drain | promote | demote | rm`: the cluster's nodes.
 
-use super::{session::ClusterSession, volume::give_up};
+use super::{node_df, session::ClusterSession, volume::give_up};
 use crate::{
     args::{Global, table::NodeCommand},
     cluster::rollout,
@@ -25,11 +25,19 @@ use std::path::Path;
 pub async fn run(session: ClusterSession, command: NodeCommand) -> Result<Exit, Failure> {
     match command {
         NodeCommand::Ls { stale } => list(session, stale).await,
+        NodeCommand::Df { node } => df(session, node.as_deref()).await,
         NodeCommand::Inspect { node, stale } => inspect(session, &node, stale).await,
         NodeCommand::Drain { node, off, wait } => drain(session, &node, off, wait).await,
         NodeCommand::Prefer { node, role } => prefer(session, &node, role).await,
         NodeCommand::Rm { node, yes } => remove(session, &node, yes).await,
     }
+}
+
+async fn df(mut session: ClusterSession, wanted: Option<&str>) -> Result<Exit, Failure> {
+    // Any manager's own state will do, so this works while the cluster cannot write.
+    let status = session.client.status(true).await.map_err(|e| e.failure(node_df::WHAT))?;
+    let one = wanted.map(|wanted| find(&status.nodes, wanted)).transpose()?;
+    node_df::show(session, &status, one.map_or(&status.nodes, std::slice::from_ref)).await
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {

@@ -15,6 +15,7 @@ use crate::{
         journal::{Journal, What},
     },
     provider::machines_of,
+    render::volumes::copies_on,
     terminal::{
         message::{Exit, Failure},
         out::now_ms,
@@ -65,6 +66,11 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
     session.out.say(format!("{} has the newest log of those that answer: it ends at index {}", survivor.name, survivor.last_index));
     session.out.say("newer changes are lost if only the lost managers had them");
     session.out.say(format!("lost managers, which will be removed: {}", names.join(", ")));
+    if let Ok(status) = clients[place].status(true).await {
+        for node in &lost {
+            copies_on(&status, &node.id).for_each(|copies| session.out.say(format!("warning: {copies} are forgotten with {}", node.name)));
+        }
+    }
     if let Some(words) = confirmed_by_provider(&session, &mut clients[place], &survivor.node, &lost).await? {
         session.out.say(words);
     } else if !consented(&mut session, spawner, consent, &asked[place]).await? {

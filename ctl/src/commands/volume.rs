@@ -31,6 +31,7 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
         VolumeCommand::Move { name, node, yes } => relocate(session, &name, &node, yes).await,
         VolumeCommand::Refill { name, from, to, yes } => refill(session, &name, &from, to.as_deref(), yes).await,
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
+        VolumeCommand::Accept { name } => accept(session, &name).await,
         VolumeCommand::Backup { name, to, accept } => backup::run(session, &name, to.as_deref(), accept).await,
         VolumeCommand::Rename { name, to, yes } => rename(session, &name, &to, yes).await,
         VolumeCommand::Forget { name, yes } => forget(session, &name, yes).await,
@@ -42,6 +43,14 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
                 .await
         }
     }
+}
+
+async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
+    let what = format!("cannot accept the loss of volume `{name}`");
+    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let name = with_copies(&status, &session.project()?, name)?.name.clone();
+    let reply = session.client.write(write_request::Op::VolumeAccept(v1::VolumeAccept { name: name.clone() })).await;
+    session.changed(&reply.map_err(|e| e.failure(what))?, format!("the loss in volume {name} is accepted"))
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {
@@ -289,7 +298,8 @@ async fn forget(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let before_ms = if is_removed { u64::MAX } else { sound_ms.unwrap_or(0) };
     let old: Vec<_> = volume.copies.iter().filter(|copies| (1..before_ms).contains(&copies.at_ms) && !copies.due).collect();
     let Some(newest_ms) = old.iter().map(|copies| copies.at_ms).max() else {
-        let hint = format!("copies are deleted a repository at a time; after `disco volume rm {name}`, this command deletes all");
+        let hint =
+            "its oldest copies go when their node is short of room, and a shorter `keep` in `cluster.backups()` ends them at the next copy";
         return Err(Failure::negative(what).because("it has no repository before that of its newest sound copy").hint(hint));
     };
     let which = match is_removed {

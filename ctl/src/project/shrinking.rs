@@ -25,8 +25,13 @@ pub fn endangered(status: &v1::Status, nodes: u32) -> Vec<&v1::Node> {
 pub async fn confirm(out: Out, yes: bool, status: &v1::Status, leaving: &[&v1::Node]) -> Result<(), Failure> {
     let lost = leaving.iter().flat_map(|node| copies_on(status, &node.id).map(|copies| format!("{copies} on {}", node.name)));
     let lost: Vec<String> = lost.collect();
-    // Scripts that were written for earlier releases cannot answer, and have no `--yes`.
-    if !lost.is_empty() && !stdin().is_terminal() {
+    let is_leaving = |copies: &v1::VolumeCopies| leaving.iter().any(|node| node.id == copies.node);
+    let ends_last = status.volumes.iter().chain(&status.left_copies).any(|volume| {
+        let mut made = volume.copies.iter().filter(|copies| copies.at_ms > 0).peekable();
+        made.peek().is_some() && made.all(is_leaving)
+    });
+    // A script cannot answer. It needs `--yes` only if a volume would be left without any copy.
+    if !lost.is_empty() && !ends_last && !stdin().is_terminal() {
         out.say(format!("warning: fewer nodes may delete {}", lost.join(", ")));
         return Ok(());
     }

@@ -51,8 +51,9 @@ fn headline(status: &v1::Status, paint: Paint) -> String {
     let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
     // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more nodes.
     let nodes = status.nodes.iter().filter(|n| n.state != "left").count().max(status.desired_nodes as usize);
-    let counts = format!("{ready} of {nodes} nodes ready");
-    let counts = if ready == nodes { paint.green(&counts) } else { paint.yellow(&counts) };
+    // Only a leader notices that a node is lost.
+    let counts = format!("{ready} of {nodes} nodes ready{}", if status.leader.is_some() { "" } else { " when last known" });
+    let counts = if ready == nodes && status.leader.is_some() { paint.green(&counts) } else { paint.yellow(&counts) };
     let leader = match status.leader.as_deref().map(|id| status.nodes.iter().find(|n| n.id == id).map_or(short(id), |n| n.name.as_str())) {
         Some(name) => format!("leader {}", plain(name)),
         None => paint.red("no leader"),

@@ -166,6 +166,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         doubled: request.doubled,
         state: records("state", &request.state)?,
         old_processes: request.old_processes.iter().take(OLD_PROCESSES_MAX).filter_map(old_process).collect(),
+        conditions: request.conditions.iter().take(limits::CONDITIONS_MAX).filter_map(|bytes| condition(bytes)).collect(),
         network_limits: request.network_limits.iter().take(NETWORK_LIMITS_MAX).filter_map(|bytes| network_limit(bytes)).collect(),
         docker: codec::decode(&request.docker).ok(),
     })
@@ -173,10 +174,21 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
 
 const NETWORK_LIMITS_MAX: usize = 32;
 
+fn cut(text: String) -> String {
+    text.chars().filter(|c| !c.is_control()).take(limits::EVENT_TEXT_BYTES_MAX).collect()
+}
+
+/// `None`: it is from a later release.
+fn condition(bytes: &[u8]) -> Option<disco_model::condition::Condition> {
+    let mut condition: disco_model::condition::Condition = codec::decode(bytes).ok()?;
+    condition.texts().for_each(|text| *text = cut(std::mem::take(text)));
+    Some(condition)
+}
+
 /// The leader keeps it, so its texts are cut. `None`: only a later release knows this limit.
 fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
-    let cut = |text: String| text.chars().filter(|c| !c.is_control()).take(limits::EVENT_TEXT_BYTES_MAX).collect();
     Some(match codec::decode(bytes).ok()? {
+        NetworkLimit::PortClosed(why) => NetworkLimit::PortClosed(cut(why)),
         NetworkLimit::Link { service, target, max } => NetworkLimit::Link { service: cut(service), target: cut(target), max },
         NetworkLimit::Drain(service, DrainTrouble::Fails { why }) => {
             NetworkLimit::Drain(cut(service), DrainTrouble::Fails { why: cut(why) })

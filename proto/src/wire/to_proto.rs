@@ -122,6 +122,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         doubled: report.doubled,
         state: report.state.as_ref().map(codec::encode).unwrap_or_default(),
         old_processes: old_processes(&report.old_processes),
+        conditions: report.conditions.iter().map(codec::encode).collect(),
         network_limits: report.network_limits.iter().map(codec::encode).collect(),
         docker: report.docker.as_ref().map(codec::encode).unwrap_or_default(),
         tasks: codec::encode(&report.tasks),
@@ -352,7 +353,8 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         copy_notes: record.copies().notes(),
         restart_with: record.spec().restart_with.clone().unwrap_or_default(),
         desired,
-        running: count(TaskState::Running.as_str()),
+        // A running task is healthy unless its node is lost.
+        running: tasks.iter().filter(|task| task.wanted && task.state == TaskState::Running.as_str() && task.healthy()).count() as u32,
         asleep: count(ASLEEP),
         sleep_ms: record.spec().sleep_ms.unwrap_or_default(),
         healthy: tasks.iter().filter(|task| task.wanted && task.healthy()).count() as u32,

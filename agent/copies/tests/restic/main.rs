@@ -6,9 +6,10 @@ mod damage;
 mod databases;
 mod extent;
 mod files;
+mod pruning;
 mod reading;
 
-use disco_copies::{Error, Folder, Options, Place, Secret, check, copy, create, forget, restore, snapshots};
+use disco_copies::{Error, Folder, Options, Place, Secret, check, copy, create, restore, snapshots};
 use files::{add_socket, assert_same, is_root, make, noise};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::{
@@ -138,7 +139,7 @@ fn copies_continue_what_restic_wrote_and_restic_continues_them() {
     restore(&mut place, &SECRET, &last.snapshot, "data", &around.path().join("restored")).expect("a restored folder");
     assert_same(&data, &around.path().join("restored"));
 
-    forget(&mut place, &SECRET, &last.snapshot).expect("it is there");
+    restic(&repository, &["forget", &last.snapshot]);
     let error = check(&mut place, &SECRET, &last.snapshot).expect_err("it was forgotten");
     assert!(matches!(error, Error::Missing(_)), "{error}");
 }

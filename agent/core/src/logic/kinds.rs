@@ -81,3 +81,12 @@ pub(crate) const VISITOR_EVENTS: u32 = 8;
 pub(crate) const DOCKER: u32 = 8;
 /// Nodes build images, and the state has the architectures of nodes and of pushed images.
 pub(crate) const BUILDS: u32 = 8;
+
+/// Copies are deleted one by one, by age and for room. So are old versions for room.
+pub(crate) const PRUNING: u32 = 9;
+/// The state records the writes that `on_loss` has dropped.
+pub(crate) const DROPPED_WRITES: u32 = 9;
+/// Data that waits for its deletion counts the time across restarts.
+pub(crate) const WAITING_TIMES: u32 = 9;
+/// Nodes say what they have at a path, and a service with host paths remembers its last node.
+pub(crate) const HOST_PATHS: u32 = 9;

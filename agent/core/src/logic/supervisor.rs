@@ -18,16 +18,17 @@ use super::{
     task::{Entry, Phase, doubled},
 };
 use disco_model::{
+    health::Milestone,
     lease::{LAPSED, Lease},
     limits::DRAIN_MS,
     project::Project,
     secret,
     secret::{NodeSecrets, TaskSecrets},
     sleep::{ASLEEP, Demand, Supply},
-    task::{Exit, Hold, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
+    task::{Exit, Hold, NextImage, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
     task_note::TaskNote,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The runner keeps this reason for a stop, so that the next daemon does not take a held task for one that has finished.
 pub const HELD: &str = "held";
@@ -183,10 +184,9 @@ impl TaskSupervisor {
                 self.lease.doubt();
                 entry.handle_lapse(now);
             }
-            TaskEvent::Failed { exit, why } if why == HELD => {
-                (entry.held, entry.phase) = (true, Phase::Stopping { failed: false });
-                entry.handle_end(Some(exit), Noted::new(TaskNote::of_exit(exit), ""), false, now);
-            }
+            TaskEvent::Failed { exit, why } if why == HELD || why == SHUT_DOWN => entry.handle_interruption(Some(exit), now),
+            // Not at once, because the runner refuses until the machine is off.
+            TaskEvent::NotStarted { why } if why == SHUT_DOWN => entry.handle_interruption(None, now + FETCH_AGAIN_MS),
             TaskEvent::Failed { why, .. } if why == ASLEEP => entry.handle_asleep(),
             TaskEvent::Failed { exit, why } => {
                 let note = if entry.phase == (Phase::Stopping { failed: true }) { TaskNote::Unhealthy } else { TaskNote::Failed };
@@ -393,12 +393,16 @@ impl TaskSupervisor {
 
     fn start(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, order) in &self.orders {
-            let lacks_network = lacks_network(&self.entries, order);
-            let entry = self.entries.entry(*number).or_insert_with(|| Entry::new(order.clone(), now));
+            self.entries.entry(*number).or_insert_with(|| Entry::new(order.clone(), now));
+        }
+        for (number, order) in &self.orders {
+            let must_wait = must_wait(&self.entries, order);
+            let Some(entry) = self.entries.get_mut(number) else { continue };
             match entry.phase {
                 Phase::Waiting { .. } if !order.wanted => entry.phase = Phase::Ended { failed: false },
                 Phase::Waiting { .. } if order.hold.is_some() => entry.phase = Phase::Held,
-                Phase::Waiting { has_image: true, .. } if lacks_network || !self.lease.lets_start(&order.spec, now) => {}
+                Phase::Waiting { .. } if must_wait && order.spec.container.is_none() => {}
+                Phase::Waiting { has_image: true, .. } if must_wait || !self.lease.lets_start(&order.spec, now) => {}
                 Phase::Waiting { until, has_image } if until <= now => match &order.spec.container {
                     Some(container) if !has_image => {
                         entry.phase = Phase::Fetching { percent: 0 };
@@ -436,10 +440,9 @@ impl TaskSupervisor {
     pub fn deadline(&self) -> Option<u64> {
         let may_start = self.found && self.trusted && !self.has_moved_tasks();
         let due = |entry: &Entry| match entry.phase {
-            // The task has its image, so it waits only for the lease, or for the owner of its network.
-            Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() || lacks_network(&self.entries, &entry.order) => {
-                None
-            }
+            // The task has its image, so it waits only for the lease, or for another task.
+            Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() || must_wait(&self.entries, &entry.order) => None,
+            Phase::Waiting { .. } if entry.spec().container.is_none() && must_wait(&self.entries, &entry.order) => None,
             Phase::Waiting { until, .. } if may_start => Some(until),
             Phase::Up { .. } if entry.drained_at.is_some() => entry.drained_at,
             _ => entry.ready_at().or_else(|| entry.unhealthy_at().filter(|_| self.trusted)),
@@ -450,9 +453,25 @@ impl TaskSupervisor {
     }
 }
 
-/// Whether the task shares the network of one that does not run. A start would fail, and count against its restart policy.
-fn lacks_network(entries: &BTreeMap<TaskNumber, Entry>, order: &TaskOrder) -> bool {
-    order.joins.is_some_and(|owner| !is_up(entries, owner))
+/// Whether a start would fail, and count against the task's restart policy: it shares the network of a task that does not run, or it comes
+/// `after` a service that is only just returning on this node, as after a boot.
+fn must_wait(entries: &BTreeMap<TaskNumber, Entry>, order: &TaskOrder) -> bool {
+    let is_returning = |(service, milestone): (&String, &Milestone)| {
+        let mut tasks = entries.values().filter(|entry| entry.order.wanted && entry.order.service == *service).peekable();
+        // A rollback can close a circle of services. None of them may wait then.
+        tasks.peek().is_some() && tasks.all(|entry| entry.is_on_its_way_to(*milestone)) && !leads_back(entries, service, &order.service)
+    };
+    order.joins.is_some_and(|owner| !is_up(entries, owner)) || order.spec.after.iter().flatten().any(is_returning)
+}
+
+/// Whether the service `from` waits for `to`, directly or through other tasks of this node.
+fn leads_back(entries: &BTreeMap<TaskNumber, Entry>, from: &str, to: &str) -> bool {
+    let (mut open, mut seen) = (vec![from], BTreeSet::new());
+    while let Some(service) = open.pop() {
+        let awaited = entries.values().filter(|entry| entry.order.service == service).flat_map(|entry| entry.spec().awaited());
+        open.extend(awaited.filter(|next| seen.insert(*next)));
+    }
+    seen.contains(to)
 }
 
 /// Whether the task is up or asleep. An update then waits for the next image.

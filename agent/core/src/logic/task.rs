@@ -2,6 +2,7 @@
 
 use super::{health::TaskHealth, noted::Noted};
 use disco_model::{
+    health::Milestone,
     network::Attachment,
     service::{RestartPolicy, ServiceSpec},
     sleep::{ASLEEP, Wakefulness},
@@ -221,6 +222,22 @@ impl Entry {
         if self.order.wanted {
             self.error = Some(Noted::new(TaskNote::LeaseLapsed, ""));
         }
+    }
+
+    /// Handles an end that was not the program's own, so the restart policy does not apply. The task starts again at `at`.
+    pub(super) fn handle_interruption(&mut self, exit: Option<Exit>, at: u64) {
+        (self.held, self.phase) = (true, Phase::Stopping { failed: false });
+        self.handle_end(exit, Noted::new(TaskNote::of_exit(exit.unwrap_or(Exit::Unknown)), ""), false, at);
+    }
+
+    /// Whether the task is about to reach the milestone. A power cut counts as one restart; a task with more is not waited for.
+    pub(super) fn is_on_its_way_to(&self, milestone: Milestone) -> bool {
+        let is_coming = match (self.phase, milestone) {
+            (Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting, _) | (Phase::Up { .. }, Milestone::Done) => true,
+            (Phase::Up { ready, .. }, Milestone::Healthy) => !ready,
+            _ => false,
+        };
+        is_coming && self.restarts <= 1 && self.failed_fetches == 0 && !self.has_slept
     }
 
     /// Decides what happens next to a task that ended or could not be started.

@@ -3,12 +3,12 @@
 use disco_core::logic::supervisor::{BACKOFF_MS_MAX, STEADY_AFTER_MS, TaskSupervisor};
 use disco_model::{
     container::{ContainerSpec, Image},
-    health::HealthLimits,
+    health::{HealthLimits, Milestone},
     lease::LAPSED,
     limits::DRAIN_MS,
     service::{Restart, RestartPolicy, ServiceSpec},
     sleep::{ASLEEP, Demand, Wakefulness},
-    task::{Exit, Hold, ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskState},
+    task::{Exit, Hold, ImageNews, NextImage, SHUT_DOWN, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskState},
 };
 use std::collections::BTreeMap;
 
@@ -56,6 +56,23 @@ fn state(supervisor: &TaskSupervisor, number: u64) -> TaskState {
 }
 
 const FIRST: TaskNumber = TaskNumber(1);
+
+#[test]
+fn after_a_shutdown_tasks_return_whatever_their_policy_and_in_their_order() {
+    let db = TaskOrder { service: "db".into(), ..restarting(RestartPolicy::Never, None) };
+    let mut app = order(2, true);
+    app.spec.after = Some([("db".into(), Milestone::Healthy)].into());
+    let mut supervisor = supervisor(vec![db, app]);
+    for now in [0, 100_000] {
+        assert_eq!(calls(&mut supervisor, now), ["start 1"]);
+        supervisor.handle(FIRST, up(true), now);
+        assert!(calls(&mut supervisor, now + 2_000).contains(&"start 2".into()));
+        supervisor.handle(TaskNumber(2), up(true), now + 2_000);
+        for number in [2, 1] {
+            supervisor.handle(TaskNumber(number), TaskEvent::Failed { exit: Exit::Code(0), why: SHUT_DOWN.into() }, now + 50_000);
+        }
+    }
+}
 
 #[test]
 fn a_task_goes_through_all_states_from_start_to_removal() {

@@ -182,6 +182,8 @@ counts! {
     FencedRefused "late writes of hooks refused",
     TasksAddressed "containers started with an address",
     TasksWoken "sleeping tasks woken",
+    Spread "histories in which replicas have spread",
+    NodesBroke "nodes that could not start tasks",
     LinksChanged "links changed by hand",
     LinkTables "tables of links",
     Notices "notices posted",

@@ -136,6 +136,16 @@ impl World {
                 self.later((1, 200), Event::Tell { host, life: Some(life), input: Input::VolumeDeleted { number, ok } });
             }
             Effect::DeleteFromBucket(..) | Effect::UploadBackup { .. } => unreachable!("no simulated script names a bucket"),
+            // Simulated repositories have no files, and each simulated node has files at every path.
+            Effect::Prune(order) => {
+                let input = Input::Pruned { repository: order.repository, round: order.round, outcome: Ok(()) };
+                self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
+            }
+            Effect::LeaveRepositories => {}
+            Effect::LookAtPaths { node, address, paths } => {
+                let filled = self.host_at(&address).filter(|to| self.is_up(*to)).map(|_| paths.clone());
+                self.later((1, 200), Event::Tell { host, life: Some(life), input: Input::PathsSeen { node, asked: paths, filled } });
+            }
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),
             Effect::OrderDisk { id, to, order } => self.order_disk(host, life, id, to, *order),
             Effect::Provide { id, call, .. } => {

@@ -24,6 +24,7 @@ use disco_model::{
     settings::{BelowMin, SettingsChange},
     task::TaskNumber,
 };
+use std::collections::BTreeSet;
 
 /// If the cluster has fewer than `min_nodes` nodes, all tasks must stop or pause within this time.
 const HELD_WITHIN_MS: u64 = 20_000;
@@ -37,6 +38,7 @@ type Processes = Vec<Vec<(TaskNumber, u32)>>;
 enum Ending {
     AgentAway,
     NodeComes,
+    NodeBreaks,
     TooFew(BelowMin),
     Promotion,
     MajorityLost,
@@ -54,6 +56,9 @@ impl Ending {
         // Some endings need a cluster without blocked updates, because their result cannot be predicted otherwise. A new leader has a
         // different clock and may decide that the update has timed out. The update may also replace tasks that the ending has stopped.
         let calm = world.options.services && world.workload.blocked == 0;
+        if let Some(breaks) = world.options.ending_moves.filter(|_| calm) {
+            return if breaks { Ending::NodeBreaks } else { Ending::NodeComes };
+        }
         if world.options.ending_is_loss {
             return Ending::MajorityLost;
         }
@@ -85,6 +90,7 @@ impl Ending {
             // ending therefore needs a history without services.
             4 if !world.options.services => Ending::Promotion,
             5 => Ending::MajorityLost,
+            6 if calm => Ending::NodeBreaks,
             _ => Ending::Nothing,
         }
     }
@@ -94,6 +100,7 @@ pub fn play_in(world: &mut World) {
     match Ending::draw(world) {
         Ending::AgentAway => an_agent_is_away(world),
         Ending::NodeComes => a_node_comes(world),
+        Ending::NodeBreaks => crate::moves::a_node_breaks(world),
         Ending::TooFew(below) => too_few_nodes(world, below),
         Ending::Promotion => promotion::play_in(world),
         Ending::MajorityLost => loss::play_in(world),
@@ -119,26 +126,34 @@ fn an_agent_is_away(world: &mut World) {
     }
     let up: Vec<usize> = world.hosts().into_iter().filter(|host| world.is_up(*host)).collect();
     let host = *world.rng.pick(&up).expect("at least one node runs");
-    let before = (placement(world), processes(world));
+    let moving = moving(world);
+    let before = (placement(world, &moving), processes(world, &moving));
     world.note(50, host as u64, || format!("n{host}'s daemon stops for a moment"));
     world.stop_process(host);
     world.at(world.now + AWAY_MS, Event::Boot { host });
     world.run_until(world.now + AWAY_MS);
     settle(world);
-    assert!(before == (placement(world), processes(world)), "violation: tasks moved while a daemon was absent: they were {before:?}");
+    assert!(
+        before == (placement(world, &moving), processes(world, &moving)),
+        "violation: tasks moved while a daemon was absent: they were {before:?}"
+    );
     world.counts.add(Count::AgentsAway);
 }
 
-/// Lets a new node join. The new node gets the copies for which there was no room before, and the services that run on every node. Existing
-/// tasks must not move to the new node.
+/// Lets a new node join. The new node gets the copies for which there was no room before, and the services that run on every node. Other
+/// tasks move there only if their service has several on one node.
 fn a_node_comes(world: &mut World) {
-    let (before, count) = (placement(world), world.workload.target + 1);
+    let state = leader(world).state();
+    let has_several = |name: &&String| state.nodes.keys().any(|node| state.tasks_of(name).filter(|task| task.node == *node).count() > 1);
+    let moving = state.services.keys().filter(has_several).cloned().collect();
+    let (before, count) = (placement(world, &moving), world.workload.target + 1);
     // A restore that is still in progress moves the tasks of its volume when it ends.
     let is_restoring = leader(world).state().given_up_volumes().any(|new| new.import.is_some() && !new.is_over);
     world.note(51, count.into(), || "a person asks for one more node".into());
     world.workload.grow(count);
     settle(world);
-    let after = placement(world);
+    crate::moves::spread(world);
+    let after = placement(world, &moving);
     let have_stayed = before.iter().all(|task| after.contains(task));
     assert!(have_stayed || is_restoring, "violation: tasks moved to a new node: {before:?} became {after:?}");
     world.counts.add(Count::NodesCame);
@@ -147,7 +162,8 @@ fn a_node_comes(world: &mut World) {
 /// Raises `min_nodes` above the number of nodes, so that all tasks must stop or pause. Once there are enough nodes again, the same tasks
 /// must continue on the same nodes.
 fn too_few_nodes(world: &mut World, below: BelowMin) {
-    let before = (placement(world), processes(world));
+    let moving = moving(world);
+    let before = (placement(world, &moving), processes(world, &moving));
     world.note(52, below as u64, || format!("too few nodes: {below:?}"));
     let change =
         |min_nodes, below_min| SettingsChange { min_nodes: Some(min_nodes), below_min: Some(below_min), ..SettingsChange::default() };
@@ -163,7 +179,7 @@ fn too_few_nodes(world: &mut World, below: BelowMin) {
     }
     world.workload.admin.todo.push_back(Op::Command(Command::Configure(change(1, BelowMin::Keep))));
     settle(world);
-    let after = (placement(world), processes(world));
+    let after = (placement(world, &moving), processes(world, &moving));
     assert!(before.0 == after.0, "violation: tasks moved while they were held: {:?} became {:?}", before.0, after.0);
     assert!(below == BelowMin::Stop || before.1 == after.1, "violation: paused tasks were replaced: {before:?}");
     world.counts.add(if below == BelowMin::Stop { Count::StoppedBelowMin } else { Count::PausedBelowMin });
@@ -173,17 +189,22 @@ fn leader(world: &World) -> &Replica {
     world.leader().and_then(|leader| world.replica(leader)).expect("a cluster at rest has a leader")
 }
 
-/// Whether the task is a single run (`disco run`), which may end at any time.
-fn is_single(world: &World, number: TaskNumber) -> bool {
-    leader(world).state().tasks.get(&number).is_some_and(|task| single_of(&task.service).is_some())
+/// The services whose tasks may spread at any time.
+fn moving(world: &World) -> BTreeSet<String> {
+    crate::moves::uneven(leader(world).state())
 }
 
-fn placement(world: &World) -> Placement {
-    world.placement(leader(world)).into_iter().filter(|(number, ..)| !is_single(world, *number)).collect()
+/// Whether the task must stay. A single run (`disco run`) may end at any time.
+fn lasts(world: &World, number: TaskNumber, moving: &BTreeSet<String>) -> bool {
+    leader(world).state().tasks.get(&number).is_none_or(|task| single_of(&task.service).is_none() && !moving.contains(&task.service))
 }
 
-fn processes(world: &World) -> Processes {
-    let lasts = |(number, _): &(TaskNumber, u32)| !is_single(world, *number);
+fn placement(world: &World, moving: &BTreeSet<String>) -> Placement {
+    world.placement(leader(world)).into_iter().filter(|(number, ..)| lasts(world, *number, moving)).collect()
+}
+
+fn processes(world: &World, moving: &BTreeSet<String>) -> Processes {
+    let lasts = |(number, _): &(TaskNumber, u32)| lasts(world, *number, moving);
     let on = |machine: &Machine| machine.runtime.running.iter().map(|(number, pid)| (*number, *pid)).filter(lasts).collect();
     world.machines.iter().map(on).collect()
 }

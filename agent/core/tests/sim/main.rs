@@ -40,6 +40,7 @@ mod load;
 mod logs;
 mod loss;
 mod machines;
+mod moves;
 mod mutants;
 mod network;
 mod node;

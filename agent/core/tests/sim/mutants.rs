@@ -69,6 +69,10 @@ mutants! {
     OrdersOutOfDate "orders-out-of-date" |o| { workers(o); script(o); o.whim_every_ms = 2_000 },
     // The runtime reports the end of a task as soon as it has asked the task to end.
     EndedBeforeItEnded "ended-before-it-ended" |o| { script(o); o.whim_every_ms = 2_000 },
+    // A task that spreads to a new node stops before its successor runs.
+    SpreadOldFirst "spread-old-first" |o| { script(o); o.ending_moves = Some(false) },
+    // The runner reports its own failure to start a task as the program's exit, and the node does not test itself.
+    FailedStartIsCrash "failed-start-is-crash" |o| { script(o); o.ending_moves = Some(true) },
     // A launch without an answer counts as a permanent failure.
     NoAnswerTakenForFailure "no-answer-taken-for-failure" |o| { group(o); o.cloud_lost = 300 },
     // The API creates a token that allows one more use than the user asked for.

@@ -297,6 +297,7 @@ impl Machine {
 
     fn build(&self) -> Build {
         let apply = match self.disk.mutant {
+            Some(Mutant::SpreadOldFirst) => crate::moves::apply_old_first,
             Some(Mutant::CeilingIgnored) if self.kinds_known == KINDS_KNOWN => apply_without_ceiling,
             Some(Mutant::RunForgotten) => apply_and_forget_run,
             Some(Mutant::RestartLosesFiles) => crate::own_files::apply_and_forget_files,

@@ -137,6 +137,8 @@ pub struct Options {
     pub authority_trouble: u64,
     /// Whether some services call others.
     pub links: bool,
+    /// Chooses the ending if the services allow it: a node breaks, or else one comes.
+    pub ending_moves: Option<bool>,
     /// Whether some services have `sleep`.
     pub sleep: bool,
     pub task_trouble: u64,
@@ -293,6 +295,7 @@ impl Options {
             public: false,
             authority_trouble: 0,
             links: false,
+            ending_moves: None,
             sleep: false,
             task_trouble: 0,
             whim_every_ms: 0,

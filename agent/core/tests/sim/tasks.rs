@@ -63,6 +63,8 @@ pub struct Runtime {
     pub failures: BTreeMap<TaskNumber, String>,
     pub lease: RunnersLease,
     pub sleepers: Sleepers,
+    /// Every start fails.
+    pub is_broken: bool,
 }
 
 impl Runtime {
@@ -256,6 +258,9 @@ impl World {
                 // The daemon ended before it allowed the child process to start the program, so the child process ends, too.
                 if life != self.machines[host].life || !self.is_up(host) {
                     return;
+                }
+                if self.machines[host].runtime.is_broken {
+                    return self.input(host, Input::Task { number: order.number, event: self.failed_start() });
                 }
                 if self.rng.chance(self.options.task_trouble / 10) || !self.mount_disks(host, &order) {
                     let event = TaskEvent::NotStarted { why: "no such file".into() };

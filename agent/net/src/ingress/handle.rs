@@ -59,6 +59,14 @@ impl Ingress {
         self.keeper.set(table);
     }
 
+    /// Returns when the process has answered, or at once if none is needed.
+    ///
+    /// # Errors
+    /// It does not run.
+    pub async fn ping(&self) -> io::Result<()> {
+        self.keeper.ping().await
+    }
+
     pub fn facts(&self) -> Facts {
         self.keeper.charge.facts().clone()
     }

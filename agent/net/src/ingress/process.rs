@@ -14,6 +14,7 @@ use std::{
 };
 
 /// How often to check whether this process is still needed, and to close unused connections.
+use disco_os::syscall::Watchdog;
 const LOOK_MS: u64 = 1_000;
 const LOOK_MS_WHEN_QUIET: u64 = 5_000;
 /// The process exits if the daemon has not sent a routing table within this time after startup.
@@ -48,15 +49,17 @@ pub fn run(Life { listener, permit, program }: Life) -> io::Result<()> {
     let shared = Rc::new(Shared::new()?);
     let control = Control::new(shared.clone(), program);
     shared.executor.spawn(control.clone().accept(Async::new(listener)?)).detach();
+    let watchdog = Watchdog::start().ok();
     if let Err(error) = syscall::confine_to_sockets() {
         log::warn!("this process runs without a filter for system calls: {error}");
     }
-    events::run(shared.executor.run(shared.executor.spawn(until_unneeded(shared.clone(), control, move || permit.holds()))))
+    events::run(shared.executor.run(shared.executor.spawn(until_unneeded(shared.clone(), control, watchdog, move || permit.holds()))))
 }
 
-async fn until_unneeded(shared: Rc<Shared>, control: Rc<Control>, is_ours: impl Fn() -> bool) {
+async fn until_unneeded(shared: Rc<Shared>, control: Rc<Control>, watchdog: Option<Watchdog>, is_ours: impl Fn() -> bool) {
     let (mut reached, mut peak_bytes, mut was_quiet) = (Vec::new(), 0, false);
     loop {
+        watchdog.iter().for_each(Watchdog::feed);
         let had_visitor = if was_quiet { shared.until_visitor(LOOK_MS_WHEN_QUIET).await } else { true };
         if had_visitor {
             events::pause(LOOK_MS).await;

@@ -1,6 +1,6 @@
 //! Keeps one process running while its table is not empty, and sends it each new table.
 
-use super::Place;
+use super::{About, Place, Question};
 use async_channel::{Receiver, Sender};
 use disco_model::runner::Resident;
 use disco_os::resident::Rank;
@@ -48,12 +48,21 @@ pub(crate) struct Keeper<C: Charge> {
     changed: Sender<()>,
     /// Whether another process has become the current one.
     has_moved: AtomicBool,
+    /// Why the process could not be started or fed the last time.
+    failure: Mutex<Option<String>>,
 }
 
 impl<C: Charge> Keeper<C> {
     pub(crate) fn spawn(place: Arc<Place>, charge: C, spawner: &Spawner) -> Arc<Keeper<C>> {
         let (changed, changes) = async_channel::bounded(1);
-        let keeper = Arc::new(Keeper { place, charge, table: Mutex::default(), changed, has_moved: AtomicBool::new(false) });
+        let keeper = Arc::new(Keeper {
+            place,
+            charge,
+            table: Mutex::default(),
+            changed,
+            has_moved: AtomicBool::new(false),
+            failure: Mutex::default(),
+        });
         spawner.0.spawn(keeper.clone().run(changes)).detach();
         keeper
     }
@@ -71,6 +80,17 @@ impl<C: Charge> Keeper<C> {
     pub(crate) fn follow_successor(&self) {
         self.has_moved.store(true, Relaxed);
         self.wake();
+    }
+
+    /// Returns when the process has answered, or at once if none is needed.
+    pub(crate) async fn ping(&self) -> io::Result<()> {
+        if self.is_needed() {
+            let failure = || self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let stream = self.place.connect(C::ROLE).await.map_err(|error| failure().map_or(error, io::Error::other))?;
+            // One that does not know the question closes the connection, which is an answer too.
+            let _ = super::ask::<About>(&stream, &Question::About).await;
+        }
+        Ok(())
     }
 
     fn wake(&self) {
@@ -93,6 +113,7 @@ impl<C: Charge> Keeper<C> {
                     self.charge.lacks_process(None);
                     break;
                 }
+                *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = talked.as_ref().err().map(io::Error::to_string);
                 if let Err(error) = talked {
                     self.charge.lacks_process(Some(error));
                 }

@@ -140,7 +140,12 @@ pub(super) async fn connect_upstream<'a>(
                 .map(|socket| (None, Upstream::Socket(socket), None))
                 .inspect_err(|error| failed(&format!("{address}: {error}"), true));
         }
-        let open: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
+        let mut open: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
+        // A task may open a port that it did not have before its sleep.
+        if open.is_empty() && setting.table.network.iter().flat_map(|network| network.members.get(target)).any(|member| member.may_sleep())
+        {
+            open.extend(endpoints.iter().filter(|endpoint| endpoint.own_network));
+        }
         let has_task = !open.is_empty();
         let mut last = io::Error::new(ErrorKind::ConnectionRefused, format!("no task of {target} listens on port {port}"));
         let mut left = in_order(open, shared.turn.get());

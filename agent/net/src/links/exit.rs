@@ -147,6 +147,12 @@ pub(super) async fn wake(shared: &Shared, task: TaskNumber, purpose: Purpose) ->
 /// Like `connect_now`, but wakes a sleeping task first. The task stays awake as long as the `Use` exists.
 pub(super) async fn connect(shared: &Shared, open: &Open) -> io::Result<(Async<TcpStream>, Option<Use>)> {
     match is_sleeper(shared, open).then(|| shared.sleepers.begin_use(open.task, Purpose::Request)).flatten() {
+        // Nothing says that it will ever listen there, so the caller waits only for the ports that it is known to have.
+        Some(used) if !shared.setting().table.ports_of(&open.target).any(|port| port == open.port) => {
+            let first = shared.setting().table.ports_of(&open.target).next();
+            used.until_awake(first).await?;
+            Ok((connect_now(shared, open).await?, Some(used)))
+        }
         Some(used) => {
             let socket = Box::pin(used.connect(open.port, async || connect_now(shared, open).await)).await?;
             Ok((socket, Some(used)))
@@ -178,7 +184,8 @@ async fn connect_now(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
     let endpoint = endpoints.into_iter().find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
     let missing = || io::Error::new(ErrorKind::NotFound, "the task is not accepting connections");
     let endpoint = endpoint.ok_or_else(missing)?;
-    let port = *endpoint.ports.get(&open.port).ok_or_else(missing)?;
+    let unseen = (endpoint.own_network && is_sleeper(shared, open)).then_some(open.port);
+    let port = endpoint.ports.get(&open.port).copied().or(unseen).ok_or_else(missing)?;
     if let Some(address) = endpoint.routed {
         return dial_in_switch(shared, address, port, open.for_ingress).await;
     }

@@ -76,6 +76,14 @@ impl Links {
         }
     }
 
+    /// Returns when the process has answered, or at once if none is needed.
+    ///
+    /// # Errors
+    /// It does not run.
+    pub async fn ping(&self) -> io::Result<()> {
+        self.keeper.ping().await
+    }
+
     /// Runs for ever. `report` gets the first and each new list of the limits that the node has reached.
     pub async fn watch_limits(self, report: impl Fn(Vec<NetworkLimit>)) {
         report(Vec::new());

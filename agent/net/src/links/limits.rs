@@ -11,6 +11,9 @@ use std::{
     os::unix::{fs::FileExt, net::UnixStream},
 };
 
+/// A port is often taken for a moment, while a task that had it ends.
+const CLOSED_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
+
 /// Sends each new list, until another daemon asks or this process has no duties any more.
 pub(super) async fn serve(shared: &Shared, stream: &Async<UnixStream>) -> io::Result<()> {
     let ((look, looks), mut told) = (async_channel::bounded(1), Vec::new());
@@ -18,6 +21,8 @@ pub(super) async fn serve(shared: &Shared, stream: &Async<UnixStream>) -> io::Re
     while looks.recv().await.is_ok() {
         let mut limits = shared.places.reached();
         limits.extend(shared.switch.refusal.borrow().clone().map(|why| NetworkLimit::NoSwitch { why }));
+        let closed = shared.closed_ports.borrow().clone().into_iter().filter(|(_, since)| since.elapsed() >= CLOSED_AFTER);
+        limits.extend(closed.map(|(why, _)| NetworkLimit::PortClosed(why)));
         limits.extend(shared.switch.tracked.borrow().as_ref().and_then(full_table));
         limits.extend(
             shared.setting().table.port_addresses.iter().filter(|at| is_missing(at)).map(|at| NetworkLimit::NoAddress { at: at.clone() }),

@@ -5,7 +5,7 @@
 use super::{entry, shared::Shared};
 use crate::life::runner;
 use disco_model::{
-    link::{LinkTable, PublishedPort, link_address_on_node},
+    link::{PublishedPort, link_address_on_node},
     runner::{LinkAnswer, LinkRequest},
     task::TaskNumber,
 };
@@ -53,7 +53,7 @@ impl Listeners {
         let setting = shared.setting();
         let mut wanted: BTreeMap<TaskNumber, BTreeSet<LinkPort>> = BTreeMap::new();
         for link in &setting.table.links {
-            wanted.entry(link.task).or_default().extend(ports_of(&setting.table, &link.target).map(|port| (link.index, port)));
+            wanted.entry(link.task).or_default().extend(setting.table.ports_of(&link.target).map(|port| (link.index, port)));
         }
         self.tasks.retain(|task, opened| {
             let (Opened::OwnNetwork { accepting: ending, .. } | Opened::NodeNetwork(_, ending)) = opened;
@@ -125,14 +125,6 @@ async fn until_ended(shared: Rc<Shared>, process: Async<ProcessHandle>) {
     shared.has_changed();
 }
 
-/// The ports on which at least one task of the target listens. If the target is outside the cluster, returns the port in the
-/// target's address.
-pub(super) fn ports_of<'a>(table: &'a LinkTable, target: &str) -> impl Iterator<Item = u16> + use<'a> {
-    let target = table.targets.get(target);
-    let external = target.and_then(|target| target.external.as_ref()?.rsplit_once(':')?.1.parse().ok());
-    target.into_iter().flat_map(|target| &target.endpoints).flat_map(|endpoint| endpoint.ports.keys().copied()).chain(external)
-}
-
 async fn open_on_node(
     shared: &Rc<Shared>,
     task: TaskNumber,
@@ -156,7 +148,7 @@ async fn open_on_node(
 
 /// Opens the public ports that are missing. Returns whether one has failed.
 async fn publish_all(shared: &Rc<Shared>) -> bool {
-    let (setting, mut has_failed) = (shared.setting(), false);
+    let (setting, mut closed) = (shared.setting(), BTreeMap::new());
     for port in setting.table.all_published().filter(|port| !shared.published.borrow().contains_key(port)) {
         match Box::pin(publish(shared, port, &setting.host)).await {
             // Keep the socket only if the port is still wanted, because a newer table may have arrived during `publish`.
@@ -169,11 +161,13 @@ async fn publish_all(shared: &Rc<Shared>) -> bool {
             Err(error) => {
                 let why = format!("cannot open the public port {}: {error}", port.public);
                 shared.facts.borrow_mut().failed("", &port.target, &why, true);
-                has_failed = true;
+                let since = shared.closed_ports.borrow().get(&why).copied().unwrap_or_else(std::time::Instant::now);
+                closed.insert(why, since);
             }
         }
     }
-    has_failed
+    shared.closed_ports.replace(closed);
+    !shared.closed_ports.borrow().is_empty()
 }
 
 /// Whether bind(2) has failed because the address is that of another machine.

@@ -44,9 +44,10 @@ pub fn run(Life { listener, permit, program }: Life, folder: &Path, runner: Path
     let shared = Rc::new(Shared::new(nothing, folder, runner, changed));
     let serving = shared.executor.spawn(accept(shared.clone(), program.into(), Async::new(listener)?));
     let switching = shared.executor.spawn(switch_client::run(shared.clone()));
+    let watched = shared.executor.spawn(disco_os::syscall::Watchdog::keep_fed());
     // This thread waits for events itself. With another `block_on`, a second thread would hand each one over.
     async_io::block_on(shared.executor.run(follow(&shared, &changes, || permit.holds())));
-    drop((serving, switching));
+    drop((serving, switching, watched));
     Ok(())
 }
 

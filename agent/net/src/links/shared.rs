@@ -51,6 +51,8 @@ pub(super) struct Shared {
     pub switch: Switch,
     pub sleepers: Rc<Sleepers>,
     /// Wakes `limits::serve`.
+    /// Why each public port could not be opened, and since when.
+    pub closed_ports: RefCell<BTreeMap<String, Instant>>,
     pub look_at_limits: RefCell<Option<Sender<()>>>,
     pub answers: RefCell<Answers>,
     pub resolver: Resolver,
@@ -79,6 +81,7 @@ impl Shared {
             places: Places::of_this_machine(),
             switch: Switch::new(setting),
             sleepers: Sleepers::new(),
+            closed_ports: RefCell::default(),
             look_at_limits: RefCell::default(),
             answers: RefCell::default(),
             resolver: Resolver::default(),

@@ -1,12 +1,13 @@
 //! Decides what the switch must do, from the leader's table and from what only this node knows.
 
-use super::{listeners::ports_of, messages::Setting};
+use super::messages::Setting;
 use disco_model::{
     ids::NodeId,
     link::PublishedPort,
     network::{Address, Port},
     switch::{ForwardedPort, SwitchOrder},
 };
+use disco_model::{network::Member, switch::EVERY_PORT};
 use std::{collections::BTreeSet, net::IpAddr};
 
 /// `bound`: the public ports that this process holds, with their addresses. `has_failed`: whether no lane to a node lives or opens.
@@ -18,6 +19,8 @@ pub(super) fn order<'a>(
 ) -> Option<SwitchOrder> {
     let mut table = setting.table.network.clone()?;
     let is_gone = |node| table.peers.get(&node).is_some_and(|peer| peer.is_lost) && has_failed(node);
+    // A routed task of a proxied service may sleep. Its packets would then be dropped, so the proxy must see all of them.
+    let sleeps = |name: &str| setting.table.network.iter().flat_map(|table| table.members.get(name)).any(Member::may_sleep);
     for member in table.members.values_mut() {
         for gone in member.seats.extract_if(.., |seat| is_gone(seat.node)) {
             member.takers.retain(|taker| *taker != gone.address);
@@ -25,7 +28,8 @@ pub(super) fn order<'a>(
         member.is_proxied |= !has_tun;
         member.seats.iter_mut().for_each(|seat| seat.is_direct &= has_tun);
     }
-    let ports = |name| Vec::from_iter(ports_of(&setting.table, name).collect::<BTreeSet<_>>());
+    let ports =
+        |name: &str| Vec::from_iter(setting.table.ports_of(name).chain(sleeps(name).then_some(EVERY_PORT)).collect::<BTreeSet<_>>());
     let proxied = table.members.iter().filter(|(_, member)| member.is_proxied).map(|(name, _)| (name.clone(), ports(name))).collect();
     let forwarded = bound.filter_map(|(port, at)| {
         table.members.get(&port.target).filter(|member| !member.is_proxied)?;
@@ -45,7 +49,7 @@ mod tests {
     use super::*;
     use disco_model::{
         link::LinkTable,
-        network::{Member, NetworkTable, Peer, Seat},
+        network::{NetworkTable, Peer, Seat},
     };
 
     #[test]

@@ -20,7 +20,7 @@ use std::{
 pub(super) const FOLDER: &str = "data";
 
 /// The files of the repository, on another node or in a bucket.
-pub(super) struct Files {
+pub struct Files {
     pub stream: UnixStream,
     /// The keeper has too little room.
     pub is_full: bool,
@@ -36,7 +36,7 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub(super) fn new(stream: UnixStream, reports_progress: bool) -> Files {
+    pub fn new(stream: UnixStream, reports_progress: bool) -> Files {
         let progress = CopyProgress { stage: CopyStage::Copying, done_bytes: 0, bytes: 0 };
         let report_at = reports_progress.then(Instant::now);
         Files { stream, is_full: false, is_damaged: false, lock: None, written: Vec::new(), progress, report_at }
@@ -70,7 +70,10 @@ impl Files {
     }
 
     /// How many more bytes the keeper can store.
-    pub(super) fn room(&mut self) -> io::Result<u64> {
+    ///
+    /// # Errors
+    /// The keeper fails, or cannot be reached.
+    pub fn room(&mut self) -> io::Result<u64> {
         self.ask(FileAsk::Room)?;
         let mut room = 0;
         while let Some(part) = self.next()? {

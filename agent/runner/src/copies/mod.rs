@@ -5,7 +5,7 @@
 //! forwards them to the node that stores the repository.
 
 pub mod child;
-mod files;
+pub mod files;
 mod fill;
 pub mod message;
 mod node_folder;

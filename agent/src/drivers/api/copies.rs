@@ -8,11 +8,19 @@ use super::{
     Api,
     tasks::{exec, logs::Replies},
 };
-use crate::drivers::copies::{bucket::BucketFiles, keeper, keeper::Store};
+use crate::drivers::{
+    copies::{
+        bucket::BucketFiles,
+        keeper,
+        keeper::{NodeFiles, Store},
+    },
+    runtime::exec::VolumeConnection,
+};
 use async_channel::{Receiver, Sender};
 use disco_model::{
     codec,
     copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord},
+    copy_progress::CopyProgress,
     ids::NodeId,
     io::Input,
     limits::COPY_MS_MAX,
@@ -38,9 +46,11 @@ pub type Outputs = Replies<v1::VolumeOutput>;
 /// copy, they are the messages that the leader forwards from the other side.
 pub(super) type Pieces = Receiver<v1::VolumeInput>;
 
-/// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that keeps the copies.
+/// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that keeps the copies. `PRUNE` is like `KEEP`, but
+/// lets files be deleted.
 pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
+pub(super) const PRUNE: &str = "prune";
 /// How many messages may be queued in a channel. Each message has at most `PIECE_BYTES` of data.
 const AHEAD: usize = 4;
 /// How often an idle node sends a keepalive message, and how long a node may be silent before the leader aborts the copy.
@@ -51,8 +61,8 @@ const STILL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long the command `backup.before` may take.
 const BEFORE_MAX: Duration = Duration::from_secs(3600);
 
-/// Carries out the order, and reports the result to the replica as `VolumeCopied`.
-pub fn carry_out(api: &Arc<Api>, order: CopyOrder) {
+/// Carries out the order, and reports the result to the replica as `VolumeCopied`. Dropping the task stops the work.
+pub fn carry_out(api: &Arc<Api>, order: CopyOrder) -> smol::Task<()> {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
     let work = async move {
@@ -63,7 +73,7 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) {
         let outcome = connect(&api, &order).or(late).await.unwrap_or_else(|status| CopyOutcome::Failed(status.message().to_owned()));
         api.replica.report(Input::VolumeCopied { repository: order.repository, volume: order.volume, step: order.step, outcome });
     };
-    spawner.0.spawn(work).detach();
+    spawner.0.spawn(work)
 }
 
 /// Serves the leader's request. The volume, or the repository, must be on this node.
@@ -71,8 +81,11 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) {
 /// # Errors
 /// The runner does not answer.
 pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
-    let folder = disco_copies::Folder(keeper::folder_of(&api.copies, ask.number));
-    Ok(with_signs(if ask.work == KEEP { keep(api, Box::new(folder), pieces) } else { copy(api, ask, pieces).await? }))
+    if ask.work == COPY {
+        return copy(api, ask, pieces).await.map(with_signs);
+    }
+    let files = NodeFiles::new(keeper::folder_of(&api.copies, ask.number), api.images.room.clone());
+    Ok(with_signs(keep(api, Box::new(files), ask.work == PRUNE, pieces)))
 }
 
 /// Adds an empty keepalive message whenever the stream has been idle for `SIGN_EVERY`.
@@ -130,7 +143,7 @@ fn output(piece: Vec<u8>) -> v1::VolumeOutput {
 }
 
 /// Serves requests for the files of a repository.
-fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs {
+fn keep(api: &Api, mut files: Box<dyn Store + Send>, prunes: bool, pieces: Pieces) -> Outputs {
     let (asks, asked) = async_channel::bounded(AHEAD);
     let (answers, answered) = async_channel::bounded(AHEAD);
     let pass = async move {
@@ -142,7 +155,7 @@ fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs 
     };
     api.peers.spawner().0.spawn(pass).detach();
     // `keeper::serve` returns when the leader has closed the stream.
-    drop(helpers::unblock(move || keeper::serve(&mut *files, &asked, &answers)));
+    drop(helpers::unblock(move || keeper::serve(&mut *files, prunes, &asked, &answers)));
     Box::pin(answered.map(|piece| Ok(output(piece))))
 }
 
@@ -150,7 +163,11 @@ fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs 
 async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
     let broken =
         |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
-    let child = Arc::new(api.runner.volume(ask.name, ask.number, VolumeWork::Copy, None).await.map_err(broken)?);
+    Ok(talk_to_child(api, api.runner.volume(ask.name, ask.number, VolumeWork::Copy, None).await.map_err(broken)?, pieces))
+}
+
+pub(super) fn talk_to_child(api: &Api, child: VolumeConnection, pieces: Pieces) -> Outputs {
+    let child = Arc::new(child);
     let writer = child.clone();
     let pass = async move {
         while let Ok(v1::VolumeInput { input: Some(In::Data(piece)) }) = pieces.recv().await {
@@ -162,7 +179,7 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
         writer.close();
     };
     api.peers.spawner().0.spawn(pass).detach();
-    Ok(Box::pin(stream::unfold(Some(child), move |child| async move {
+    Box::pin(stream::unfold(Some(child), move |child| async move {
         let child = child?;
         match child.read_message().await {
             Ok(Some(piece)) => match codec::decode(&piece) {
@@ -173,11 +190,11 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
             Ok(None) => None,
             Err(error) => Some((Err(refuse("unavailable", format!("the copying process has failed: {error}"))), None)),
         }
-    })))
+    }))
 }
 
 /// One side of a copy, as the leader sees it: the node with the volume, or the node or bucket with the repository.
-struct Side {
+pub(super) struct Side {
     /// The name of this side in error messages.
     what: &'static str,
     input: Sender<v1::VolumeInput>,
@@ -187,7 +204,7 @@ struct Side {
 
 impl Side {
     async fn open(api: &Arc<Api>, (node, address): &(NodeId, String), ask: v1::VolumeAsk) -> Result<Side, Status> {
-        let what = if ask.work == KEEP { "the node that keeps the copies" } else { "the node of the volume" };
+        let what = if ask.work == COPY { "the node of the volume" } else { "the node that keeps the copies" };
         let (input, pieces) = async_channel::bounded(AHEAD);
         let outputs = if *node == api.node {
             here(api, ask, pieces).await?
@@ -198,13 +215,24 @@ impl Side {
         Ok(Side { what, input, outputs, heard: Instant::now() })
     }
 
-    fn of_bucket(api: &Api, access: &BucketAccess) -> Result<Side, Status> {
-        let files = BucketFiles::new(access, api.copies.clone()).map_err(|error| refuse("invalid", error.to_string()))?;
+    /// A side in this process.
+    pub(super) fn new(what: &'static str, serve: impl FnOnce(Pieces) -> Outputs) -> Side {
         let (input, pieces) = async_channel::bounded(AHEAD);
-        Ok(Side { what: "the bucket", input, outputs: with_signs(keep(api, Box::new(files), pieces)), heard: Instant::now() })
+        Side { what, input, outputs: with_signs(serve(pieces)), heard: Instant::now() }
     }
 
-    async fn send(&mut self, piece: Vec<u8>) -> Result<(), Status> {
+    /// `work`: `KEEP` or `PRUNE`.
+    pub(super) async fn of_keeper(api: &Arc<Api>, access: &Access, number: u64, work: &str) -> Result<Side, Status> {
+        match access {
+            Access::Node(node) => Side::open(api, node, v1::VolumeAsk { number, work: work.into(), ..Default::default() }).await,
+            Access::Bucket(access) => {
+                let files = BucketFiles::new(access, api.copies.clone()).map_err(|error| refuse("invalid", error.to_string()))?;
+                Ok(Side::new("the bucket", |pieces| keep(api, Box::new(files), work == PRUNE, pieces)))
+            }
+        }
+    }
+
+    pub(super) async fn send(&mut self, piece: Vec<u8>) -> Result<(), Status> {
         let (what, input) = (self.what, &self.input);
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
@@ -258,14 +286,31 @@ async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
 }
 
 async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Status> {
-    let ask = |work: &str, number| v1::VolumeAsk { name: order.name.clone(), number, work: work.into(), ..Default::default() };
     prepare(api, order).await?;
-    let mut keeper = match &order.keeper {
-        Access::Node(node) => Side::open(api, node, ask(KEEP, order.repository)).await?,
-        Access::Bucket(access) => Side::of_bucket(api, access)?,
-    };
-    let mut holder = Side::open(api, &order.holder, ask(COPY, order.volume)).await?;
+    let keeper = Side::of_keeper(api, &order.keeper, order.repository, KEEP).await?;
+    let ask = v1::VolumeAsk { name: order.name.clone(), number: order.volume, work: COPY.into(), ..Default::default() };
+    let mut holder = Side::open(api, &order.holder, ask).await?;
     holder.send(codec::encode(&ChildOrder::of(order))).await?;
+    let advance = |progress| api.replica.report(Input::CopyAdvanced { volume: order.step.map_or(order.volume, |(new, _)| new), progress });
+    Ok(match (relay(holder, keeper, order.rate, advance).await?, order.fill_from.is_some()) {
+        // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node could report an old timestamp and make
+        // the leader order new copies endlessly.
+        (CopyOutcome::Copied(copy), false) => CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy }),
+        (CopyOutcome::Copied(_), true) | (CopyOutcome::Filled, false) => {
+            CopyOutcome::Failed("the node's answer does not match the request".into())
+        }
+        (CopyOutcome::Damaged { why, is_filled }, _) => CopyOutcome::Damaged { why, is_filled: is_filled && order.may_lack_files },
+        (other, _) => other,
+    })
+}
+
+/// Passes the requests of `holder`'s process to the keeper, and the answers back, until the process has an outcome.
+pub(super) async fn relay(
+    mut holder: Side,
+    mut keeper: Side,
+    rate: Option<u64>,
+    advance: impl Fn(CopyProgress),
+) -> Result<CopyOutcome, Status> {
     keeper.heard = Instant::now();
     let [mut free_at, mut moved, mut told] = [Instant::now(); 3];
     loop {
@@ -288,28 +333,15 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
                 if let Some(FromChild::Progress(progress)) = for_leader {
                     // A node must not be able to flood the replica.
                     if told.elapsed() > PROGRESS_EVERY / 2 {
-                        api.replica.report(Input::CopyAdvanced { volume: order.step.map_or(order.volume, |(new, _)| new), progress });
+                        advance(progress);
                         told = Instant::now();
                     }
                     continue;
                 }
                 if let Some(FromChild::Over(outcome)) = for_leader {
-                    // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node could report an old timestamp
-                    // and make the leader order new copies endlessly.
-                    return Ok(match (outcome, order.fill_from.is_some()) {
-                        (CopyOutcome::Copied(copy), false) => {
-                            CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy })
-                        }
-                        (CopyOutcome::Copied(_), true) | (CopyOutcome::Filled, false) => {
-                            CopyOutcome::Failed("the node's answer does not match the request".into())
-                        }
-                        (CopyOutcome::Damaged { why, is_filled }, _) => {
-                            CopyOutcome::Damaged { why, is_filled: is_filled && order.may_lack_files }
-                        }
-                        (other, _) => other,
-                    });
+                    return Ok(outcome);
                 }
-                if let Some(rate) = order.rate {
+                if let Some(rate) = rate {
                     pace(&mut free_at, piece.len(), rate).await;
                 }
                 if from_holder {

@@ -140,7 +140,11 @@ impl Push {
             pending().await
         };
         let taken = async {
-            self.api.images.take(child_end.into(), self.name.clone(), self.joins.clone()).await.map_err(|why| refuse("invalid", why))
+            self.api
+                .images
+                .take(child_end.into(), self.name.clone(), self.joins.clone())
+                .await
+                .map_err(|why| refuse(if self.api.images.lacks_room() { "limit" } else { "invalid" }, why))
         };
         let image = taken.or(feed).await?;
         // Read the rest of the upload, because the archive may have padding after its last file.

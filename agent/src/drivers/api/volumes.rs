@@ -97,7 +97,7 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
 pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) -> Result<Outputs, Status> {
     let ask = ask_of(&mut input).await?;
     let pieces = pass_on(api, input);
-    if [copies::COPY, copies::KEEP].contains(&ask.work.as_str()) {
+    if [copies::COPY, copies::KEEP, copies::PRUNE].contains(&ask.work.as_str()) {
         return copies::here(api, ask, pieces).await;
     }
     let data = of_runner(api.clone(), ask, pieces).await?;

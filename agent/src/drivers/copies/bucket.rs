@@ -123,7 +123,7 @@ impl Store for BucketFiles {
         }
     }
 
-    fn room(&self) -> io::Result<u64> {
+    fn room(&self, _prunes: bool) -> io::Result<u64> {
         Ok(u64::MAX)
     }
 }

@@ -1,6 +1,7 @@
 //! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir. The files are encrypted, and this node does
 //! not need the key to store them.
 
+use crate::drivers::room::Room;
 use async_channel::{Receiver, Sender};
 use disco_copies::{Folder, GET_BYTES_MAX, Place, is_name};
 use disco_model::codec;
@@ -11,6 +12,7 @@ use std::{
     io::{self, ErrorKind, Read},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 /// The folder of one repository.
@@ -26,31 +28,99 @@ pub(crate) trait Store: Place {
     /// The storage failed, or cannot be reached.
     fn protects(&mut self, name: &str) -> io::Result<bool>;
 
-    /// Returns how many more bytes may be stored.
+    /// Returns how many more bytes may be stored. Pruning may use all that is free, because it gives back more.
     ///
     /// # Errors
     /// The storage failed.
-    fn room(&self) -> io::Result<u64>;
-}
+    fn room(&self, prunes: bool) -> io::Result<u64>;
 
-impl Store for Folder {
-    fn protects(&mut self, name: &str) -> io::Result<bool> {
-        Ok(is_name(name) && self.0.join(name).exists())
+    /// Waits until nobody prunes the repository, or with `prunes` until nobody else uses it. That holds while the result exists.
+    ///
+    /// # Errors
+    /// The storage failed.
+    fn lock(&self, _prunes: bool) -> io::Result<Option<File>> {
+        Ok(None)
     }
 
-    fn room(&self) -> io::Result<u64> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-        // Reserve a tenth of the disk, but at most 10 GiB, for this node's own images and volumes.
-        let reserve = (room::size(&self.0)?.0 / 10).min(10 << 30);
-        Ok(room::left(File::open(&self.0)?)?.saturating_sub(reserve))
+    /// A file of this length has found no room.
+    fn lacks_room(&self, _length: u64) {}
+}
+
+/// A repository on this node.
+pub(crate) struct NodeFiles {
+    folder: Folder,
+    room: Arc<Room>,
+    written: u64,
+}
+
+impl NodeFiles {
+    pub(crate) fn new(folder: PathBuf, room: Arc<Room>) -> NodeFiles {
+        NodeFiles { folder: Folder(folder), room, written: 0 }
+    }
+
+    fn open(&self) -> io::Result<File> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.folder.0)?;
+        File::open(&self.folder.0)
+    }
+
+    /// A tenth of the disk, but at most 10 GiB, is for this node's own images and volumes.
+    fn spared(&self) -> io::Result<u64> {
+        Ok((room::size(&self.folder.0)?.0 / 10).min(10 << 30))
+    }
+}
+
+impl Place for NodeFiles {
+    fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()> {
+        self.written += length;
+        self.folder.put(name, length, content)
+    }
+
+    fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
+        self.folder.get(name, from, length)
+    }
+
+    fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        self.folder.list(folder)
+    }
+
+    fn delete(&mut self, name: &str) -> io::Result<()> {
+        self.folder.delete(name)
+    }
+}
+
+impl Store for NodeFiles {
+    fn protects(&mut self, name: &str) -> io::Result<bool> {
+        Ok(is_name(name) && self.folder.0.join(name).exists())
+    }
+
+    fn room(&self, prunes: bool) -> io::Result<u64> {
+        let left = room::left(self.open()?)?;
+        if prunes { Ok(room::size(&self.folder.0)?.1) } else { Ok(left.saturating_sub(self.spared()?)) }
+    }
+
+    fn lock(&self, prunes: bool) -> io::Result<Option<File>> {
+        // A repository that does not exist yet has nothing to prune.
+        let Ok(folder) = File::open(&self.folder.0) else { return Ok(None) };
+        if prunes { folder.lock() } else { folder.lock_shared() }?;
+        if prunes {
+            self.folder.delete_unfinished()?;
+        }
+        Ok(Some(folder))
+    }
+
+    /// How much the copy needs is not known. The next attempt stores all again, so it asks for more than this one has got.
+    fn lacks_room(&self, length: u64) {
+        self.room.want(self.spared().unwrap_or(0) + self.written + length);
     }
 }
 
 /// Answers the requests of a copying process until `asks` is closed. This function blocks, so it needs a thread of its own.
-pub(crate) fn serve(files: &mut dyn Store, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
+pub(crate) fn serve(files: &mut dyn Store, prunes: bool, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
+    let lock = files.lock(prunes);
     while let Ok(ask) = asks.recv_blocking() {
         let answered = match codec::decode::<FromChild>(&ask) {
-            Ok(FromChild::Ask(ask)) => answer(files, ask, asks, answers),
+            _ if prunes && lock.is_err() => Err(io::Error::other("the repository cannot be locked")),
+            Ok(FromChild::Ask(ask)) => answer(files, prunes, ask, asks, answers),
             _ => Err(io::Error::new(ErrorKind::InvalidData, "an unknown request")),
         };
         let last = match answered {
@@ -68,7 +138,7 @@ pub(crate) fn serve(files: &mut dyn Store, asks: &Receiver<Vec<u8>>, answers: &S
     }
 }
 
-fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) -> io::Result<()> {
+fn answer(files: &mut dyn Store, prunes: bool, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) -> io::Result<()> {
     match ask {
         FileAsk::Put { name, length } => {
             let mut content = Content { asks, left: length, piece: Vec::new(), read: 0 };
@@ -78,7 +148,7 @@ fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers
             let stored = match files.protects(&name) {
                 Err(error) => Err(error),
                 Ok(true) => Ok(()),
-                _ if length <= length_max => has_room(files, length).and_then(|()| files.put(&name, length, &mut content)),
+                _ if length <= length_max => has_room(files, prunes, length).and_then(|()| files.put(&name, length, &mut content)),
                 _ => Err(io::Error::new(ErrorKind::InvalidInput, format!("a file of {length} bytes is too large"))),
             };
             // Discard any unread data: the sender reads the answer only after it has sent the whole file.
@@ -94,8 +164,9 @@ fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers
             let found = files.list(&folder)?;
             found.chunks(NAMES_MAX).try_for_each(|some| send(answers, &FileAnswer::Files(some.to_vec())))
         }
+        FileAsk::Delete(name) if prunes => files.delete(&name),
         FileAsk::Delete(name) => Err(io::Error::new(ErrorKind::PermissionDenied, format!("deleting {name} is not allowed"))),
-        FileAsk::Room => send(answers, &FileAnswer::Room(files.room()?)),
+        FileAsk::Room => send(answers, &FileAnswer::Room(files.room(prunes)?)),
         FileAsk::Data(_) => Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file")),
     }
 }
@@ -104,8 +175,9 @@ fn send(answers: &Sender<Vec<u8>>, answer: &FileAnswer) -> io::Result<()> {
     answers.send_blocking(codec::encode(answer)).map_err(|_| ErrorKind::BrokenPipe.into())
 }
 
-fn has_room(files: &dyn Store, length: u64) -> io::Result<()> {
-    if files.room()? < length {
+fn has_room(files: &dyn Store, prunes: bool, length: u64) -> io::Result<()> {
+    if files.room(prunes)? < length {
+        files.lacks_room(length);
         return Err(io::Error::new(ErrorKind::StorageFull, "the disk of the node that keeps the copies is full"));
     }
     Ok(())
@@ -172,7 +244,7 @@ mod tests {
             to_keeper.try_send(codec::encode(&FromChild::Ask(ask))).expect("it is unbounded");
         }
         drop(to_keeper);
-        serve(&mut Folder(folder.path().join("7")), &asks, &answers);
+        serve(&mut NodeFiles::new(folder.path().join("7"), Arc::default()), false, &asks, &answers);
         drop(answers);
         let mut got = Vec::new();
         let mut others = Vec::new();

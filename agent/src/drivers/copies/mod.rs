@@ -2,3 +2,4 @@
 
 pub mod bucket;
 pub(crate) mod keeper;
+pub(crate) mod pruning;

@@ -4,8 +4,8 @@
 //! blob appends to it. `records/HEX` is the record of the image whose index or manifest has the digest `HEX`. A record holds the parsed
 //! form of the image's JSON documents, so that the daemon need not parse JSON.
 //!
-//! This module does not call fsync, so a power cut can damage the newest files. Readers detect the damage by checking the digest, and the
-//! file is fetched again.
+//! Only an image that exists nowhere else is synced. A power cut can damage the newest files of others. Readers detect the damage by
+//! checking the digest, and the file is fetched again.
 
 use super::{
     manifest::Blob,
@@ -29,20 +29,24 @@ use std::{
     io::{self, ErrorKind, Read, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
 };
 
 const PART: &str = "part";
-/// Files newer than this are kept, even if nothing needs them.
-const NEW: Duration = Duration::from_secs(3_600);
+/// Waiting for room ends when the free space has not grown for this long.
+const ROOM_GROWS_WITHIN: Duration = Duration::from_secs(8);
+const LOOK_AGAIN: Duration = Duration::from_millis(200);
 /// The size limit of a record. A record contains the image's configuration and some digests.
 const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + PARTS_MAX * (IMAGE_LAYERS_MAX + 8) * 64) as u64;
 
 /// The folder with all images of this node.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Store {
     blobs: PathBuf,
     records: PathBuf,
+    /// See `Room::want`.
+    asks_for_room: Option<Arc<dyn Fn(u64) + Send + Sync>>,
 }
 
 impl Store {
@@ -51,9 +55,13 @@ impl Store {
     /// # Errors
     /// As mkdir(2).
     pub(super) fn open(folder: &Path) -> io::Result<Store> {
-        let store = Store { blobs: folder.join("blobs"), records: folder.join("records") };
+        let store = Store { blobs: folder.join("blobs"), records: folder.join("records"), asks_for_room: None };
         [&store.blobs, &store.records].into_iter().try_for_each(|folder| DirBuilder::new().recursive(true).mode(0o700).create(folder))?;
         Ok(store)
+    }
+
+    pub(super) fn asking_for_room(self, ask: impl Fn(u64) + Send + Sync + 'static) -> Store {
+        Store { asks_for_room: Some(Arc::new(ask)), ..self }
     }
 
     pub(super) fn path(&self, digest: &Digest) -> PathBuf {
@@ -83,15 +91,28 @@ impl Store {
         Ok(is_damaged)
     }
 
-    /// Checks that the disk has room for this many more bytes.
+    pub(super) fn room(&self) -> Result<u64, String> {
+        File::open(&self.blobs).and_then(room::left).map_err(|error| format!("cannot read the free disk space: {error}"))
+    }
+
+    /// Checks that the disk has room for this many more bytes. If not, asks for it, and waits while the node makes some.
     ///
     /// # Errors
     /// There is not enough room. The error is a message for the user.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), String> {
-        let room = File::open(&self.blobs).and_then(room::left).map_err(|error| format!("cannot read the free disk space: {error}"))?;
+        let free = || room::size(&self.blobs).map_or(0, |(_, free)| free >> 20);
+        let (mut room, mut most, mut grown_at) = (self.room()?, free(), Instant::now());
+        while let Some(ask) = self.asks_for_room.as_ref().filter(|_| room < bytes && grown_at.elapsed() < ROOM_GROWS_WITHIN) {
+            ask(bytes);
+            std::thread::sleep(LOOK_AGAIN);
+            if free() > most {
+                (most, grown_at) = (free(), Instant::now());
+            }
+            room = self.room()?;
+        }
         match room < bytes {
             true => Err(format!(
-                "the node's disk is too full: this image needs {} MiB, but images may take only {} MiB more",
+                "the node's disk is too full: this image needs {} MiB, but images may take only {} MiB more; `disco node df` shows what takes the space",
                 bytes >> 20,
                 room >> 20
             )),
@@ -165,6 +186,15 @@ impl Store {
         replace_unsynced(&self.records.join(digest.hex()), &codec::encode(record), 0o600)
     }
 
+    /// Waits until all files of the image are on the disk.
+    ///
+    /// # Errors
+    /// As fsync(2).
+    pub(super) fn sync(&self, digest: &Digest, record: &ImageRecord) -> io::Result<()> {
+        let files = record.files().map(|blob| self.path(&blob.digest)).chain([self.records.join(digest.hex())]);
+        files.chain([self.blobs.clone(), self.records.clone()]).try_for_each(|path| File::open(path)?.sync_all())
+    }
+
     /// Reads the documents that describe an image, and stores its record. All documents must already be in the store.
     ///
     /// # Errors
@@ -195,12 +225,20 @@ impl Store {
         self.record(digest).filter(|record| record.files().all(|blob| self.has(blob)))
     }
 
-    /// Deletes everything except what these images need. Keeps what arrived within the last hour: a process may still be fetching an image,
-    /// or a user may be about to declare a service that uses it. Returns the digests of the unpacked layers that the remaining images use.
+    /// Deletes everything except what these images need, and what has arrived since `new_since`. Returns the digests of the layers of those
+    /// remaining images that stay unpacked.
     ///
     /// # Errors
     /// Some files cannot be deleted.
-    pub(crate) fn keep_only(&self, images: &[Digest]) -> io::Result<BTreeSet<Digest>> {
+    pub(crate) fn keep_only(
+        &self,
+        images: &[Digest],
+        new_since: SystemTime,
+        is_unpacked: impl Fn(&Digest) -> bool,
+    ) -> io::Result<BTreeSet<Digest>> {
+        // A time far ahead is from a wrong clock.
+        let new = new_since..SystemTime::now() + Duration::from_secs(60);
+        let is_new = |entry: &DirEntry| entry.metadata().and_then(|about| about.modified()).is_ok_and(|changed| new.contains(&changed));
         let (mut blobs, mut layers) = (BTreeSet::new(), BTreeSet::new());
         for entry in fs::read_dir(&self.records)? {
             let entry = entry?;
@@ -209,10 +247,14 @@ impl Store {
                 // Another process is still writing this record, and will rename the file when it is done.
                 continue;
             }
-            match digest.ok().filter(|digest| images.contains(digest) || is_new(&entry)).and_then(|digest| self.record(&digest)) {
-                Some(record) => {
+            match digest
+                .ok()
+                .filter(|digest| images.contains(digest) || is_new(&entry))
+                .and_then(|digest| Some((digest, self.record(&digest)?)))
+            {
+                Some((digest, record)) => {
                     blobs.extend(record.files().map(|blob| blob.digest.hex()));
-                    layers.extend(record.config.layers);
+                    layers.extend(record.config.layers.into_iter().filter(|_| is_unpacked(&digest)));
                 }
                 None => fs::remove_file(entry.path())?,
             }
@@ -227,11 +269,6 @@ impl Store {
         }
         Ok(layers)
     }
-}
-
-fn is_new(entry: &DirEntry) -> bool {
-    let changed = entry.metadata().and_then(|about| about.modified());
-    changed.is_ok_and(|changed| SystemTime::now().duration_since(changed).is_ok_and(|age| age < NEW))
 }
 
 /// A blob that is not complete yet. Only one process at a time can have it open.

@@ -110,7 +110,8 @@ struct Job {
 
 impl Job {
     fn new(order: &Order, daemon: Arc<Daemon>) -> Result<Job, String> {
-        let store = Store::open(Path::new(&order.folder)).map_err(|error| disk(&error))?;
+        let (store, asked) = (Store::open(Path::new(&order.folder)).map_err(|error| disk(&error))?, daemon.clone());
+        let store = store.asking_for_room(move |bytes| asked.report(&Report::LacksRoom(bytes)));
         Ok(Job {
             store,
             mirrors: order.mirrors.clone(),
@@ -301,7 +302,11 @@ impl Job {
             let request = Request::Layer { digest: *layer, bytes: blob.bytes, below: layers[..index].to_vec() };
             match self.hand_over(runner, &request, &blob.digest) {
                 Ok(Some(LayerAnswer::Unpacked)) => self.daemon.add(blob.bytes),
-                Ok(Some(LayerAnswer::Full { why })) => return Err(format!("cannot unpack the layer {}: {why}", blob.digest)),
+                Ok(Some(LayerAnswer::Full { why })) => {
+                    // The task's next attempt finds the room.
+                    let _ = self.store.check_space(self.store.room()? + blob.bytes);
+                    return Err(format!("cannot unpack the layer {}: {why}", blob.digest));
+                }
                 Ok(Some(LayerAnswer::Refused(why))) => {
                     let again = match self.store.delete_damaged(&blob.digest) {
                         Ok(true) => "; it was damaged on this node, and will be fetched again",

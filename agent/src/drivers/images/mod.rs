@@ -42,6 +42,7 @@ use self::{
     pushed::Pushed,
     record::ImageRecord,
 };
+use crate::drivers::room::Room;
 use async_io::Timer;
 use disco_model::{
     container::{Image, ImageConfig},
@@ -68,7 +69,7 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicU8, Ordering},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 /// How long to keep retrying if a registry does not answer. The limit for `resolve` is shorter, because a user waits for the result.
@@ -76,6 +77,19 @@ const FETCH_PATIENCE: Duration = Duration::from_secs(30);
 const RESOLVE_PATIENCE: Duration = Duration::from_secs(5);
 /// How often to report progress to a caller that is waiting for another caller's download.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// An image is kept for this long after its arrival, because a user may be about to declare a service that uses it.
+const NEW_FOR: Duration = Duration::from_secs(3_600);
+/// The times of files lag behind the clock.
+const FILE_TIMES_LAG: Duration = Duration::from_secs(2);
+
+/// How much a clean-up deletes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pace {
+    Routine,
+    /// Also new images, and the unpacked layers of all that no task uses.
+    ForRoom,
+}
 
 /// Where the images are, and how to reach registries.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +125,9 @@ pub struct Images {
     pushed: Pushed,
     /// Locked while an image is being imported from an archive.
     importing: AsyncMutex<()>,
+    /// Since when files have been arriving without a pause. They may belong to no image yet.
+    arriving_since: Mutex<Weak<SystemTime>>,
+    pub(crate) room: Arc<Room>,
 }
 
 /// The state of the work on one image, shared by all callers that want the image.
@@ -135,7 +152,9 @@ impl Images {
     /// # Errors
     /// The folder cannot be made.
     pub(crate) fn among(setting: Setting, neighbours: Option<Neighbours>) -> io::Result<Arc<Images>> {
-        let (store, places) = (Store::open(&setting.folder)?, Semaphore::new(IMAGES_FETCHED_MAX));
+        let (room, places) = (Arc::<Room>::default(), Semaphore::new(IMAGES_FETCHED_MAX));
+        let asked = room.clone();
+        let store = Store::open(&setting.folder)?.asking_for_room(move |bytes| asked.want(bytes));
         Ok(Arc::new(Images {
             setting,
             store,
@@ -144,6 +163,8 @@ impl Images {
             neighbours,
             pushed: Default::default(),
             importing: Default::default(),
+            arriving_since: Default::default(),
+            room,
         }))
     }
 
@@ -247,21 +268,38 @@ impl Images {
         helpers::unblock(move || store.complete(&digest)).await
     }
 
-    /// Deletes unused files. Keeps the files needed by `images` or by pushed images, and everything that arrived within the last hour. If
-    /// the runner's socket is given, deletes unpacked layers too.
+    /// Deletes unused files. Keeps those of the `used` and `earlier` images, of pushed images, and of new ones. If the runner's socket is
+    /// given, deletes unpacked layers too.
     ///
     /// # Errors
     /// Some files cannot be deleted.
-    pub async fn keep(&self, mut images: Vec<Digest>, runner: Option<&Path>) -> io::Result<()> {
-        images.extend(self.kept_anyway());
-        let store = self.store.clone();
-        let layers = helpers::unblock(move || store.keep_only(&images)).await?;
+    pub async fn keep(&self, mut used: Vec<Digest>, earlier: Vec<Digest>, pace: Pace, runner: Option<&Path>) -> io::Result<()> {
+        let now = SystemTime::now();
+        let arriving_since = self.arriving_since.lock().unwrap_or_else(PoisonError::into_inner).upgrade().map_or(now, |since| *since);
+        let new_since = if pace == Pace::Routine { now - NEW_FOR } else { arriving_since - FILE_TIMES_LAG };
+        used.extend(self.in_transfer());
+        let (store, kept) = (self.store.clone(), [used.clone(), earlier, self.pushed.digests()].concat());
+        let is_unpacked = move |digest: &Digest| pace == Pace::Routine || used.contains(digest);
+        let layers = helpers::unblock(move || store.keep_only(&kept, new_since, is_unpacked)).await?;
         match runner {
             Some(runner) if layers.len() < NODE_LAYERS_MAX => {
                 ask(runner, Request::Layers { wanted: Vec::new(), keep: Some(layers.into_iter().collect()) }).await.map(drop)
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether something has just found no room.
+    pub(crate) fn lacks_room(&self) -> bool {
+        self.store.room().is_ok_and(|left| self.room.missing(left).is_some())
+    }
+
+    /// No clean-up deletes what arrives while the result exists.
+    fn arriving(&self) -> Arc<SystemTime> {
+        let mut known = self.arriving_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = known.upgrade().unwrap_or_else(|| Arc::new(SystemTime::now()));
+        *known = Arc::downgrade(&since);
+        since
     }
 
     fn transfers(&self) -> MutexGuard<'_, BTreeMap<Digest, Weak<Transfer>>> {
@@ -301,6 +339,7 @@ impl Images {
             return Err(why);
         }
         let _place = self.places.acquire().await;
+        let _arriving = self.arriving();
         let done = work(&transfer).await;
         if let Err(why) = &done {
             *failed() = Some(why.clone());
@@ -336,10 +375,12 @@ impl Images {
             mirrors: self.setting.mirrors.clone(),
         };
         let failed = |error: io::Error| format!("the process that fetches images has failed: {error}");
+        let _arriving = self.arriving();
         let mut child = FetchChild::start(&self.setting.program, &order, input).await.map_err(failed)?;
         loop {
             match child.next().await.map_err(failed)? {
                 Report::Percent(percent) => progress(percent),
+                Report::LacksRoom(bytes) => self.room.want(bytes),
                 Report::Failed(why) => return Err(why),
                 last => return Ok(last),
             }

@@ -145,4 +145,7 @@ pub enum Report {
     /// With a message for the user.
     #[n(6)]
     LoginRefused(#[n(0)] String),
+    /// See `Room::want`. The work goes on.
+    #[n(7)]
+    LacksRoom(#[n(0)] u64),
 }

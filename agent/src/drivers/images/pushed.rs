@@ -35,9 +35,13 @@ impl Images {
     /// Imports an image from an archive, like `import`. Concurrent calls run one after the other. `joins`: see `Work::Import`.
     pub async fn take(&self, archive: OwnedFd, name: String, joins: Option<Vec<Digest>>) -> Result<NewImage, String> {
         let _turn = self.importing.lock().await;
+        let _arriving = self.arriving();
         let digest = self.import_with(archive, Work::Import { name: Some(name), joins }).await?;
         let transfer = self.transfer(digest);
         let record = self.complete(digest).await.ok_or("some of its files are missing")?;
+        let store = self.store.clone();
+        let synced = disco_os::helpers::unblock(move || store.sync(&digest, &record).map(|()| record)).await;
+        let record = synced.map_err(|error| format!("cannot store it: {error}"))?;
         Ok(NewImage {
             digest,
             bytes: record.files().map(|file| file.bytes).sum(),
@@ -59,6 +63,7 @@ impl Images {
         let copying = neighbours.map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
         // The assignment drops, and thereby cancels, the async task that the previous call started.
         *self.pushed.lock() = (digests, copying);
+        self.room.look_again();
     }
 
     async fn get(self: Arc<Images>, mut images: Vec<Image>) {
@@ -112,15 +117,16 @@ impl Images {
         Some(false)
     }
 
-    /// Returns the images that must be kept even if no task needs them: pushed images, and images that are being transferred.
-    pub(super) fn kept_anyway(&self) -> Vec<Digest> {
-        let transfers = self.transfers();
-        let arriving = transfers.iter().filter(|(_, transfer)| transfer.strong_count() > 0).map(|(digest, _)| *digest);
-        self.pushed.lock().0.iter().copied().chain(arriving).collect()
+    pub(super) fn in_transfer(&self) -> Vec<Digest> {
+        self.transfers().iter().filter(|(_, transfer)| transfer.strong_count() > 0).map(|(digest, _)| *digest).collect()
     }
 }
 
 impl Pushed {
+    pub(super) fn digests(&self) -> Vec<Digest> {
+        self.lock().0.iter().copied().collect()
+    }
+
     fn lock(&self) -> MutexGuard<'_, (BTreeSet<Digest>, Option<smol::Task<()>>)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -61,8 +61,8 @@ impl Link {
             boot: clocks.boot,
             departs: clocks.departs,
             cluster_ms: clocks.cluster_ms,
-            disk_slowest_ms: clocks.disk.slowest_ms,
-            disk_free: clocks.disk.free,
+            disk_slowest_ms: clocks.disk_slowest_ms,
+            disk_free: None,
             state: clocks.state.as_ref().map(codec::encode).unwrap_or_default(),
         };
         let mut batch = empty();

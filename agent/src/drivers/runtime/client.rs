@@ -243,9 +243,7 @@ impl Client {
                     break;
                 }
                 Ok(Reply::Found { order, event }) => {
-                    if let Some(container) = &order.spec.container {
-                        self.fetches.uses(order.number, container.digests());
-                    }
+                    self.fetches.uses_images_of(&order);
                     states.insert(order.number, event);
                     orders.push(*order);
                 }

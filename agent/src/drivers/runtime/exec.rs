@@ -3,7 +3,10 @@
 
 use super::{Place, connect::connect, renew};
 use disco_model::{
+    condition::DiskState,
+    digest::Digest,
     limits::EXECS_MAX,
+    runner::DiskUse,
     runner::{ExecInput, ExecOrder, ExecOutput, NodeInfo, Request, Usage, VolumeAnswer, VolumeWork},
 };
 use disco_os::{frame, resident};
@@ -12,6 +15,7 @@ use smol::{
     Async,
     lock::{Semaphore, SemaphoreGuardArc},
 };
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::{
     io::{self, ErrorKind},
     net::Shutdown,
@@ -28,7 +32,12 @@ pub struct RunnerHandle {
     places: Arc<Semaphore>,
     place: Place,
     node: NodeInfo,
+    /// How many more tests of its disks the runner is spared.
+    skipped: AtomicU32,
 }
+
+/// After a test without an answer, this many are left out.
+const SKIPPED_TESTS: u32 = 5;
 
 /// The connection to a program in the environment of a task. The program ends when this is dropped.
 pub struct ExecConnection {
@@ -42,7 +51,14 @@ pub struct ExecWriter(Arc<Async<UnixStream>>);
 impl RunnerHandle {
     pub(super) fn new(place: &Place, node: &NodeInfo) -> RunnerHandle {
         let places = Arc::new(Semaphore::new(EXECS_MAX));
-        RunnerHandle { runner: place.socket(), is_service: place.service.is_some(), places, place: place.clone(), node: node.clone() }
+        RunnerHandle {
+            runner: place.socket(),
+            is_service: place.service.is_some(),
+            places,
+            place: place.clone(),
+            node: node.clone(),
+            skipped: AtomicU32::new(0),
+        }
     }
 
     /// The runner's socket.
@@ -81,9 +97,46 @@ impl RunnerHandle {
         let Ok(stream) = resident::connect(&self.runner).await else {
             return Ok(Usage { tasks: Vec::new() });
         };
-        frame::send(&mut &stream, &Request::Usage).await?;
-        frame::receive(&mut &stream).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        ask(&stream, &Request::Usage).await
     }
+}
+
+impl RunnerHandle {
+    /// Returns when the runner has answered, or at once if it rests because it has no tasks.
+    ///
+    /// # Errors
+    /// The service manager does not keep it running.
+    pub(crate) async fn ping(&self) -> io::Result<()> {
+        match resident::connect(&self.runner).await {
+            Ok(stream) => drop(ask::<Vec<Digest>>(&stream, &Request::Layers { wanted: Vec::new(), keep: None }).await),
+            Err(error) if self.is_service => return Err(error),
+            Err(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Empty if the runner rests, or is too old.
+    pub(crate) async fn disks(&self) -> Vec<DiskState> {
+        let Ok(stream) = resident::connect(&self.runner).await else { return Vec::new() };
+        // An older runner logs each request that it does not know.
+        if self.skipped.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok() {
+            return Vec::new();
+        }
+        ask(&stream, &Request::Disks).await.inspect_err(|_| self.skipped.store(SKIPPED_TESTS, Relaxed)).unwrap_or_default()
+    }
+
+    pub(crate) async fn disk_use(&self) -> io::Result<Vec<DiskUse>> {
+        ask(&connect(&self.place, self.node.node).await?, &Request::DiskUse).await
+    }
+
+    pub(crate) async fn is_filled(&self, path: &str) -> io::Result<bool> {
+        ask(&connect(&self.place, self.node.node).await?, &Request::IsFilled(path.into())).await
+    }
+}
+
+async fn ask<T: for<'b> minicbor::Decode<'b, ()>>(stream: &Async<UnixStream>, request: &Request) -> io::Result<T> {
+    frame::send(&mut &*stream, request).await?;
+    frame::receive(&mut &*stream).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
 }
 
 impl RunnerHandle {
@@ -104,6 +157,12 @@ impl RunnerHandle {
 
 /// The connection for one piece of work on a volume.
 pub struct VolumeConnection(Async<UnixStream>);
+
+impl From<Async<UnixStream>> for VolumeConnection {
+    fn from(stream: Async<UnixStream>) -> VolumeConnection {
+        VolumeConnection(stream)
+    }
+}
 
 impl VolumeConnection {
     /// Sends a part of the data for a new volume.

@@ -1,7 +1,7 @@
 //! Fetches the images of tasks, and hands their layers to the runner. Removes images that no task needs any more.
 
 use super::{Place, Report, connect::connect};
-use crate::drivers::images::{Images, Login};
+use crate::drivers::images::{Images, Login, Pace};
 use async_io::Timer;
 use disco_model::{
     container::{Image, ImageConfig},
@@ -9,7 +9,7 @@ use disco_model::{
     io::Input,
     runner::NodeInfo,
     secret::SecretValue,
-    task::{ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber},
+    task::{ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
 use disco_os::helpers;
 use disco_runner::{container, layers};
@@ -31,9 +31,11 @@ const STEP: u8 = 20;
 
 pub(super) const OLD_RUNNER: &str = "the runner (the process that runs tasks) is too old for this service: `disco upgrade` replaces it";
 
-pub(super) struct Fetches {
+pub(crate) struct Fetches {
     /// Whether the runner would skip options of containers that are newer than itself.
     pub has_old_runner: AtomicBool,
+    /// Whether all tasks of this node are known, and so all images that they need.
+    knows_tasks: AtomicBool,
     images: Arc<Images>,
     place: Place,
     node: NodeInfo,
@@ -47,6 +49,7 @@ impl Fetches {
     pub(super) fn new(images: Arc<Images>, place: Place, node: NodeInfo, spawner: Spawner, report: Report) -> Arc<Fetches> {
         Arc::new(Fetches {
             has_old_runner: Default::default(),
+            knows_tasks: Default::default(),
             images,
             place,
             node,
@@ -127,12 +130,17 @@ impl Fetches {
     pub(crate) async fn config_for(&self, call: &TaskCall) -> Option<Box<ImageConfig>> {
         let TaskCall::Start { order, .. } = call else { return None };
         let container = order.spec.container.as_ref()?;
-        self.uses(order.number, container.digests());
+        self.uses_images_of(order);
         self.images.config(container.image.digest?).await.map(Box::new)
     }
 
+    pub(super) fn uses_images_of(&self, order: &TaskOrder) {
+        self.uses(order.number, order.spec.container.iter().flat_map(|container| container.digests()));
+        self.used().earlier.extend(order.earlier_image.map(|digest| (order.number, digest)));
+    }
+
     /// Records that a task needs these images.
-    pub(super) fn uses(&self, number: TaskNumber, images: impl Iterator<Item = Digest>) {
+    fn uses(&self, number: TaskNumber, images: impl Iterator<Item = Digest>) {
         let mut used = self.used();
         images.for_each(|digest| used.add(number, digest));
     }
@@ -141,26 +149,41 @@ impl Fetches {
     /// may be waiting.
     pub(crate) fn forget(&self, number: TaskNumber) {
         self.begun().retain(|(task, _), _| *task != number);
-        self.used().by_task.retain(|(task, _)| *task != number);
+        let mut used = self.used();
+        used.by_task.retain(|(task, _)| *task != number);
+        used.earlier.remove(&number);
     }
 
     /// Starts to remove unused images at regular intervals. Call this only when all tasks on this node are known.
     pub(crate) fn begin_to_clean_up(self: &Arc<Fetches>) {
+        self.knows_tasks.store(true, Ordering::Relaxed);
         let fetches = self.clone();
         let clean_up = async move {
             loop {
                 Timer::after(KEPT_FOR).await;
                 let used = fetches.used().take_recent();
-                // The runner deletes the unpacked layers. But if the daemon started the runner, the runner exits when no task is running,
-                // and its layers stay on the disk. So start the runner again if necessary.
-                let runner = if fetches.may_have_layers() { connect(&fetches.place, fetches.node.node).await.ok() } else { None };
-                let socket = fetches.place.socket();
-                if let Err(error) = fetches.images.keep(used, runner.is_some().then_some(socket.as_path())).await {
-                    log::warn!("cannot delete images that no task uses: {error}");
-                }
+                fetches.clean_up(used, Pace::Routine).await;
             }
         };
         self.spawner.0.spawn(clean_up).detach();
+    }
+
+    /// Deletes at once what no task needs now.
+    pub(crate) async fn make_room(&self) {
+        if self.knows_tasks.load(Ordering::Relaxed) {
+            let used = self.used().by_task.iter().map(|(_, digest)| *digest).collect();
+            self.clean_up(used, Pace::ForRoom).await;
+        }
+    }
+
+    async fn clean_up(&self, used: Vec<Digest>, pace: Pace) {
+        // The runner deletes the unpacked layers. But if the daemon started the runner, the runner exits when no task is running, and its
+        // layers stay on the disk. So start the runner again if necessary.
+        let runner = if self.may_have_layers() { connect(&self.place, self.node.node).await.ok() } else { None };
+        let (socket, earlier) = (self.place.socket(), self.used().earlier.values().copied().collect());
+        if let Err(error) = self.images.keep(used, earlier, pace, runner.is_some().then_some(socket.as_path())).await {
+            log::warn!("cannot delete images that no task uses: {error}");
+        }
     }
 
     /// Always true if the service manager started the runner, because the daemon cannot read that runner's folder.
@@ -188,6 +211,8 @@ struct Used {
     /// A task can need several images: its own, images with files from the folder of cluster.js, and the image of the version that will
     /// replace it.
     by_task: BTreeSet<(TaskNumber, Digest)>,
+    /// See `TaskOrder::earlier_image`.
+    earlier: BTreeMap<TaskNumber, Digest>,
     /// All images that tasks have needed since the last clean-up.
     recent: BTreeSet<Digest>,
 }

@@ -7,7 +7,9 @@ mod fetches;
 pub mod renew;
 pub(crate) mod residents;
 
-use self::{client::Client, exec::RunnerHandle, fetches::Fetches};
+pub(crate) use fetches::Fetches;
+
+use self::{client::Client, exec::RunnerHandle};
 use crate::drivers::images::Images;
 use async_channel::Sender;
 use disco_model::{io::Input, runner::NodeInfo, task::TaskCall};
@@ -29,7 +31,7 @@ pub struct Runtime {
     pub logs: Arc<Logs>,
     pub runner: Arc<RunnerHandle>,
     pub images: Arc<Images>,
-    fetches: Arc<Fetches>,
+    pub(crate) fetches: Arc<Fetches>,
 }
 
 /// Where the runner is, and which program it runs.
@@ -75,6 +77,11 @@ impl Runtime {
     pub(crate) fn set_has_network(&self, has_network: bool) {
         // Sending fails only when the daemon is stopping.
         let _ = self.needs_switch.force_send(has_network && disco_os::syscall::effective_uid() == 0);
+    }
+
+    /// Closes the connection to the runner for good. The runner then knows that no daemon has seen what ends from now on.
+    pub(crate) fn leave(&self) {
+        self.calls.close();
     }
 
     /// Forwards a call without waiting. The runtime reports the result later, as an input.

@@ -31,6 +31,11 @@ pub enum StoreError {
 }
 
 impl StoreError {
+    /// Whether the node's Raft data is gone.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, StoreError::Corrupt { .. } | StoreError::Missing { .. } | StoreError::Foreign { .. })
+    }
+
     pub(super) fn io(operation: &'static str, path: &Path, source: io::Error) -> StoreError {
         StoreError::Io { operation, path: path.into(), source }
     }

@@ -13,6 +13,7 @@
 mod aside;
 mod error;
 mod overlay;
+mod reserved;
 mod thread;
 
 pub use error::StoreError;
@@ -23,7 +24,10 @@ use disco_model::{
     io::{Batch, LogRecord, Restored, Seat, SnapshotRecord},
     limits,
 };
-use disco_os::process;
+use disco_os::{
+    process,
+    syscall::{self, Fork},
+};
 use overlay::Overlay;
 use redb::{
     Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError, WriteTransaction,
@@ -52,6 +56,8 @@ const CACHE_BYTES: usize = 64 * 1024;
 /// A snapshot is stored in pieces, so that neither writing nor reading needs a second copy in memory. A piece and redb's own
 /// header fit in a 64 KiB page.
 const PIECE_BYTES: usize = 60 * 1024;
+/// The exit code of the child in `Store::try_in_child`.
+const PANICKED: i32 = 101;
 /// The first bytes of a redb file.
 const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
@@ -96,8 +102,28 @@ impl Store {
         if expect == Expect::New && restored != Restored::default() {
             return Err(StoreError::Unexpected { path: path.into() });
         }
-        let database = builder().open(path).map_err(|e| StoreError::engine("open", path, e))?;
+        let database = reserved::Reserved::open(path)
+            .and_then(|file| builder().create_with_backend(file))
+            .map_err(|e| StoreError::engine("open", path, e))?;
         Ok(Store { path: path.into(), database, restored, broken: false })
+    }
+
+    /// redb panics at some kinds of damage, which would end the daemon. So a child reads the store first. Call this before any thread starts.
+    ///
+    /// # Errors
+    /// `Corrupt` if the child has died. All other errors are left to [`Store::open`].
+    pub fn try_in_child(path: &Path) -> Result<(), StoreError> {
+        match path.exists().then(syscall::fork) {
+            Some(Ok(Fork::Child)) => {
+                std::panic::set_hook(Box::new(|_| std::process::exit(PANICKED)));
+                let _ = verify(path);
+                std::process::exit(0)
+            }
+            Some(Ok(Fork::Parent { child })) if syscall::wait_for(child) == Some(syscall::Status::Code(PANICKED)) => {
+                Err(StoreError::corrupt(path, "some of its pages cannot be read"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns what the file contained when it was opened. Call this once, before the first write. A second call returns an empty

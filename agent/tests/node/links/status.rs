@@ -79,6 +79,7 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         halt: None,
         unmigrated: None,
         deploy: None,
+        last_node: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {

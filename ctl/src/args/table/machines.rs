@@ -20,6 +20,9 @@ pub enum NodeCommand {
     Ls {
         stale: bool,
     },
+    Df {
+        node: Option<String>,
+    },
     Inspect {
         node: String,
         stale: bool,
@@ -140,7 +143,7 @@ pub const SPECS: &[Spec] = &[
     },
     Spec {
         words: &["node-id"],
-        operands: &[super::may_have("NODE")],
+        operands: &[may_have("NODE")],
         flags: &[],
         summary: "print the id of a node",
         about: "Without NODE, asks the node that is installed on this machine, or the one at --socket.",
@@ -153,6 +156,14 @@ pub const SPECS: &[Spec] = &[
         summary: "list the nodes",
         about: "",
         parse: |w| Ok(Command::Node(NodeCommand::Ls { stale: w.switch("stale") })),
+    },
+    Spec {
+        words: &["node", "df"],
+        operands: &[may_have("NODE")],
+        flags: &[],
+        summary: "show what takes the disks of nodes",
+        about: "It counts volumes, the containers' own files, images, copies of volumes and logs, which can take a while.",
+        parse: |w| Ok(Command::Node(NodeCommand::Df { node: w.operand(0).map(str::to_owned) })),
     },
     Spec {
         words: &["node", "inspect"],
@@ -453,6 +464,7 @@ mod tests {
             ("scale 3", Command::Scale { nodes: 3, yes: false }),
             ("node ls", Command::Node(NodeCommand::Ls { stale: false })),
             ("node inspect n1", Command::Node(NodeCommand::Inspect { node: "n1".into(), stale: false })),
+            ("node df", Command::Node(NodeCommand::Df { node: None })),
             ("node rm n1", Command::Node(NodeCommand::Rm { node: "n1".into(), yes: false })),
             (
                 "instance stop i-2",

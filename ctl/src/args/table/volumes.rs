@@ -6,6 +6,9 @@ use crate::terminal::message::Failure;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeCommand {
+    Accept {
+        name: String,
+    },
     Ls {
         stale: bool,
     },
@@ -184,6 +187,14 @@ A volume that has the new name already is given up, as by `disco volume rm`.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Password { name: w.required(0) })),
     },
     Spec {
+        words: &["volume", "accept"],
+        operands: &[needs("NAME")],
+        flags: &[],
+        summary: "say that you have seen that a volume has lost data",
+        about: "This ends the problem in `disco status`. Data that `on_loss` has set aside stays, and held copies expire as usual.",
+        parse: |w| Ok(Command::Volume(VolumeCommand::Accept { name: w.required(0) })),
+    },
+    Spec {
         words: &["volume", "backup"],
         operands: &[needs("NAME")],
         flags: &[
@@ -245,6 +256,7 @@ mod tests {
             ),
             ("volume copies data", Command::Volume(VolumeCommand::Copies { name: "data".into() })),
             ("volume password data", Command::Volume(VolumeCommand::Password { name: "data".into() })),
+            ("volume accept data", Command::Volume(VolumeCommand::Accept { name: "data".into() })),
             ("volume backup data", Command::Volume(VolumeCommand::Backup { name: "data".into(), to: None, accept: false })),
             ("volume rename data rows", Command::Volume(VolumeCommand::Rename { name: "data".into(), to: "rows".into(), yes: false })),
             ("volume forget data", Command::Volume(VolumeCommand::Forget { name: "data".into(), yes: false })),

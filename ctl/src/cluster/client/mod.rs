@@ -96,7 +96,9 @@ impl Remedy {
 
     fn hint(self) -> &'static str {
         match self {
-            Remedy::Start => "`disco bootstrap` starts stopped instances again",
+            Remedy::Start => {
+                "`disco bootstrap` starts stopped instances again; if managers are off for good, `disco recover` continues without them"
+            }
             Remedy::Seeds => {
                 "start a node; if the name in .disco/seeds does not lead to it from here, write HOST:PORT into .disco/addresses"
             }

@@ -25,6 +25,9 @@ const EVAL_MAX: Duration = Duration::from_secs(310);
 /// A write that is smaller than this gets no extra time.
 const WRITE_BYTES_PER_SECOND: usize = 96 * 1024;
 
+/// How long a node may count its files.
+const COUNT_MAX: std::time::Duration = std::time::Duration::from_secs(610);
+
 impl Client {
     /// Sends a write request. The cluster applies the change only once, even if the client repeats the request.
     pub async fn write(&mut self, op: write_request::Op) -> Result<v1::WriteReply, CallError> {
@@ -130,8 +133,14 @@ impl Client {
 
     /// `node`: an id, or empty for the node that answers.
     pub async fn machine(&mut self, node: &str, containers_after: Option<String>) -> Result<v1::MachineReply, CallError> {
-        let asked = &v1::MachineRequest { node: node.to_owned(), containers_after };
+        let asked = &v1::MachineRequest { node: node.to_owned(), containers_after, ..Default::default() };
         self.call(|mut grpc| async move { grpc.machine(asked.clone()).await }).await
+    }
+
+    /// What takes the disks of the node with this id.
+    pub async fn disk_use(&mut self, node: &str) -> Result<v1::MachineReply, CallError> {
+        let asked = &v1::MachineRequest { node: node.to_owned(), disk_use: true, ..Default::default() };
+        self.call_for(COUNT_MAX, super::worth_another_try, |mut grpc| async move { grpc.machine(asked.clone()).await }).await
     }
 
     /// How much memory and processor time nodes and tasks use.

@@ -4,6 +4,7 @@
 mod lab;
 mod logins;
 mod lost;
+mod shutdown;
 
 use disco_os::digest::Digest;
 use disco_provider::unit;

@@ -3,7 +3,7 @@
 //! Reading a volume slows down the services of its node, so jobs take turns. But a job can take hours, so those that cannot wait that long
 //! have lanes of their own.
 
-use super::{Call, Decision, PlanInput, moves, observed::CallKey, standbys};
+use super::{Call, Decision, PlanInput, moves, observed::CallKey, pruning, standbys};
 use disco_model::{ids::NodeId, limits::COPY_OFTEN_MS};
 use std::collections::BTreeSet;
 
@@ -48,6 +48,11 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let mut all = all(input);
     let going = all.iter().filter(|work| is_going(work.volume));
     let mut busy: BTreeSet<(Lane, NodeId)> = going.flat_map(|work| work.nodes.map(|node| (work.lane, node))).collect();
+    let is_used = |repository| {
+        let former = input.state.repository(repository).and_then(|copies| copies.former);
+        former.is_some_and(is_going) || all.iter().any(|work| work.repository == repository && is_going(work.volume))
+    };
+    let pruned = pruning::decide(input, is_used, decisions);
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
     // While a volume moves to another node, do not start a copy on either of the two nodes. A copy would delay the next step of the move,
     // and the services might be down until the move ends.
@@ -58,12 +63,16 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
             is_later || reserved.iter().flatten().any(|node| nodes.contains(node))
         });
         let is_taken = lane.waits_for().iter().any(|lane| nodes.iter().any(|node| busy.contains(&(*lane, *node))));
-        if !waits && !is_taken && input.observed.may_call(CallKey::CopyVolume(volume), now) {
+        if !waits && !is_taken && pruned != Some(repository) && input.observed.may_call(CallKey::CopyVolume(volume), now) {
             busy.extend(nodes.map(|node| (lane, node)));
             decisions.push(Decision::Call(Call::CopyVolume { repository, volume }));
         }
     }
-    for (number, repository) in input.state.repositories().filter(|(_, repository)| repository.is_over && !is_going(repository.volume)) {
+    for (number, repository) in input
+        .state
+        .repositories()
+        .filter(|(number, repository)| repository.is_over && !is_going(repository.volume) && pruned != Some(*number))
+    {
         let call = match repository.node() {
             Some(node) if input.has_alive(node) => Call::DeleteVolume { node, name: None, number },
             Some(_) => continue,

@@ -10,14 +10,17 @@ mod backups;
 mod borders;
 mod certificates;
 mod changes;
+mod conditions;
 mod copies;
 mod departures;
 mod disk_calls;
 mod disks;
 mod dns;
 mod dns_records;
+mod failed_starts;
 mod first_project;
 mod gauges;
+mod host_paths;
 mod images;
 mod instances;
 mod joiners;
@@ -35,15 +38,18 @@ mod observed;
 mod pace;
 mod peak;
 pub mod placement;
+mod pruning;
 mod reach;
 mod reached;
 mod replica_range;
+mod room;
 mod schedules;
 pub mod score;
 mod service_problems;
 mod services;
 mod single;
 mod spare;
+mod spreading;
 mod standbys;
 mod standing;
 mod tries;
@@ -65,7 +71,9 @@ pub use observed::{CallKey, Found, Known, Observed};
 pub use pace::Pace;
 pub use reach::unreachable;
 pub use reached::{Attempt, Reach};
+pub(crate) use room::next_step as next_room_step;
 pub use services::{Unplaced, unplaced};
+pub(crate) use spreading::notes as spreading_notes;
 pub use uncopied::notes as copies_notes;
 pub(crate) use upgrade::note as upgrade_note;
 pub use upgrade::{kinds_known, kinds_to_allow};
@@ -80,6 +88,7 @@ use core::net::IpAddr;
 use disco_model::{
     certificate::CertificateAuthority,
     command::Command,
+    condition::Condition,
     disk::{DiskCall, DiskOrder},
     ids::{MemberId, NodeId, Now, OperationId},
     node::{NodeRecord, NodeState},
@@ -173,6 +182,13 @@ pub enum Call {
         /// The volume's number.
         volume: u64,
     },
+    /// Deletes old copies from the repository with this number.
+    Prune(u64),
+    /// Asks a node what it has at these paths.
+    LookAtPaths {
+        node: NodeId,
+        paths: Vec<String>,
+    },
     /// Deletes the repository with this number from its bucket.
     DeleteFromBucket(u64),
     /// Asks the provider about a disk, or about all disks.
@@ -203,6 +219,8 @@ impl Call {
             Call::Test { node } => CallKey::Test(*node),
             Call::DeleteVolume { number, .. } | Call::DeleteFromBucket(number) => CallKey::DeleteVolume(*number),
             Call::CopyVolume { volume, .. } => CallKey::CopyVolume(*volume),
+            Call::Prune(repository) => CallKey::Prune(*repository),
+            Call::LookAtPaths { node, .. } => CallKey::LookAtPaths(*node),
             Call::Disk(key, _) => *key,
             Call::OrderDisk(_, order) => CallKey::Disk(order.number, order.turn),
             Call::Certificate(_) => CallKey::Certificate,
@@ -230,6 +248,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
         }
     }
     let unplaced = services::decide(input, &mut decisions);
+    host_paths::decide(input, &unplaced, &mut decisions);
     replica_range::decide(input, &mut decisions);
     // These decisions change the room on the nodes, so the next plan judges it.
     let takes_room = |decision: &Decision| {
@@ -249,6 +268,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     }
     disks::decide(input, &mut decisions);
     images::decide(input, &mut decisions);
+    room::decide(input, &mut decisions);
     volumes::decide(input, &mut decisions);
     backups::decide(input, &mut decisions);
     losses::decide(input, &mut decisions);
@@ -268,9 +288,14 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {
         let kept_because = input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
-        let (copied_volume, copy_age_ms) = losses::way_out(input, node.id).unzip();
+        // A full disk may have ended only the daemon. Its services would go on writing, so a restore is no way out.
+        let is_full = input.observed.conditions.of(node.id).iter().any(Condition::is_system_disk_full);
+        let (copied_volume, copy_age_ms) = losses::way_out(input, node.id).filter(|_| !is_full).unzip();
         problems.push(Problem::NodeLost { node: node.name.clone(), why: node.reason.clone(), copied_volume, copy_age_ms, kept_because });
     }
+    problems.extend(input.observed.conditions.problems(input.state));
+    problems.extend(input.observed.failed_starts.problems(input.state));
+    problems.extend(input.state.dropped_writes());
     reach::problems(input, &mut problems);
     problems.extend(input.state.address_problems());
     upgrade::problems(input, &mut problems);

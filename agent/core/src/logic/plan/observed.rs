@@ -3,12 +3,21 @@
 //!
 //! A new leader starts without this data on purpose, and makes its own observations.
 
-use super::reached::{Attempt, Reach};
+use super::{
+    conditions::Conditions,
+    failed_starts::FailedStarts,
+    host_paths::HostPaths,
+    reached::{Attempt, Reach},
+    room::{self, RoomSteps},
+    spreading::Steadiness,
+};
 use crate::logic::{
     plan::{attachment::Attachment, disk_calls::DiskCalls, dns_records::DnsRecords, launches::Launches, pace::Pace, tries::Tries},
     state::State,
 };
 use disco_model::{
+    command::Command,
+    condition::RoomStep,
     ids::{MemberId, NodeId, OperationId},
     instance::{InstanceSeen, InstanceState},
     limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
@@ -16,12 +25,15 @@ use disco_model::{
     node::TaskUsers,
     service_record::Rollout,
     task::TaskState,
+    volume::VolumeChange,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A call that gets no answer for this long is forgotten, so that it can be made again.
 const CALL_FORGOTTEN_AFTER_MS: u64 = 180_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
+/// Each attempt to prune reads much, and a bucket may forbid it for good.
+const PRUNE_BACKOFF_MAX_MS: u64 = 6 * 3_600_000;
 /// An instance is marked as unlisted once the provider has omitted it from this many consecutive answers, over a period of at least
 /// `UNLISTED_AFTER_MS`. One answer is not enough, because EC2 lists a new machine only after a delay.
 const UNLISTED_AFTER: u32 = 3;
@@ -50,6 +62,9 @@ pub enum CallKey {
     DeleteVolume(u64),
     /// Keyed by the volume's number.
     CopyVolume(u64),
+    /// By the repository's number.
+    Prune(u64),
+    LookAtPaths(NodeId),
     /// By the volume's number and the disk's turn.
     Disk(u64, u64),
     Disks,
@@ -61,7 +76,7 @@ pub enum CallKey {
 
 impl CallKey {
     fn forgotten_after_ms(self) -> u64 {
-        if matches!(self, CallKey::CopyVolume(_)) { COPY_MS_MAX } else { CALL_FORGOTTEN_AFTER_MS }
+        if matches!(self, CallKey::CopyVolume(_) | CallKey::Prune(_)) { COPY_MS_MAX } else { CALL_FORGOTTEN_AFTER_MS }
     }
 }
 
@@ -171,11 +186,20 @@ pub struct Observed {
     /// The newest kind of command that every node understands, and when this value last changed.
     kinds: Option<(u32, u64)>,
     next_call: u64,
+    pub conditions: Conditions,
+    pub(super) failed_starts: FailedStarts,
+    pub host_paths: HostPaths,
+    pub(super) steadiness: Steadiness,
+    pub(super) room_steps: RoomSteps,
+    /// By repository: why it was not pruned.
+    pub(super) prune_failures: BTreeMap<u64, String>,
+    /// Up to when this leader's time is in the state. See `VolumeChange::Waited`.
+    pub(super) waited_until: u64,
 }
 
 impl Observed {
     pub fn new(since: u64) -> Observed {
-        Observed { since, stirred_at: since, ..Observed::default() }
+        Observed { since, stirred_at: since, waited_until: since, ..Observed::default() }
     }
 
     pub fn hear(&mut self, node: NodeId, now: u64) {
@@ -323,6 +347,10 @@ impl Observed {
         tries.not_before = now + tries.fail(BACKOFF_MAX_MS);
     }
 
+    pub(crate) fn tries_of(&self, key: CallKey) -> u32 {
+        self.tries.get(&key).map_or(0, |tries| tries.failed)
+    }
+
     pub fn succeeded(&mut self, key: CallKey) {
         self.tries.remove(&key);
     }
@@ -452,7 +480,8 @@ impl Observed {
             CallKey::EndTwin(operation) => state.instances.contains_key(operation),
             CallKey::Disk(number, turn) => state.disk(*number).is_some_and(|disk| disk.turn == *turn),
             CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),
-            CallKey::Test(node) => state.nodes.contains_key(node),
+            CallKey::Test(node) | CallKey::LookAtPaths(node) => state.nodes.contains_key(node),
+            CallKey::Prune(number) => state.repository(*number).is_some_and(|copies| copies.pruning.is_some()),
             CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {
                 let is_it = |volume: u64| volume == *number;
                 state.given_up_volumes().any(|volume| is_it(volume.record.number))
@@ -477,6 +506,45 @@ impl Observed {
         }
         self.watch_rollouts(state, now);
         self.watch_images(state, now);
+        self.watch_nodes(state, now);
+    }
+
+    fn watch_nodes(&mut self, state: &State, now: u64) {
+        self.conditions.watch(state);
+        self.failed_starts.watch(state, now);
+        self.steadiness.watch(state, |node| self.conditions.is_broken(node), now);
+        self.prune_failures.retain(|number, _| state.repository(*number).is_some_and(|copies| copies.pruning.is_some()));
+        let is_busy =
+            |node| state.repositories().any(|(_, copies)| copies.node() == Some(node) && (copies.is_over || copies.pruning.is_some()));
+        self.room_steps.watch(state, |node| room::wanted(self.conditions.of(node)), is_busy);
+    }
+
+    /// Called with each command that this leader proposes.
+    pub fn proposed(&mut self, command: &Command, now: u64) {
+        match command {
+            Command::NodeRoom { node, step: RoomStep::Version | RoomStep::Copies } => {
+                self.room_steps.taken(*node, room::wanted(self.conditions.of(*node)).unwrap_or(0));
+            }
+            Command::Volume(VolumeChange::Waited(_)) => self.waited_until = now,
+            _ => {}
+        }
+    }
+
+    /// Ends the call to prune. Returns whether it was under way.
+    pub(crate) fn pruned(&mut self, repository: u64, failure: Option<String>, now: u64) -> bool {
+        let key = CallKey::Prune(repository);
+        if !self.end_key(key) {
+            return false;
+        }
+        if failure.is_none() {
+            self.succeeded(key);
+        }
+        self.prune_failures.remove(&repository);
+        self.prune_failures.extend(failure.map(|why| (repository, why)));
+        // Wait even after a success, until its entry is applied.
+        let tries = self.tries.entry(key).or_default();
+        tries.not_before = now + tries.fail(PRUNE_BACKOFF_MAX_MS);
+        true
     }
 
     fn watch_images(&mut self, state: &State, now: u64) {

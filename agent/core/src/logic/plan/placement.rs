@@ -1,11 +1,12 @@
 //! Chooses the node for a task: a node that has room and the right labels, and that runs the fewest copies of the service.
 //!
-//! Running tasks are never moved for a better balance. If no node is suitable, the error message contains the reason. The filters run one
+//! If no node is suitable, the error message contains the reason. The filters run one
 //! after the other, and the filter that excludes the last remaining node determines the reason.
 
-use super::score::ZONE;
+use super::{Observed, PlanInput, score::ZONE};
 use crate::logic::state::{State, has_labels};
 use disco_model::{
+    condition::Condition,
     ids::NodeId,
     limits::TASKS_PER_NODE_MAX,
     node::NodeRecord,
@@ -30,6 +31,8 @@ pub struct FreeCapacity<'a> {
     guests: BTreeMap<&'a str, NodeId>,
     /// The number of tasks in the cluster.
     tasks: usize,
+    /// What the leader knows beyond the state, and its time. Without it, all nodes count as sound.
+    observed: Option<(&'a Observed, u64)>,
 }
 
 #[derive(Clone)]
@@ -69,12 +72,31 @@ impl<'a> FreeCapacity<'a> {
         let volumes = state.volumes().map(|(name, volume)| (name, volume.node)).collect();
         let of_guest = |spec: &'a ServiceSpec| Some((spec.network_owner()?, spec.data().find_map(|name| state.volume(name))?.node));
         let guests = state.services.values().filter_map(|service| of_guest(service.spec())).collect();
-        let mut room = FreeCapacity { state, guests, tasks: state.tasks.len(), slots: open.map(|n| (n.id, slot(n))).collect(), volumes };
+        let mut room = FreeCapacity {
+            state,
+            guests,
+            observed: None,
+            tasks: state.tasks.len(),
+            slots: open.map(|n| (n.id, slot(n))).collect(),
+            volumes,
+        };
         let mut weights = BTreeMap::new();
         for task in state.tasks.values() {
             room.count(task, &mut weights);
         }
         room
+    }
+
+    /// Like `new`, for tasks that are to start now.
+    pub(super) fn observed(input: &PlanInput<'a>) -> FreeCapacity<'a> {
+        FreeCapacity { observed: Some((input.observed, input.now.mono)), ..FreeCapacity::new(input.state) }
+    }
+
+    /// Whether a task of the service may well fail on this node.
+    pub(super) fn is_doubtful(&self, service: &str, node: NodeId) -> bool {
+        self.observed.is_some_and(|(observed, now)| {
+            observed.failed_starts.avoids(service, node, now) || observed.conditions.of(node).iter().any(Condition::is_system_disk_full)
+        })
     }
 
     /// A task uses its resources until its node reports that it ended, whether the task is wanted or not.
@@ -298,6 +320,17 @@ impl<'a> FreeCapacity<'a> {
             let offered = offered.map(String::as_str).collect::<Vec<_>>().join(" or ");
             return Err(format!("its image is for {offered}, and no suitable node has that processor"));
         }
+        if let Some((observed, now)) = self.observed {
+            let name = &fit[0].node.name;
+            fit.retain(|s| !observed.conditions.is_broken(s.node.id));
+            if fit.is_empty() {
+                return Err(format!("node {name} cannot start tasks"));
+            }
+            if spec.host_paths().next().is_some() {
+                let allowed = observed.host_paths.allowed(self.state, (service, spec), fit.iter().map(|s| s.node.id).collect(), now)?;
+                fit.retain(|s| allowed.contains(&s.node.id));
+            }
+        }
         fit.retain(|s| s.tasks < TASKS_PER_NODE_MAX);
         if fit.is_empty() {
             return Err(format!("each node has {TASKS_PER_NODE_MAX} tasks already"));
@@ -375,7 +408,7 @@ impl<'a> FreeCapacity<'a> {
             let wanted: usize = s.runs.values().sum();
             let near = if in_zone.is_empty() { 0 } else { in_zone[&s.node.labels.get(ZONE)] };
             (
-                is_alone,
+                (self.is_doubtful(service, s.node.id), is_alone),
                 avoided,
                 near,
                 same,

@@ -29,7 +29,11 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
             continue;
         }
         let wanted = || input.state.tasks_of(name).filter(|t| t.wanted);
-        let (up, desired) = (wanted().filter(|t| t.is_up()).count(), input.state.desired(service));
+        // A task that has finished needs no node. Any other may have ended with its node.
+        let is_up = |task: &&TaskRecord| {
+            task.seen.state == TaskState::Exited || task.is_up_on(input.state.nodes.get(&task.node).map(|node| node.state))
+        };
+        let (up, desired) = (wanted().filter(is_up).count(), input.state.desired(service));
         let job_waits = service.migration.and_then(|_| unplaced.get(&migration_name(name))?.first());
         let job_waits =
             job_waits.map(|why| format!("`update.before` cannot start: {why}")).or_else(|| migrations::out_of_reach(input.state, service));

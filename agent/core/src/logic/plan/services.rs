@@ -9,12 +9,13 @@
 //! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
 //!   to return.
 //! - A task in another task's network stops with that task. The volumes of each tie both to their node.
+//! - A task moves off a node that cannot start it (`conditions.rs`, `failed_starts.rs`), and off a crowded one (`spreading.rs`).
 //! - A task that hands its files over (`state/hand_over.rs`) stops first, and its successor gets its node.
 
 use super::{
     Decision, PlanInput, migrations,
     placement::FreeCapacity,
-    schedules, single,
+    schedules, single, spreading,
     standing::{bound, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
 };
 use crate::logic::state::{State, bounded};
@@ -29,7 +30,10 @@ use disco_model::{
     task::{TaskRecord, TaskState},
     task_note::TaskNote,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 /// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
 pub(crate) const TASKS_MOVE_AFTER_MS: u64 = 5_000;
@@ -59,13 +63,22 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
     for tasks in input.state.tasks_before_merges().filter(|tasks| !tasks.iter().any(|task| lacks_next_image(input.state, task))) {
         decisions.extend(tasks.into_iter().map(|task| Decision::Propose(Command::TaskStop(task.number))));
     }
-    let mut room = FreeCapacity::new(input.state);
+    let mut room = FreeCapacity::observed(input);
     let mut unplaced = Unplaced::new();
     // The services of which this plan stops a task.
     let mut taken_out = BTreeSet::new();
     if input.state.destroying {
         return unplaced;
     }
+    // One task of the whole cluster moves at a time, and only while no other one starts or ends.
+    let is_changing = |task: &TaskRecord| {
+        if task.wanted { !task.started && task.seen.error.is_empty() && !task.is_up() } else { !task.seen.state.ended() }
+    };
+    let mut may_spread = !input
+        .state
+        .tasks
+        .values()
+        .any(|task| is_changing(task) && input.has_alive(task.node) && !input.observed.conditions.is_broken(task.node));
     for service in input.state.services.values() {
         if decisions.len() >= full {
             break;
@@ -107,6 +120,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
             (None, Replicas::Count(_) | Replicas::Range(_)) => look.plan_count(&mut room),
             (None, Replicas::EveryNode) => look.plan_every_node(&mut room),
         }
+        may_spread = may_spread && !look.spread(&mut room);
         look.unplaced.extend(input.state.waits_to_start(service).filter(|_| service.roll == Rollout::Done));
         // Tasks without processes say nothing about their version.
         if service.halt.is_none() && (input.state.hold().is_some() || !look.stays.iter().any(|task| task.seen.state == TaskState::Held)) {
@@ -214,9 +228,13 @@ impl<'a> ServicePlan<'a> {
         let mut moved = None;
         for task in tasks {
             let (over, bound) = (is_over(state, task), bound(state, task));
+            let may_leave = bound.is_none() && look.spec().replicas != Replicas::EveryNode;
+            let is_broken = may_leave && input.observed.conditions.is_given_up(task.node, input.now.mono);
             let emptied = match state.nodes.get(&task.node) {
                 _ if over => false,
-                Some(node) if bound.is_some() || !input.is_given_up(node) => node.state == NodeState::Draining || state.is_leaving(node),
+                Some(node) if bound.is_some() || !input.is_given_up(node) => {
+                    node.state == NodeState::Draining || state.is_leaving(node) || is_broken
+                }
                 _ => continue,
             };
             let is_astray = !over && room.node_of_guests(&service.name, target, look.spec()).is_some_and(|node| node != task.node);
@@ -224,7 +242,8 @@ impl<'a> ServicePlan<'a> {
             look.unplaced.extend(bound.filter(|_| emptied));
             let failed_update = stopped && target != service.version && task.version == service.version && has_failed(task);
             // Stop the task now. It is not up, so its replacement does not have to start first.
-            if failed_update || (must_move && !task.is_up() && look.fits(moved.get_or_insert_with(|| room.clone()))) {
+            let is_stuck = may_leave && !over && input.observed.failed_starts.is_stuck(task, input.now.mono) && look.has_better_node(room);
+            if failed_update || is_stuck || (must_move && !task.is_up() && look.fits(moved.get_or_insert_with(|| room.clone()))) {
                 look.stop(task);
             } else if must_move || (!stopped && task.version != service.version) {
                 look.leaves.push(task);
@@ -266,6 +285,44 @@ impl<'a> ServicePlan<'a> {
     /// Whether there is room for one more copy. If there is, reserves it in `room`.
     fn fits(&self, room: &mut FreeCapacity<'a>) -> bool {
         room.place(&self.service.name, self.target, self.spec(), None).is_ok()
+    }
+
+    fn has_better_node(&self, room: &FreeCapacity<'a>) -> bool {
+        room.clone().place(&self.service.name, self.target, self.spec(), None).is_ok_and(|node| !room.is_doubtful(&self.service.name, node))
+    }
+
+    /// Starts a further task on a node that has too few, if nothing else is to do. Returns whether it has.
+    fn spread(&mut self, room: &mut FreeCapacity<'a>) -> bool {
+        let (input, name) = (self.input, &self.service.name);
+        let is_at_rest = self.commands.is_empty() && self.leaves.is_empty() && self.stays.len() == self.desired;
+        if !is_at_rest || spreading::crowded(input.state, self.service, None).is_none() || !spreading::may_move(input.state, self.service) {
+            return false;
+        }
+        let is_running = |task: &&TaskRecord| task.seen.state == TaskState::Running && input.has_alive(task.node);
+        let mut steady = room.clone();
+        input
+            .state
+            .nodes
+            .keys()
+            .filter(|node| !input.observed.steadiness.is_steady(**node, input.now.mono))
+            .for_each(|node| steady.close(*node));
+        let Ok(node) = steady.place(name, self.target, self.spec(), None) else { return false };
+        // Each move lessens the difference between two nodes, so the moves come to an end.
+        let on = |node: NodeId| self.stays.iter().filter(|task| task.node == node).count();
+        let gains = self.most_dispensable(&self.stays, Some(node)).is_some_and(|at| on(self.stays[at].node) >= on(node) + 2);
+        gains
+            && self.stays.iter().all(is_running)
+            && !room.is_doubtful(name, node)
+            && input.observed.steadiness.may_try(name)
+            && self.place(room, Some(node))
+    }
+
+    /// The task that `spread` has started, while it is not up.
+    fn newcomer(&self) -> Option<&'a TaskRecord> {
+        let new = *self.stays.iter().max_by_key(|task| task.number).filter(|task| !task.started && !task.is_up())?;
+        let is_alone = self.stays.len() == self.desired + 1 && self.stays.iter().all(|task| task.number == new.number || task.is_up());
+        (is_alone && self.service.roll == Rollout::Done && spreading::crowded(self.input.state, self.service, Some(new)).is_some())
+            .then_some(new)
     }
 
     /// Whether a new copy will fit beside the old copies once all stopping tasks have ended. If so, no old copy needs to stop first.
@@ -357,7 +414,8 @@ impl<'a> ServicePlan<'a> {
         if placed {
             coming += awaited;
         }
-        if stays > self.desired {
+        let is_coming = |task: &TaskRecord| !has_failed(task) && self.input.waited_ms(task.placed_ms) <= self.spec().update.deadline_ms;
+        if stays > self.desired && !self.newcomer().is_some_and(is_coming) {
             self.drop_surplus();
         }
         // First replace the tasks that are not up, then the newest tasks. A task on the node that has the service's volumes is replaced
@@ -390,25 +448,26 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Stops surplus copies. Copies that are not up are stopped first, then the newest copies in the fullest zones and nodes.
     fn drop_surplus(&mut self) {
         let mut left = self.stays.clone();
-        let mut on: BTreeMap<NodeId, usize> = BTreeMap::new();
-        left.iter().for_each(|task| *on.entry(task.node).or_default() += 1);
         while left.len() > self.desired && self.commands.len() < COMMANDS_PER_PLAN {
-            let zone = |task: &TaskRecord| self.input.state.nodes.get(&task.node)?.labels.get(super::score::ZONE);
-            let mut in_zone = std::collections::BTreeMap::new();
-            if self.service.spec().spread_zones == Some(true) {
-                left.iter().for_each(|t| *in_zone.entry(zone(t)).or_insert(0) += 1);
-            }
-            let near = |t: &TaskRecord| if in_zone.is_empty() { 0 } else { in_zone[&zone(t)] };
-            let rank = |t: &TaskRecord| (t.is_up(), usize::MAX - near(t), usize::MAX - on[&t.node], u64::MAX - t.number.0);
-            let worst = left.iter().enumerate().min_by_key(|(_, t)| rank(t));
-            let Some(at) = worst.map(|(at, _)| at) else { return };
-            let task = left.remove(at);
-            on.entry(task.node).and_modify(|count| *count -= 1);
-            self.stop(task);
+            let Some(at) = self.most_dispensable(&left, None) else { return };
+            self.stop(left.remove(at));
         }
+    }
+
+    /// The position of the task that stops first: one that is not up, or else the newest in the fullest zone and node. `added`: the node of
+    /// a further task.
+    fn most_dispensable(&self, tasks: &[&TaskRecord], added: Option<NodeId>) -> Option<usize> {
+        let counts_zones = self.service.spec().spread_zones == Some(true);
+        let zone = |node: NodeId| self.input.state.nodes.get(&node).filter(|_| counts_zones)?.labels.get(super::score::ZONE);
+        let (mut on, mut in_zone) = (BTreeMap::new(), BTreeMap::new());
+        for node in tasks.iter().map(|task| task.node).chain(added) {
+            *on.entry(node).or_insert(0) += 1;
+            *in_zone.entry(zone(node)).or_insert(0) += 1;
+        }
+        let rank = |t: &TaskRecord| (t.is_up(), Reverse(in_zone[&zone(t.node)]), Reverse(on[&t.node]), Reverse(t.number));
+        (0..tasks.len()).min_by_key(|at| rank(tasks[*at]))
     }
 
     /// Plans a service that runs one copy on each eligible node.

@@ -1,15 +1,9 @@
 //! What the status says about data without a sound and recent copy. All data is either copied, or named here.
 
-use super::{PlanInput, backups::wanted, losses, standbys};
+use super::{PlanInput, backups::wanted, losses, pruning, standbys};
 use crate::logic::state::{HOUR_MS, State, bounded, rough};
 use disco_model::{
-    container::{MountSource, contains},
-    copies::Repository,
-    limits::EVENT_TEXT_BYTES_MAX,
-    problem::Problem,
-    secret::SecretName,
-    service::single_of,
-    units::duration,
+    copies::Repository, limits::EVENT_TEXT_BYTES_MAX, problem::Problem, secret::SecretName, service::single_of, units::duration,
     volume::VolumeRecord,
 };
 use std::collections::BTreeSet;
@@ -20,8 +14,6 @@ const NOTES_MAX: usize = 8;
 const DAMAGE_NOTED_MS: u64 = 7 * 24 * HOUR_MS;
 /// A pause of this length is noticed by the users of a service.
 const LONG_PAUSE_MS: u64 = 2_000;
-/// Services mount these to reach the system, and keep no data in them.
-const SYSTEM: [&str; 7] = ["/dev", "/proc", "/sys", "/run", "/var/run", "/etc/localtime", "/etc/timezone"];
 
 /// If the volume's next copy is overdue, returns the age of its newest copy, if it has one. A delay of half a period is tolerated, but the
 /// tolerance is at least 1 hour and at most 12 hours.
@@ -91,7 +83,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     let failed = recent().filter_map(|(name, volume, _)| Some(format!("volume {name} was not copied: {}", last_failure(input, volume)?)));
     let damaged = state.volumes().filter_map(|(name, volume)| damage(input, name, volume));
     let paused = copied.iter().filter_map(|(name, volume, every_ms)| long_pause(state, name, volume, *every_ms));
-    let mut notes: Vec<String> = failed.chain(damaged).chain(paused).take(NOTES_MAX).collect();
+    let mut notes: Vec<String> = failed.chain(damaged).chain(pruning::notes(input)).chain(paused).take(NOTES_MAX).collect();
     notes.extend(losses::notes(input).chain(standbys::notes(input).take(NOTES_MAX)));
     let mut name = |names: Vec<&str>, before: &str, after: &str| {
         notes.extend((!names.is_empty()).then(|| format!("{before} ({}): {after}", bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX))));
@@ -111,12 +103,11 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
 fn uncopied_folders(state: &State) -> BTreeSet<&str> {
     let mut folders = BTreeSet::new();
     for service in state.services.values().filter(|one| single_of(&one.name).is_none() && state.tasks_of(&one.name).next().is_some()) {
-        for mount in service.spec().container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only) {
-            let MountSource::Node(path) = &mount.source else { continue };
+        for (path, _) in service.spec().host_paths().filter(|(_, is_written)| *is_written) {
             let declared = state.backups_of(&service.name).and_then(|backups| backups.declared(path));
             let is_copied = || state.volume(path).is_some() && state.backup_of(path).every_ms.is_some();
-            if declared.is_none_or(|how| how.every_ms.is_some()) && !SYSTEM.iter().any(|system| contains(system, path)) && !is_copied() {
-                folders.insert(path.as_str());
+            if declared.is_none_or(|how| how.every_ms.is_some()) && !is_copied() {
+                folders.insert(path);
             }
         }
     }

@@ -2,19 +2,30 @@
 //! So are the copies that a removed volume has left.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
+use crate::logic::kinds;
 use disco_model::{command::Command, ids::NodeId, volume::VolumeChange};
 
+/// While data waits, the leader records its running time in steps of this length. A restart loses at most one.
+const WAITED_STEP_MS: u64 = 30 * 60_000;
+
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    // Neither measurement lets a jump of the clock delete data too early.
+    let waited_ms = |since_ms: u64, recorded_ms: Option<u64>| {
+        input.waited_ms(since_ms).max(recorded_ms.unwrap_or(0).min(input.stamp_ms().saturating_sub(since_ms)))
+    };
+    let is_due = input.state.allows(kinds::WAITING_TIMES) && input.observed.waited_until + WAITED_STEP_MS <= input.now.mono;
+    if is_due && (input.state.left_repositories().next().is_some() || input.state.given_up_volumes().any(|old| old.kept_ms().is_some())) {
+        decisions.push(Decision::Propose(Command::Volume(VolumeChange::Waited(WAITED_STEP_MS))));
+    }
     for (number, copies) in input.state.left_repositories() {
-        if input.waited_ms(copies.changed_ms) >= input.state.kept_ms(&copies.name) && !input.state.is_read(number) {
+        if waited_ms(copies.changed_ms, copies.waited_ms) >= input.state.kept_ms(&copies.name) && !input.state.is_read(number) {
             decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
         }
     }
     for volume in input.state.given_up_volumes() {
         let (node, number) = (volume.record.node, volume.record.number);
         if !volume.is_over {
-            // Use `waited_ms`, so that a jump of the clock cannot delete the data too early.
-            if volume.kept_ms().is_some_and(|kept_ms| input.waited_ms(volume.since_ms) >= kept_ms) {
+            if volume.kept_ms().is_some_and(|kept_ms| waited_ms(volume.since_ms, volume.waited_ms) >= kept_ms) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
             }
         } else if input.has_alive(node)

@@ -14,6 +14,7 @@ use super::{
 use crate::logic::{raft::Membership, state::State};
 use disco_model::{
     authority::Authorities,
+    condition::Condition,
     docker::DockerSeen,
     ids::{MemberId, NodeId, Now},
     io::Effect,
@@ -67,6 +68,7 @@ pub(super) struct Contact {
     answered_by: Option<NodeId>,
     pub(super) old_processes: ToldList<OldProcess>,
     pub(super) network_limits: ToldList<NetworkLimit>,
+    pub(super) conditions: ToldList<Condition>,
     pub(super) docker: Option<Box<DockerSeen>>,
 }
 
@@ -262,6 +264,7 @@ impl Replica {
             if !managers.is_empty() {
                 self.contact.old_processes.handle_answer();
                 self.contact.network_limits.handle_answer();
+                self.contact.conditions.handle_answer();
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
                     self.monitors.moved.hear_leaders_address(leader, &address, &self.state, &self.seat);
@@ -307,6 +310,7 @@ impl Replica {
                     || self.config.lacks_memory_controller && !self.contact.old_processes.is_told(consensus.term())
                     || self.contact.old_processes.is_news(consensus.term())
                     || self.contact.network_limits.is_news(consensus.term())
+                    || self.contact.conditions.is_news(consensus.term())
                     || self.state.architecture_change(self.config.node, &self.config.architecture).is_some()
                     || self.state.offer_change(self.config.node, &self.config.offer).is_some()
                     || self.state.docker_change(self.config.node, self.contact.docker.as_deref()).is_some()
@@ -355,6 +359,7 @@ impl Replica {
             doubled: false,
             state: self.state_facts().map(Box::new),
             network_limits: self.contact.network_limits.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
+            conditions: self.contact.conditions.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
             docker: self.contact.docker.clone(),
             old_processes: self.contact.old_processes.send(self.seat.consensus().map_or(0, |consensus| consensus.term())),
         };

@@ -3,14 +3,14 @@
 use super::{Config, Replica, sealed::open_named, time::Time};
 use crate::logic::{
     kinds,
-    plan::CallKey,
+    plan::{self, CallKey},
     seal::derived_key,
     state::{State, bounded},
 };
 use disco_model::{
     backup::{Backup, NIGHTLY},
     command::Command,
-    copies::{Access, BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, Keeper, MoveStep},
+    copies::{Access, BucketAccess, CopyFacts, CopyOrder, CopyOutcome, CopyRecord, Keeper, MoveStep, Repository},
     copy_progress::CopyProgress,
     ids::{NodeId, Ticket},
     io::Effect,
@@ -27,6 +27,8 @@ const ALWAYS_PROVED_BYTES_MAX: u64 = 512 << 20;
 /// Other copies of at most this size are read back whole about once a day, and before an update.
 const DAILY_PROVED_BYTES_MAX: u64 = 64 << 20;
 const DAILY_MS: u64 = 20 * 3_600_000;
+/// How often a copy is tried while its keeper makes room. That takes up to five minutes.
+const TRIES_FOR_ROOM: u32 = 14;
 
 /// What the leader remembers of an order until its outcome arrives.
 #[derive(Default)]
@@ -44,11 +46,7 @@ impl Replica {
     /// Starts the copy, restore or move of this volume. Returns `None` if the state has changed since the plan was made and there is
     /// nothing left to do.
     pub(super) fn copy_volume(&mut self, repository: u64, volume: u64) -> Option<()> {
-        let keeper = match self.state.repository(repository)?.keeper {
-            Keeper::Node(node) => Ok(Access::Node(with_address(node, &self.state)?)),
-            Keeper::Bucket(_) => bucket_access(repository, &self.state, &self.config)?.map(Access::Bucket),
-        };
-        let order = match keeper {
+        let order = match self.keeper_access(repository)? {
             Ok(keeper) => Ok(copy_order(repository, volume, keeper, &self.state, &self.config, &self.time, self.now.mono)?),
             Err(why) => Err(why),
         };
@@ -67,6 +65,22 @@ impl Replica {
             Err(why) => self.handle_copied(repository, volume, None, CopyOutcome::Failed(why)),
         }
         Some(())
+    }
+
+    pub(super) fn keeper_access(&self, repository: u64) -> Option<Result<Access, String>> {
+        Some(match self.state.repository(repository)?.keeper {
+            Keeper::Node(node) => Ok(Access::Node(with_address(node, &self.state)?)),
+            Keeper::Bucket(_) => bucket_access(repository, &self.state, &self.config)?.map(Access::Bucket),
+        })
+    }
+
+    /// Whether a copy that has found no room should wait for the keeper to make some, and not fail. A first copy may never fit.
+    fn awaits_room(&self, repository: u64) -> bool {
+        let Some(node) = self.state.repository(repository).filter(|copies| copies.newest.is_some()).and_then(Repository::node) else {
+            return false;
+        };
+        let is_at_work = self.state.repositories().any(|(_, copies)| copies.node() == Some(node) && copies.pruning.is_some());
+        self.state.allows(kinds::PRUNING) && (is_at_work || plan::next_room_step(&self.state, node).is_some())
     }
 
     pub(super) fn delete_from_bucket(&mut self, repository: u64) {
@@ -113,6 +127,7 @@ impl Replica {
         }
         // Back off even after a success, so that the plan does not start this work again before the entry below is applied.
         leading.observed.back_off(key, self.now.mono);
+        let has_patience = leading.observed.tries_of(key) <= TRIES_FOR_ROOM;
         let is_standby = self.state.standby_by_number(volume).is_some();
         if is_standby || ordered.unpacks.is_some() {
             // If the standby has taken over or ended meanwhile, the outcome means nothing.
@@ -151,10 +166,16 @@ impl Replica {
             // Another attempt of a move would use the same repository.
             (CopyOutcome::Damaged { why, .. }, _) => failed(&why, step.is_some()),
             (CopyOutcome::Failed(why), _) => failed(&why, false),
+            (CopyOutcome::Full(_), None) if !is_new && has_patience && self.awaits_room(repository) => return,
             (CopyOutcome::Full(why), _) => failed(&why, true),
             (CopyOutcome::Ready, _) => failed("the node's answer does not match the request", false),
             (CopyOutcome::Busy, _) => return,
         };
+        if let (VolumeChange::CopyFailed { is_full: true, .. }, Some(leading)) = (&change, &mut self.leading) {
+            // The next copy gets all tries again.
+            leading.observed.succeeded(key);
+            leading.observed.back_off(key, self.now.mono);
+        }
         self.propose_soon(Command::Volume(change));
     }
 }
@@ -261,7 +282,7 @@ fn copy_order(repository: u64, volume: u64, keeper: Access, state: &State, confi
 }
 
 /// Every manager can derive the secret of each repository, so no log entry contains it.
-fn secret_of_copies(repository: u64, state: &State, config: &Config) -> Option<SecretValue> {
+pub(super) fn secret_of_copies(repository: u64, state: &State, config: &Config) -> Option<SecretValue> {
     let (keyring, name) = (config.keyring.as_ref()?, &state.repository(repository)?.name);
     Some(SecretValue::new(derived_key(&keyring.secrets_key, &format!("disco copies {name}")).to_vec()))
 }

@@ -254,6 +254,7 @@ impl Replica {
         }
         if self.leading.take().is_some() {
             self.fail_all("this node is no longer the leader");
+            self.outbox.push(Effect::LeaveRepositories);
             self.outbox.log(Level::Info, "this node is no longer the leader".into());
         }
         let Some(term) = term else { return };
@@ -288,6 +289,7 @@ impl Replica {
         let departs = self.departs();
         let Some(leading) = &mut self.leading else { return false };
         leading.observed.hear_departure(self.config.node, departs, self.now.mono);
+        leading.observed.conditions.set(self.config.node, self.contact.conditions.list().to_vec(), self.now.mono);
         let queued = leading.begin_plan(&self.state, &self.seat, self.now.mono);
         let mut decisions = self.with_plan_input(plan::decide).unwrap_or_default();
         decisions.extend(
@@ -308,6 +310,9 @@ impl Replica {
         self.continue_key_distribution();
         let mut proposed = false;
         for decision in decisions {
+            if let (Decision::Propose(command), Some(leading)) = (&decision, &mut self.leading) {
+                leading.observed.proposed(command, self.now.mono);
+            }
             proposed |= self.execute(decision);
         }
         self.monitors.stranded.invite_lost_nodes(&self.state, &self.config, self.now.mono, &mut self.outbox);
@@ -414,6 +419,12 @@ impl Replica {
                 return self.outbox.push(Effect::DeleteVolume { node: *node, address, name: name.clone(), number: *number });
             }
             Call::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
+            Call::Prune(repository) => return self.prune(*repository).unwrap_or_default(),
+            Call::LookAtPaths { node, paths } => {
+                let Some(address) = address(&self.state, *node) else { return };
+                leading.observed.begin(call.key(), self.now.mono);
+                return self.outbox.push(Effect::LookAtPaths { node: *node, address, paths: paths.clone() });
+            }
             Call::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
             Call::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
             Call::Disk(_, call) => ProviderCall::Disk(call.clone()),
@@ -444,6 +455,14 @@ impl Replica {
         match (key, outcome) {
             (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ Provided::Disk(_)) => self.handle_disk_answer(key, outcome),
             (key, outcome) => leading.record_provided((key, began), outcome, &known, now, &mut self.outbox),
+        }
+    }
+
+    pub(super) fn handle_paths_seen(&mut self, node: NodeId, asked: Vec<String>, filled: Option<Vec<String>>) {
+        if let Some(leading) = self.leading.as_mut().filter(|leading| leading.observed.is_under_way(CallKey::LookAtPaths(node))) {
+            leading.observed.end_key(CallKey::LookAtPaths(node));
+            leading.observed.host_paths.set(node, asked, filled, self.now.mono);
+            leading.plan_soon = true;
         }
     }
 

@@ -25,7 +25,8 @@
 //! - `recovery.rs`, `backup.rs`, `shutdown.rs`: continuing after the loss of the majority; the cluster's own backup; SIGTERM
 //! - `rotation.rs`: replacing the CA
 //! - `access.rs`: which certificates the drivers accept
-//! - `time.rs`, `disk.rs`: the cluster's time and wrong clocks; slow and full disks
+//! - `time.rs`, `disk.rs`: the cluster's time and wrong clocks; slow disks
+//! - `conditions.rs`: what the nodes find when they test themselves
 //! - `secrets.rs`: encrypts secrets, and decrypts those that a node needs
 //! - `images.rs`, `certificates.rs`, `dns.rs`: images that nodes get from each other; certificates and DNS records for public names
 
@@ -34,6 +35,7 @@ mod applied;
 mod backup;
 mod certificates;
 mod comparing;
+mod conditions;
 mod config;
 mod contact;
 mod copies;
@@ -57,6 +59,7 @@ mod outbox;
 mod own_seat;
 mod passes;
 mod propose;
+mod pruning;
 mod reads;
 mod recovery;
 mod reports;
@@ -250,11 +253,11 @@ impl Replica {
                 self.monitors.disks.write_ends(self.now.mono);
                 self.handle_persisted(number);
             }
-            Input::DiskFree(bytes) => self.monitors.disks.has_free(bytes),
+            Input::Conditions(list) => self.handle_conditions(list),
             Input::StoreFailed { why } => self.outbox.stop(true, format!("the store failed: {why}")),
             Input::Raft { from, to, messages, clocks } => {
                 self.time.hear_clocks(from, clocks, &self.state, self.leading.is_some(), self.now.mono);
-                self.monitors.disks.hear(from, clocks.disk, &self.state, self.now.mono);
+                self.monitors.disks.hear(from, clocks.disk_slowest_ms, &self.state, self.now.mono);
                 self.monitors.processes.hear(from, clocks.boot, None, &self.state, self.now.mono);
                 self.hear_departure(from, clocks.departs);
                 if self.hear_state(from, clocks.state) {
@@ -278,6 +281,8 @@ impl Replica {
             Input::VolumeDeleted { number, ok } => self.handle_node_answer(CallKey::DeleteVolume(number), ok),
             Input::CopyAdvanced { volume, progress } => self.handle_copy_advanced(volume, progress),
             Input::VolumeCopied { repository, volume, step, outcome } => self.handle_copied(repository, volume, step, outcome),
+            Input::Pruned { repository, round, outcome } => self.handle_pruned(repository, round, outcome),
+            Input::PathsSeen { node, asked, filled } => self.handle_paths_seen(node, asked, filled),
             Input::BackupUploaded { id, outcome } => {
                 if let Some(leading) = &mut self.leading {
                     leading.uploads.handle_uploaded(id, outcome, &self.state, self.now.mono, &mut self.outbox);

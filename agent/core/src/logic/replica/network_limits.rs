@@ -84,6 +84,7 @@ fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
         }
         NetworkLimit::Drain(service, DrainTrouble::Fails { why }) => Problem::LogsNotSent { node, service, why },
         NetworkLimit::Drain(service, DrainTrouble::Dropped { bytes }) => Problem::LogsDropped { node, service, bytes },
+        NetworkLimit::PortClosed(why) => Problem::NodePortClosed { node, why },
         NetworkLimit::NoSwitch { why } => Problem::NodeNetworkFails { node, why },
         NetworkLimit::Visitors(VisitorTrouble::Limit(limit)) => limit.problem(node),
         NetworkLimit::Visitors(VisitorTrouble::Restart) | NetworkLimit::NoAddress { .. } => return None,

@@ -53,6 +53,7 @@ impl Allowances {
             | Command::NodeCertificateStatus { node, .. }
             | Command::NodeDescribe { node, .. }
             | Command::NodeOffer { node, .. }
+            | Command::NodeRoom { node, .. }
             | Command::NodeDocker { node, .. }
             | Command::NodeArchitecture { node, .. } => (*node, false),
             Command::Volume(VolumeChange::Zone { node, .. }) | Command::NodeDiffered { node, .. } | Command::NodeVisitors { node, .. } => {
@@ -130,6 +131,7 @@ impl Replica {
         let (reporter, round_trip_ms, wall_ms, tables) = (report.node, report.round_trip_ms, report.wall_ms, report.tables);
         let (task_users, old_processes) = (report.task_users, report.old_processes.clone());
         let (lacks_memory_controller, network_limits) = (report.lacks_memory_controller, report.network_limits.clone());
+        let conditions = report.conditions.clone();
         let has_way_back = !report.unreached.contains(&self.config.address);
         // The node does not count as heard yet, because the plan would then let it delete its data.
         if leave_seat.is_some() && self.check_former_member(&report) {
@@ -147,6 +149,7 @@ impl Replica {
         }
         self.heard(reporter);
         self.record_network_limits(reporter, network_limits);
+        self.record_conditions(reporter, conditions);
         if let Some(leading) = &mut self.leading {
             leading.record_report(reporter, round_trip_ms, task_users);
             leading.old_processes.insert(reporter, old_processes);

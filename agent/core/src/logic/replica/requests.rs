@@ -403,6 +403,9 @@ impl Replica {
 
     /// Names the managers that are missing, as far as this node knows.
     fn why_leaderless(&self) -> String {
+        if let Some(problem) = self.damaged_store() {
+            return problem.to_string();
+        }
         if let Some(why) = self.monitors.processes.why_refused(self.now.mono).or_else(|| Some(self.differing_states().next()?.to_string()))
         {
             return why;
@@ -427,7 +430,10 @@ impl Replica {
                 .returning
                 .why_behind(&self.config, &self.seat, self.contact.leaderless_for_ms(self.now.mono))
                 .unwrap_or_else(|| "no leader is elected at the moment".into()),
-            false => format!("no majority of the {voters} managers: waiting for {}", missing.join(", ")),
+            false => format!(
+                "no majority of the {voters} managers: waiting for {}; if they are off for good, `disco recover` continues without them",
+                missing.join(", ")
+            ),
         }
     }
 }

@@ -65,7 +65,7 @@ impl Replica {
     /// Handles the leader's request to take a seat. A repeated request for the same seat gets the same answer.
     pub(super) fn handle_add_member(&mut self, ticket: Ticket, from: NodeId, member: MemberId, keyring: Keyring) {
         let current = self.seat.member();
-        if self.seat.is_changing() {
+        if self.seat.is_changing() || self.damaged_store().is_some() {
             return self.outbox.reply(ticket, Answer::Busy);
         }
         if current == Some(member) {

@@ -142,6 +142,11 @@ impl Tasks {
         (self.answered, self.orders_are_old) = (None, true);
     }
 
+    /// Called when the disk works again: the last orders may not have reached it.
+    pub(super) fn store_orders_again(&mut self) {
+        (self.assigned, self.orders_are_old) = (None, true);
+    }
+
     /// Must be called when the state's tasks or services may have changed.
     pub(super) fn orders_changed(&mut self) {
         self.changes += 1;

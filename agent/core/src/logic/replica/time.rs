@@ -146,7 +146,7 @@ impl Replica {
             state: self.state_facts(),
             wall_ms: self.now.wall,
             cluster_ms: if leads { self.time.reading(self.now.mono) } else { 0 },
-            disk: self.monitors.disks.facts(self.now.mono),
+            disk_slowest_ms: self.monitors.disks.slowest_ms(self.now.mono),
         }
     }
 }

@@ -65,6 +65,7 @@ impl Replica {
         status.notes.extend(self.state_notes());
         status.notes.extend(stranded_notes(&self.state, &self.config));
         status.notes.extend(self.memory_note());
+        status.notes.extend(plan::spreading_notes(&self.state));
         status.notes.extend(self.state.share_notes());
         status.notes.extend(self.state.deploy_notes());
         status.notes.extend(backup_note(&self.state).or_else(|| self.leading.as_ref()?.uploads.note(&self.state)));
@@ -94,7 +95,7 @@ impl Replica {
         problems.extend(self.state.deploy_problems());
         problems.extend(self.network_problems());
         problems.extend(self.state.docker_problems());
-        problems.extend(self.monitors.disks.full_disks(&self.state, &self.config, &self.seat, self.leading.is_some(), self.now.mono));
+        problems.extend(self.own_problems());
         if let Some(leading) = &self.leading {
             problems.extend(leading.uploads.problem(&self.state));
             problems.extend(leading.old_data.problems(&self.state, &self.seat, self.now.mono));

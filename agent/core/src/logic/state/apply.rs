@@ -173,6 +173,7 @@ impl State {
             Command::DnsName { name, is_set } => self.dns_names_change(name, is_set),
             Command::ImageSet { name, digest, bytes, architectures } => self.image_set(name, digest, bytes, architectures),
             Command::BuildStart(order) => self.build_start(index, &order),
+            Command::NodeRoom { node, step } => self.node_room(node, step),
             Command::NodeOffer { node, offer } => self.node_offer(node, offer),
             Command::NodeArchitecture { node, architecture } => self.node_architecture(node, architecture),
             Command::NodeDocker { node, docker } => self.node_docker(node, docker),

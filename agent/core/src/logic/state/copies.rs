@@ -1,9 +1,9 @@
 //! Copies of volumes: where they are stored, and which copies are due.
 //!
 //! A repository holds the copies of one volume, and refers to that volume by its number. The repository's *keeper*, which stores it, is
-//! another node or a bucket. `history.rs` says how long it stays, and `from_copy.rs` how a volume is restored from it.
+//! another node or a bucket. `history.rs` and `retention.rs` say how long its copies stay, and `from_copy.rs` how a volume is restored from it.
 
-use super::{State, apply::Outcome, events::bounded};
+use super::{State, apply::Outcome, events::bounded, retention::ask_for_pruning};
 use crate::logic::kinds;
 use disco_model::{
     backup::Backups,
@@ -90,7 +90,9 @@ impl State {
 
     /// Returns the repository at this keeper that still accepts new copies of the volume.
     pub(super) fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
-        let is_young = |copies: &Repository| self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
+        // Without pruning, only a new repository lets old copies go.
+        let is_young =
+            |copies: &Repository| self.allows(kinds::PRUNING) || self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
         let is_open = |copies: &Repository| {
             copies.origin.is_none() && copies.damaged_ms.is_none() && copies.is_displaced.is_none() && is_young(copies)
         };
@@ -196,6 +198,9 @@ impl State {
         repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
         (repository.changed_ms, repository.newest, repository.failures, repository.former) = (now, Some(copy), 0, None);
         repository.problem.clear();
+        if self.allows(kinds::PRUNING) {
+            self.expire_copies(volume);
+        }
         self.thin_out_lists();
         if has_history {
             self.end_old_repositories(volume, number);
@@ -210,7 +215,7 @@ impl State {
         let now = self.stamp_ms;
         let Some(copies) = self.change_repository(number) else { return self.volume_copy_failed(number, volume, why, false) };
         let before = copies.clone();
-        (copies.damaged_ms, copies.is_due) = (before.damaged_ms.or(Some(now)), false);
+        (copies.damaged_ms, copies.is_due, copies.pruning) = (before.damaged_ms.or(Some(now)), false, None);
         if let Some(new) = volume.filter(|_| is_filled) {
             self.volume_filled(new);
         }
@@ -234,7 +239,7 @@ impl State {
     /// Records that a copy or a restore failed. For a restore, `volume` is the number of the incomplete new volume, whose data is then
     /// deleted.
     pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String, is_full: bool) -> Outcome {
-        let now = self.stamp_ms;
+        let (now, prunes) = (self.stamp_ms, self.allows(kinds::PRUNING));
         let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
         let unfilled = volume.and_then(|volume| self.volumes.as_mut()?.given_up.get_mut(&volume)).filter(|new| new.copy.is_some());
         let mut name = unfilled.map(|new| {
@@ -245,6 +250,10 @@ impl State {
             (repository.problem, repository.changed_ms) = (why.clone(), now);
             if volume.is_none() {
                 (repository.is_due, repository.is_full, repository.failures) = (false, is_full, repository.failures.saturating_add(1));
+            }
+            // What the copy has stored would keep the disk full.
+            if prunes && is_full && volume.is_none() && repository.newest.is_some() && repository.damaged_ms.is_none() {
+                ask_for_pruning(repository, None);
             }
             let of = repository.volume;
             name = name.or_else(|| Some(self.volume_by_number(of)?.0.to_owned()));

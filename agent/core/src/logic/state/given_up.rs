@@ -42,6 +42,8 @@ impl State {
             VolumeChange::Disk { number, turn, change } => self.change_disk(number, turn, change),
             VolumeChange::Located { operation, zone } => self.machine_located(operation, &zone),
             VolumeChange::Rename { name, to, replace } => self.volume_rename(&name, to, replace),
+            VolumeChange::Pruned { repository, round } => self.pruned(repository, round),
+            VolumeChange::Waited(ms) => self.waited(ms),
             VolumeChange::Accept(name) => self.accept_loss(&name),
             VolumeChange::Standby { name, node } => self.set_standby(&name, node),
             VolumeChange::Unpacked { number, snapshot, problem } => self.standby_unpacked(number, snapshot, &problem),
@@ -103,6 +105,8 @@ impl State {
             Err(refused) => return refused,
         };
         let GivenUpVolume { name, mut record, .. } = volume;
+        // A person who chooses this data has seen what it lacks.
+        record.dropped.take_if(|_| import.is_none());
         if volume.import != import || self.moving().is_some_and(|moving| moving.parts.iter().any(|part| part.new == number)) {
             return Outcome::refused("stale", format!("the import of volume {name} has not ended: import it again"));
         }
@@ -197,6 +201,7 @@ impl State {
         if let Some(volume) = self.volumes.as_mut().and_then(|volumes| volumes.given_up.get_mut(&number)) {
             volume.is_over = true;
         }
+        self.forget_dropped_writes(|_, dropped| early && dropped.volume == number);
         Outcome::Done
     }
 

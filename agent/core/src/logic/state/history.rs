@@ -15,7 +15,7 @@ use disco_model::{
 use std::collections::BTreeSet;
 
 impl State {
-    /// `keep`. A repository takes new copies for this long, and stays until its newest copy has this age.
+    /// `keep`.
     pub(crate) fn kept_ms(&self, volume: &str) -> u64 {
         self.backups_of(volume).map_or(COPIES_KEPT_MS, Backups::kept_ms)
     }
@@ -43,6 +43,7 @@ impl State {
         let (now, has_history) = (self.stamp_ms, self.allows(kinds::HISTORY));
         for copies in self.change_repositories().filter(|copies| has_history && copies.volume == volume) {
             (copies.is_due, copies.is_over, copies.changed_ms, copies.held) = (false, copies.newest.is_none(), now, None);
+            copies.waited_ms = None;
         }
     }
 
@@ -85,6 +86,7 @@ impl State {
     pub(super) fn accept_loss(&mut self, name: &str) -> Outcome {
         let Some(volume) = self.volume(name) else { return Outcome::because(Reason::NoVolume { volume: bounded(name, NAME_BYTES_MAX) }) };
         self.release_copies(volume.number);
+        self.forget_dropped_writes(|volume, _| volume == name);
         Outcome::Done
     }
 
@@ -103,7 +105,9 @@ impl State {
         let previous = previous.map(|(number, _)| *number);
         others.retain(|(number, copies)| Some(*number) != previous && Some(copies.made_ms) > held_ms && !self.is_read(*number));
         let at_ms = |copies: &Repository| copies.at_ms().unwrap_or_default();
-        let expired = others.iter().filter(|(_, copies)| self.stamp_ms >= at_ms(copies).saturating_add(self.kept_ms(&copies.name)));
+        // `expire_copies` ends the cluster's own repositories, because it knows which copies must stay.
+        let whole = others.iter().filter(|(_, copies)| !self.allows(kinds::PRUNING) || copies.origin.is_some());
+        let expired = whole.filter(|(_, copies)| self.stamp_ms >= at_ms(copies).saturating_add(self.kept_ms(&copies.name)));
         let expired: Vec<u64> = expired.map(|(number, _)| *number).collect();
         let shortest = others.iter().min_by_key(|(_, copies)| at_ms(copies).saturating_sub(copies.made_ms)).map(|(number, _)| *number);
         if let Some(number) = shortest.filter(|_| expired.is_empty() && count > REPOSITORIES_PER_VOLUME_MAX) {
@@ -132,6 +136,17 @@ impl State {
         Outcome::Done
     }
 
+    /// See `VolumeChange::Waited`.
+    pub(super) fn waited(&mut self, ms: u64) -> Outcome {
+        let left: Vec<u64> = self.left_repositories().map(|(number, _)| number).collect();
+        let Some(volumes) = &mut self.volumes else { return Outcome::Done };
+        let copies = volumes.repositories.iter_mut().filter(|(number, _)| left.contains(number)).map(|(_, copies)| &mut copies.waited_ms);
+        for waited_ms in copies.chain(volumes.given_up.values_mut().map(|volume| &mut volume.waited_ms)) {
+            *waited_ms = Some(waited_ms.unwrap_or(0).saturating_add(ms));
+        }
+        Outcome::Done
+    }
+
     /// Called before the repositories of a removed node are forgotten.
     pub(super) fn end_copies_on(&mut self, node: NodeId) {
         let there = self.repositories().filter(|(_, copies)| copies.node() == Some(node) && copies.newest.is_some());
@@ -149,9 +164,10 @@ impl State {
     /// Bounds the lists of earlier copies. Those that a message names stay listed.
     pub(super) fn thin_out_lists(&mut self) {
         let max = (EARLIER_COPIES_MAX / self.repositories().count().max(1)).min(EARLIER_COPIES_PER_REPOSITORY_MAX);
-        let of_updates = self.services.values().flat_map(|service| service.copies().0).flat_map(|update| [update.copy, update.earlier]);
         let held = self.repositories().filter_map(|(_, copies)| Some(copies.held.as_ref()?.at_ms));
-        let named: BTreeSet<u64> = of_updates.flatten().map(|copy| copy.at_ms).chain(held).collect();
+        let long = self.repositories().filter(|(_, copies)| copies.earlier.len() > max && self.allows(kinds::PRUNING));
+        let verified = long.filter_map(|(_, copies)| self.verified_ms(copies.volume));
+        let named: BTreeSet<u64> = self.update_copy_times().chain(held).chain(verified).collect();
         for copies in self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut()) {
             thin_out(&mut copies.earlier, max, self.stamp_ms, &named);
         }

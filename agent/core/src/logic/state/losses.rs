@@ -6,7 +6,16 @@
 //! the restore is cancelled if their node returns.
 
 use super::{State, apply::Outcome, events::bounded, rough};
-use disco_model::{copies::CopySource, ids::NodeId, lease::Lease, limits::NAME_BYTES_MAX, node::NodeState, volume::GivenUpVolume};
+use crate::logic::kinds;
+use disco_model::{
+    copies::CopySource,
+    ids::NodeId,
+    lease::Lease,
+    limits::NAME_BYTES_MAX,
+    node::NodeState,
+    problem::Problem,
+    volume::{DroppedWrites, GivenUpVolume},
+};
 
 /// What the cluster restores if the node of a volume is lost.
 pub struct Loss {
@@ -61,7 +70,7 @@ impl State {
         Ok(loss)
     }
 
-    pub(super) fn is_present(&self, node: NodeId) -> bool {
+    pub(crate) fn is_present(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
     }
 
@@ -110,11 +119,31 @@ impl State {
         for (new, source) in filled.iter().filter(|(_, source)| source.together.len() == filled.len()) {
             let from = self.volume(&new.name).map(|old| self.why_not_there(old.node)).unwrap_or_default();
             let at_ms = new.record.restored_ms.or_else(|| self.repository(source.repository)?.at_ms()).unwrap_or(0);
+            let dropped = DroppedWrites { copy_age_ms: self.stamp_ms.saturating_sub(at_ms), volume: source.replaces };
+            let is_recorded = self.allows(kinds::DROPPED_WRITES);
+            if let Some(new) = self.volumes.as_mut().and_then(|volumes| volumes.given_up.get_mut(&new.record.number)) {
+                new.record.dropped = is_recorded.then_some(dropped);
+            }
             self.replace_by_copy(new.record.number);
-            let age = rough(self.stamp_ms.saturating_sub(at_ms));
+            let age = rough(dropped.copy_age_ms);
             self.event("volume.restored", &new.name, &format!("from a copy that is {age} old; newer data stays on {from}"));
         }
         Outcome::Done
+    }
+
+    /// Called when a person has seen the loss. `is_seen` gets the name of a volume, and what it lacks.
+    pub(super) fn forget_dropped_writes(&mut self, is_seen: impl Fn(&str, DroppedWrites) -> bool) {
+        for (name, volume) in self.volumes.iter_mut().flat_map(|volumes| &mut volumes.by_name) {
+            volume.dropped.take_if(|dropped| is_seen(name, *dropped));
+        }
+    }
+
+    pub(crate) fn dropped_writes(&self) -> impl Iterator<Item = Problem> {
+        self.volumes().filter_map(|(name, volume)| {
+            let DroppedWrites { copy_age_ms, volume: number } = volume.dropped?;
+            let newer = self.given_up_volume(number).ok().map(|newer| format!("{}.{number}", newer.name));
+            Some(Problem::VolumeWritesDropped { volume: name.into(), copy_age_ms, newer })
+        })
     }
 
     /// Cancels each automatic restore (`on_loss`) whose conditions no longer hold, for example because the lost node is back.

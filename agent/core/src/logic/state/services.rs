@@ -130,6 +130,7 @@ impl State {
                     failed_migration: None,
                     halt: None,
                     unmigrated: None,
+                    last_node: None,
                     deploy: None,
                 };
                 self.services.insert(name.clone(), record);

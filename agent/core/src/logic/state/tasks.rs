@@ -28,6 +28,7 @@ impl State {
             let filled = self.filled_volumes(&spec);
             let had_data = self.volumes_with_data(&spec);
             let has_renamed_volume = spec.data().filter_map(|name| self.volume(name)).any(|volume| volume.former_names.is_some());
+            let earlier = self.services.get(&service).and_then(|service| service.specs.get(&service.rollback_target()?));
             TaskOrder {
                 number,
                 service,
@@ -50,6 +51,7 @@ impl State {
                 filled,
                 had_data,
                 has_renamed_volume,
+                earlier_image: earlier.and_then(|spec| spec.container.as_ref()?.image.digest),
             }
         };
         // A new task waits for its disks.
@@ -224,6 +226,10 @@ impl State {
             return Outcome::refused("stale", format!("task {} has not ended", number.0));
         }
         let (service, node) = (task.service.clone(), task.node);
+        if self.allows(kinds::HOST_PATHS) {
+            let has_host_paths = self.spec_of(task).is_some_and(|spec| spec.host_paths().next().is_some());
+            self.services.get_mut(&service).into_iter().for_each(|service| service.last_node = has_host_paths.then_some(node));
+        }
         self.give_up_run(&service, number, node);
         self.fix_host(&service);
         self.take_address_back(number);

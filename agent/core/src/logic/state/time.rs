@@ -91,7 +91,8 @@ impl State {
                 repository.proved_ms.iter_mut().for_each(|at| by.correct(at));
                 [&mut repository.damaged_ms, &mut repository.read_until_ms].into_iter().flatten().for_each(|at| by.correct(at));
                 repository.newest.iter_mut().chain(&mut repository.held).for_each(|copy| by.correct(&mut copy.at_ms));
-                repository.earlier.iter_mut().for_each(|copy| by.correct(&mut copy.at_ms));
+                let unlisted = repository.pruning.iter_mut().flat_map(|pruning| &mut pruning.up_to);
+                repository.earlier.iter_mut().chain(unlisted).for_each(|copy| by.correct(&mut copy.at_ms));
             }
         }
         secrets.iter_mut().flat_map(|secrets| secrets.values_mut()).for_each(|secret| by.correct(&mut secret.changed_ms));

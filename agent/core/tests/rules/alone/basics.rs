@@ -5,6 +5,7 @@ use disco_core::logic::replica::{Config, Replica};
 use disco_model::{
     authority::{CertificateStatus, NextKeys},
     command::{Command, Joiner, KINDS_KNOWN},
+    condition::{Condition, NodeDisk},
     ids::{ClusterId, MemberId, NodeId, Now, RequestId, Ticket},
     io::{Effect, Input, Keyring},
     node::Role,
@@ -157,7 +158,8 @@ fn prepared_ca_keys_are_replaced_only_if_their_rotation_has_not_begun() {
 fn a_full_disk_is_a_problem_until_it_has_room_again() {
     let mut world = World::new();
     for free in [Some(1 << 20), None] {
-        world.input(Input::DiskFree(free));
+        let disk = NodeDisk { name: "/var/lib/disco".into(), is_system: true };
+        world.input(Input::Conditions(Vec::from_iter(free.map(|free| Condition::DiskFull { disk, free }))));
         let problems = world.status(Query::Status).problem_texts();
         assert_eq!(problems.iter().any(|text| text.contains("is almost full")), free.is_some(), "{problems:?}");
     }

@@ -85,6 +85,7 @@ fn report_of(world: &mut World, id: u64, memory: u64, wall_ms: u64, change: impl
         tables: None,
         old_processes: Vec::new(),
         network_limits: Vec::new(),
+        conditions: Vec::new(),
         docker: None,
         time_zone: String::new(),
         architecture: String::new(),

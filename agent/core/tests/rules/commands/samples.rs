@@ -4,6 +4,7 @@
 use super::{certificates, specs};
 
 use certificates::certificate_changes;
+use disco_model::condition::RoomStep;
 use disco_model::{
     admin::{Issuer, PublicKey, Scope},
     authority::{CertificateStatus, Stage},
@@ -109,6 +110,7 @@ samples! {
     Certificate: [Command::Certificate(CertificateChange::Forget("example.org".into()))],
     Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
     ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
+    NodeRoom: [Command::NodeRoom { node: NodeId(1), step: RoomStep::Freed(1 << 20) }],
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer().into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
     NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::docker::DockerSeen { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],
@@ -260,7 +262,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 21] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 23] {
+fn volume_changes() -> [(&'static str, VolumeChange); 25] {
     use VolumeChange::*;
     let facts = CopyFacts { files: 3, paused_ms: 4, is_cloned: true, is_share_read: true, read_until_ms: Some(6) };
     let changes = [
@@ -287,6 +289,8 @@ fn volume_changes() -> [(&'static str, VolumeChange); 23] {
         Accept("data".into()),
         Standby { name: "data".into(), node: Some(NodeId(1)) },
         Unpacked { number: 3, snapshot: "ab".into(), problem: "the disk is full".into() },
+        Pruned { repository: 3, round: 1 },
+        Waited(1_800_000),
     ];
     changes.map(|change| {
         let name = match change {
@@ -311,6 +315,8 @@ fn volume_changes() -> [(&'static str, VolumeChange); 23] {
             Rename { .. } => "VolumeChange::Rename",
             Accept(_) => "VolumeChange::Accept",
             Standby { .. } => "VolumeChange::Standby",
+            Pruned { .. } => "VolumeChange::Pruned",
+            Waited(_) => "VolumeChange::Waited",
             Unpacked { .. } => "VolumeChange::Unpacked",
         };
         (name, change)

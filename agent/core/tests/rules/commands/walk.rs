@@ -218,9 +218,10 @@ impl Walker {
             Command::InstanceEnd { operation, .. } => *operation = self.operation(),
             Command::Launch { ordinal, .. } => *ordinal = self.state.next_ordinal + u32::from(one_in(10)),
             Command::NodeDescribe { node, name, .. } => (*node, *name) = (self.node(), format!("n{}", number % 4)),
-            Command::NodeArchitecture { node, .. } | Command::NodeOffer { node, .. } | Command::NodeDocker { node, .. } => {
-                *node = self.node()
-            }
+            Command::NodeArchitecture { node, .. }
+            | Command::NodeOffer { node, .. }
+            | Command::NodeRoom { node, .. }
+            | Command::NodeDocker { node, .. } => *node = self.node(),
             Command::NodeUpdate { node, cpus, .. } => (*node, *cpus) = (self.node(), number as u32 % 8),
             Command::NodeRemove(node) if !one_in(4) => *node = NodeId(99),
             Command::NodeRemove(node) | Command::MemberAssign(node) | Command::MemberClear(node) | Command::Leading(node) => {
@@ -340,6 +341,10 @@ impl Walker {
                         *name = self.pick(names, "none".into())
                     }
                     VolumeChange::Standby { name, node } => (*name, *node) = (self.pick(names, "none".into()), Some(self.node())),
+                    VolumeChange::Pruned { repository, .. } => {
+                        *repository = self.pick(self.state.repositories().map(|(number, _)| number).collect(), 99)
+                    }
+                    VolumeChange::Waited(_) => {}
                     VolumeChange::Unpacked { number, .. } => {
                         *number = self.pick(self.state.standbys().map(|(_, one)| one.number).collect(), 99)
                     }

@@ -104,6 +104,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         halt: None,
         unmigrated: None,
         deploy: None,
+        last_node: None,
     };
     play.state.services.insert("web".into(), service);
     (play.state.settings.dns, play.state.dns_names) = (Some(DnsProvider::Script), Some(["a.org".to_owned()].into()));

@@ -35,7 +35,7 @@ fn machines_with_volumes_are_neither_surplus_nor_replaced() {
         assert_eq!(machines(&states, data, desired).ends(), ends, "{states:?} {data:?} {desired}");
     }
     let problems = machines(&one_lost, &[3], 3).problems();
-    let why = "n3 has the volume v3 (not used): `disco volume rm` gives up a volume and its data";
+    let why = "n3 has the volume v3 (not used)";
     assert!(problems[0].ends_with(&format!("its machine is not replaced, because {why}")), "{problems:?}");
 }
 

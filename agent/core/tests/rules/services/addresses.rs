@@ -31,7 +31,13 @@ fn range(text: &str) -> SettingsChange {
 }
 
 fn move_node(cluster: &mut Cluster, address: &str) {
-    cluster.apply(Command::NodeUpdate { node: NodeId(1), address: address.into(), cpus: 2, memory: 1 << 30, commands_known: 8 });
+    cluster.apply(Command::NodeUpdate {
+        node: NodeId(1),
+        address: address.into(),
+        cpus: 2,
+        memory: 1 << 30,
+        commands_known: disco_model::command::KINDS_KNOWN,
+    });
 }
 
 /// Adds copies of the service `web`, past the limit on services, and without the cost of a command for each.

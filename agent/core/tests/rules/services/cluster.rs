@@ -28,6 +28,8 @@ pub struct Cluster {
     pub now: Now,
     pub observed: Observed,
     pub has_provider: bool,
+    /// The nodes, and the paths at which they have files.
+    pub files: Vec<(u64, &'static str)>,
     clock: ClusterClock,
 }
 
@@ -62,8 +64,15 @@ impl Cluster {
     pub fn new(nodes: u64) -> Cluster {
         let state = State::genesis(ClusterId(1), "c".into(), vec![], joiner(1, 1 << 30), 1_000);
         let now = Now { mono: 100_000, wall: 1_000_000 };
-        let mut cluster =
-            Cluster { state, index: 1, now, observed: Observed::new(now.mono), has_provider: false, clock: ClusterClock::new(1, 1_000, 0) };
+        let mut cluster = Cluster {
+            state,
+            index: 1,
+            now,
+            observed: Observed::new(now.mono),
+            has_provider: false,
+            files: vec![],
+            clock: ClusterClock::new(1, 1_000, 0),
+        };
         for id in 2..=nodes {
             cluster.add(id);
         }
@@ -135,15 +144,29 @@ impl Cluster {
     /// Runs the plan once. Applies its commands about services and tasks, and returns them.
     pub fn plan(&mut self) -> Vec<Command> {
         self.observed.watch(&self.state, self.now.mono);
+        self.answer_about_paths();
         let is_tested = |c: &Command| !matches!(c, Command::NodeState { .. } | Command::MemberAssign(_));
         let decisions =
             self.with_plan_input(plan::decide).into_iter().filter_map(|d| if let Decision::Propose(c) = d { Some(c) } else { None });
         let commands: Vec<Command> = decisions.filter(is_tested).collect();
         for command in commands.clone() {
+            self.observed.proposed(&command, self.now.mono);
             let outcome = self.apply(command.clone());
             assert_eq!(outcome, Outcome::Done, "the state refused a planned command: {command:?}");
         }
-        commands
+        commands.into_iter().filter(|command| !matches!(command, Command::Volume(VolumeChange::Waited(_)))).collect()
+    }
+
+    fn answer_about_paths(&mut self) {
+        let specs = self.state.services.values().flat_map(|service| service.specs.values());
+        if specs.flat_map(ServiceSpec::host_paths).next().is_none() {
+            return;
+        }
+        for call in self.calls() {
+            let Call::LookAtPaths { node, paths } = call else { continue };
+            let filled = paths.iter().filter(|path| self.files.contains(&(node.0, path.as_str()))).cloned().collect();
+            self.observed.host_paths.set(node, paths, Some(filled), self.now.mono);
+        }
     }
 
     /// The calls that the plan wants to make, except `Call::Test`.

@@ -217,30 +217,17 @@ fn volumes_of_linked_services_are_copied_in_one_go_and_the_database_first() {
 }
 
 #[test]
-fn a_bucket_gets_a_new_repository_now_and_then_and_old_ones_are_deleted_whole() {
+fn until_an_upgrade_is_finished_repositories_are_replaced_and_deleted_whole() {
     let bucket = Bucket { path: "b".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
     let mut cluster = declared(Backups { bucket: Some(bucket), ..Backups::default() }, "copies of volumes");
     assert_eq!(cluster.problems(), ["copies to s3://b need a key: the secret `s3` is not set: `disco secret set s3`"]);
+    cluster.state.kinds_allowed = Some(8);
     for repository in 2..=4 {
         cluster.advance(61 * DAY_MS);
         assert_eq!((cluster.plan(), cluster.calls()), (copied(), vec![Call::CopyVolume { repository, volume: 1 }]));
         complete(&mut cluster);
     }
     assert_eq!(cluster.calls(), [Call::DeleteFromBucket(2)]);
-}
-
-#[test]
-fn copies_are_kept_for_the_declared_time_and_at_most_twice_as_long() {
-    let mut cluster = declared(Backups { keep_ms: Some(3 * DAY_MS), ..Backups::default() }, "copies of volumes");
-    for day in 0..20 {
-        cluster.advance(DAY_MS);
-        cluster.plan();
-        complete(&mut cluster);
-        let times =
-            cluster.state.repositories_of(1).flat_map(|(_, copies)| copies.earlier.iter().map(|copy| copy.at_ms).chain(copies.at_ms()));
-        let days = (cluster.state.stamp_ms - times.min().expect("there is a copy")) / DAY_MS;
-        assert!((day.min(3)..6).contains(&days), "on day {day}, the oldest copy is {days} days old");
-    }
 }
 
 #[test]
@@ -382,13 +369,13 @@ fn a_restore_that_finds_damage_causes_a_new_copy_and_costs_no_history() {
             }
             cluster.state.repositories_of(1).map(|(number, _)| number).collect::<Vec<_>>()
         };
-        assert_eq!(kept_after(&mut cluster, 12), [2, 3]);
-        let at_ms = cluster.state.repository(3).and_then(|copies| copies.at_ms());
-        cluster.apply(Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 3, import: 7, at_ms }));
-        damage(&mut cluster, 3, Some(4), is_filled);
+        assert_eq!(kept_after(&mut cluster, 12), [2]);
+        let at_ms = cluster.state.repository(2).and_then(|copies| copies.at_ms());
+        cluster.apply(Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms }));
+        damage(&mut cluster, 2, Some(3), is_filled);
         assert_eq!(cluster.state.volume("old").is_some(), is_filled);
         assert_eq!((cluster.plan(), complete(&mut cluster)), (copied(), vec!["data".to_owned()]));
-        assert_eq!(kept_after(&mut cluster, 9), [2, 3, 5]);
-        assert!(!kept_after(&mut cluster, 2).contains(&3), "the damaged copies must be deleted after `keep`");
+        assert_eq!(kept_after(&mut cluster, 9), [2, 4]);
+        assert!(!kept_after(&mut cluster, 2).contains(&2), "the damaged copies must be deleted after `keep`");
     }
 }

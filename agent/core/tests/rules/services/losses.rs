@@ -73,8 +73,13 @@ fn the_volumes_of_a_service_are_restored_together_and_the_old_data_keeps_its_nod
     cluster.settle();
     assert_eq!((nodes(&cluster), cluster.tasks("db")), (vec![3, 3], vec!["3:a".into()]));
     assert!(matches!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Refused { code: "has_volumes", .. }));
+    let dropped =
+        |cluster: &Cluster| Vec::from_iter(cluster.problems().into_iter().filter(|text| text.contains("lacks acknowledged writes")));
+    assert!(dropped(&cluster)[0].contains("a copy that was 1 min old. The later writes are in data.1"), "{:?}", cluster.problems());
+    cluster.apply(Command::Volume(Accept("data".into())));
+    assert!(matches!(&dropped(&cluster)[..], [only] if only.starts_with("volume more")));
     [1, 2].into_iter().for_each(|number| drop(cluster.apply(Command::Volume(Delete { number, early: true }))));
-    assert_eq!(cluster.state.keeps_data(NodeId(1)), None);
+    assert_eq!((cluster.state.keeps_data(NodeId(1)), dropped(&cluster)), (None, vec![]));
 }
 
 #[test]
@@ -122,7 +127,8 @@ fn options_that_the_lost_node_does_not_know_shorten_no_wait() {
 fn the_status_says_why_a_volume_would_not_be_restored() {
     let mut cluster = lost([Some(AFTER_MS), None]);
     assert_eq!(arriving_after(&mut cluster, 100 * AFTER_MS), []);
-    let way_out = "node n1 is lost: silent; the newest copy of volume data is 1 h old, and `disco volume restore data` restores it";
+    let way_out = "node n1 is lost: silent; its services may still run and write there. Only if its machine is off and will not return, \
+                   `disco volume restore data` continues with the newest copy of volume data, which is 1 h old";
     assert_eq!(cluster.problems()[0], way_out);
     bring_back(&mut cluster, 1);
     assert_eq!(

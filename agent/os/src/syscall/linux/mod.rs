@@ -10,6 +10,8 @@ mod memory;
 mod namespaces;
 mod network;
 mod sockets_only;
+mod termination;
+mod watchdog;
 mod xfs;
 
 pub use containers::{
@@ -26,6 +28,8 @@ pub(crate) use namespaces::new_user_namespace;
 pub use namespaces::{leave_namespaces, new_network_namespace};
 pub use network::{mark_socket, open_tun, waits_for_reader};
 pub use sockets_only::confine_to_sockets;
+pub use termination::catch_termination;
+pub use watchdog::Watchdog;
 pub use xfs::grow_xfs;
 
 use super::{Resource, check, pid_of, set_soft_limit, signal_of};

@@ -14,6 +14,7 @@ const ALLOWED: &[&[c_long]] = &[
     &[SYS_epoll_create1, SYS_epoll_ctl, SYS_epoll_pwait, SYS_epoll_pwait2, SYS_ppoll, SYS_eventfd2],
     #[cfg(target_arch = "x86_64")]
     &[SYS_epoll_wait, SYS_poll],
+    &[SYS_timer_settime],
     &[SYS_timerfd_create, SYS_timerfd_settime, SYS_clock_gettime, SYS_gettimeofday, SYS_clock_nanosleep, SYS_nanosleep],
     &[SYS_brk, SYS_munmap, SYS_mremap, SYS_madvise, SYS_getrandom],
     // Which of these `File::metadata` uses depends on the C library.

@@ -24,6 +24,7 @@ const TABLE: &str = "links";
 const LINKS: Set<2> = Set { table: TABLE, name: "links", key: [Source(BLOCK_MASK), Destination(BLOCK_MASK)] };
 const PUBLIC: Set<3> = Set { table: TABLE, name: "public", key: [Destination(BLOCK_MASK), Protocol, Port] };
 const PROXIED: Set<2> = Set { table: TABLE, name: "proxied", key: [Destination(BLOCK_MASK), Port] };
+const SLEEPERS: Set<1> = Set { table: TABLE, name: "sleepers", key: [Destination(BLOCK_MASK)] };
 const DIRECT: Set<1> = Set { table: TABLE, name: "direct", key: [Destination(WHOLE)] };
 const ELSEWHERE: Set<1> = Set { table: TABLE, name: "elsewhere", key: [Destination(WHOLE)] };
 const SERVICES: Set<1> = Set { table: TABLE, name: "services", key: [Destination(BLOCK_MASK)] };
@@ -46,6 +47,9 @@ pub(super) fn follow(policy: &Policy) -> io::Result<()> {
     changes.extend(LINKS.make(policy.links.iter().map(|(caller, target)| [caller.0, target.0])));
     changes.extend(PUBLIC.make(policy.public.iter().map(|(block, port)| [block.0, sets::protocol(port.udp), sets::port(port.number)])));
     changes.extend(PROXIED.make(policy.proxied.iter().map(|(block, port)| [block.0, sets::port(*port)])));
+    changes.extend(
+        SLEEPERS.make(policy.proxied.iter().filter(|(_, port)| *port == disco_model::switch::EVERY_PORT).map(|(block, _)| [block.0])),
+    );
     changes.extend(DIRECT.make(policy.direct.iter().map(|address| [address.0])));
     changes.extend(ELSEWHERE.make(policy.elsewhere.iter().map(|address| [address.0])));
     changes.extend(ITSELF.make(policy.here.iter().map(|address| [address.0; 2])));
@@ -77,6 +81,7 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
         from(NODES).accept(),
         rule().among(DIRECT).accept(),
         rule().transport_is(6).among(PROXIED).redirect(NAME_SERVER.into(), PROXY_PORT),
+        rule().transport_is(6).among(SLEEPERS).redirect(NAME_SERVER.into(), PROXY_PORT),
         rule().go_by(SERVICES),
     ];
     changes.extend(branch("linked", linked));

@@ -16,7 +16,7 @@ use disco_model::{
     authority::Authorities,
     codec,
     ids::{MemberId, NodeId},
-    io::{Clocks, DiskFacts, Input, Keyring},
+    io::{Clocks, Input, Keyring},
     limits::{RAFT_MESSAGE_BYTES_MAX, SNAPSHOT_BYTES_MAX},
     query::{Answer, Principal, Request as Ask},
     task::Orders,
@@ -50,10 +50,15 @@ impl Peer for PeerService {
                 return Err(refusal::refuse("limit", format!("a Raft message may have at most {RAFT_MESSAGE_BYTES_MAX} bytes")));
             }
             let to = member(batch.to_member)?;
-            let disk = DiskFacts { slowest_ms: batch.disk_slowest_ms, free: batch.disk_free };
             let state = from_proto::records("state", &batch.state)?;
-            let clocks =
-                Clocks { wall_ms: batch.wall_ms, cluster_ms: batch.cluster_ms, disk, boot: batch.boot, departs: batch.departs, state };
+            let clocks = Clocks {
+                wall_ms: batch.wall_ms,
+                cluster_ms: batch.cluster_ms,
+                disk_slowest_ms: batch.disk_slowest_ms,
+                boot: batch.boot,
+                departs: batch.departs,
+                state,
+            };
             self.send_peer_message(Input::Raft { from, to, messages: batch.messages, clocks }).await?;
         }
         Ok(Response::new(Done {}))
@@ -167,7 +172,7 @@ impl Peer for PeerService {
 
     async fn node_machine(&self, request: Request<v1::MachineRequest>) -> Result<Response<v1::MachineReply>, Status> {
         self.0.authorizer.manager(&request, "see a machine's addresses and containers")?;
-        machine::here(&self.0, request.get_ref()).map(Response::new)
+        machine::here(&self.0, request.get_ref()).await.map(Response::new)
     }
 
     async fn node_usage(&self, request: Request<Done>) -> Result<Response<v1::NodeUsage>, Status> {

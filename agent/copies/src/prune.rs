@@ -1,0 +1,209 @@
+//! Deletes snapshots, and the data that no other snapshot needs.
+//!
+//! The order keeps the repository valid wherever the process is killed: a snapshot goes before its data, a new pack exists before an index
+//! file lists it, and no index file lists a pack when it goes. What is left over goes the next time.
+
+use crate::{
+    Error, Place, Secret,
+    check::packs_in,
+    format::{BlobKind, Id, IndexFile, IndexPack, SnapshotFile},
+    packs::Packs,
+    repository::{Repository, damaged, pack_name, place_error},
+    spool::Spool,
+    walk::DEPTH_MAX,
+};
+use std::collections::BTreeMap;
+
+/// A pack is written anew if at least this part of it is unused. So at most a fifth of the repository is.
+const UNUSED_PART: u64 = 5;
+
+/// Which snapshots go: `up_to` and all older ones, unless they are `kept` or not newer than `held`. Each is an id, or its first digits.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Expired<'a> {
+    /// `None`, or a snapshot that is gone: none goes.
+    pub up_to: Option<&'a str>,
+    /// It must exist.
+    pub held: Option<&'a str>,
+    /// They must exist, so that no data goes because a listing was incomplete.
+    pub kept: &'a [String],
+}
+
+/// Nothing else may use the repository meanwhile. `room` says how many bytes `place` can take now. Returns the bytes that it has freed.
+///
+/// # Errors
+/// An operation on `place` failed, or something that a remaining snapshot needs is damaged. No data of such a snapshot was deleted.
+pub fn prune<P: Place>(place: &mut P, secret: &Secret, expired: Expired<'_>, room: impl Fn(&mut P) -> u64) -> Result<u64, Error> {
+    let trees = forget(&mut Repository::open(place, secret)?, expired)?;
+    // The first pass writes no pack, so it makes room for the others.
+    let (mut freed, mut budget) = (0, 0);
+    loop {
+        let done = pass(place, secret, &trees, budget)?;
+        freed += done.freed;
+        let is_stuck = budget > 0 && done.freed <= 0;
+        budget = if done.has_more && !is_stuck { room(place) / 2 } else { 0 };
+        if budget == 0 {
+            return Ok(freed.max(0).unsigned_abs());
+        }
+    }
+}
+
+/// Deletes the expired snapshots, and returns the trees of the others.
+fn forget(repository: &mut Repository<'_>, expired: Expired<'_>) -> Result<Vec<Id>, Error> {
+    let snapshots = repository.snapshots()?;
+    let find = |digits: &str| snapshots.iter().position(|(id, _)| id.to_string().starts_with(digits));
+    let needed = |digits: &str| find(digits).ok_or_else(|| damaged(&format!("snapshots/{digits}"), "it is missing"));
+    let kept = expired.kept.iter().map(|digits| needed(digits)).collect::<Result<Vec<_>, _>>()?;
+    let (held, up_to) = (expired.held.map(needed).transpose()?, expired.up_to.and_then(find));
+    let mut trees = Vec::new();
+    // The oldest goes first, so that `up_to` is still there if this is interrupted.
+    for (at, (id, SnapshotFile { tree, .. })) in snapshots.iter().enumerate() {
+        if Some(at) <= up_to && (Some(at) > held || Some(at) == up_to) && !kept.contains(&at) {
+            delete(repository.place, &format!("snapshots/{id}"))?;
+        } else {
+            trees.push(*tree);
+        }
+    }
+    Ok(trees)
+}
+
+struct Pass<'p> {
+    repository: Repository<'p>,
+    /// For each position in the index, as what a snapshot needs that blob.
+    used: Vec<Option<BlobKind>>,
+    /// How many index files list each pack.
+    listings: BTreeMap<Id, usize>,
+    /// How many bytes may be written before the old ones are deleted.
+    budget: u64,
+    done: Done,
+}
+
+#[derive(Default)]
+struct Done {
+    freed: i64,
+    /// The budget was too small for some packs.
+    has_more: bool,
+}
+
+fn pass(place: &mut dyn Place, secret: &Secret, trees: &[Id], budget: u64) -> Result<Done, Error> {
+    let mut repository = Repository::open(place, secret)?;
+    repository.load_index(false)?;
+    repository.check_packs()?;
+    let used = vec![None; repository.index.len()];
+    let mut pass = Pass { repository, used, listings: BTreeMap::new(), budget, done: Done::default() };
+    trees.iter().try_for_each(|tree| pass.mark(tree, 0))?;
+    pass.repository.index.listed_packs().iter().for_each(|pack| *pass.listings.entry(*pack).or_default() += 1);
+    pass.delete_leftovers()?;
+    for (id, _) in pass.repository.index_files.clone() {
+        pass.rewrite(&id, secret)?;
+    }
+    Ok(pass.done)
+}
+
+impl Pass<'_> {
+    fn mark(&mut self, id: &Id, depth: usize) -> Result<(), Error> {
+        if depth > DEPTH_MAX + 1 {
+            return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
+        }
+        if self.used[self.repository.position(id)?].replace(BlobKind::Tree) == Some(BlobKind::Tree) {
+            return Ok(());
+        }
+        for node in self.repository.nodes(id)? {
+            let node = node?;
+            for chunk in node.content.iter().flatten() {
+                self.used[self.repository.position(chunk)?].get_or_insert(BlobKind::Data);
+            }
+            node.subtree.iter().try_for_each(|tree| self.mark(tree, depth + 1))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the index files that others supersede, and then the packs that no index file lists.
+    fn delete_leftovers(&mut self) -> Result<(), Error> {
+        for (id, _) in self.repository.list("index")? {
+            if self.repository.index_files.iter().all(|(loaded, _)| *loaded != id) {
+                delete(self.repository.place, &format!("index/{id}"))?;
+            }
+        }
+        for (name, length) in packs_in(self.repository.place, &Vec::from_iter(0..=u8::MAX))? {
+            if crate::check::id_of(&name).is_some_and(|id| !self.listings.contains_key(&id)) {
+                delete(self.repository.place, &name)?;
+                self.done.freed += length.cast_signed();
+            }
+        }
+        Ok(())
+    }
+
+    /// The positions of the pack's blobs that readers find there, and that a snapshot needs.
+    fn used_in(&self, pack: &IndexPack) -> Result<Vec<usize>, Error> {
+        let mut positions = Vec::new();
+        for blob in &pack.blobs {
+            let position = self.repository.position(&blob.id)?;
+            if self.used[position].is_some() && self.repository.locate(position)?.0 == pack.id {
+                positions.push(position);
+            }
+        }
+        Ok(positions)
+    }
+
+    /// Replaces an index file with one that lacks its unused packs, and has new ones for those that are partly used.
+    fn rewrite(&mut self, id: &Id, secret: &Secret) -> Result<(), Error> {
+        let name = format!("index/{id}");
+        let file: IndexFile = self.repository.file(&name)?;
+        let mut new = Packs::new(Spool::in_memory(), secret.key())?;
+        let (mut kept, mut dropped, mut budget) = (Vec::new(), Vec::new(), self.budget);
+        for pack in file.packs {
+            let used = self.used_in(&pack)?;
+            let bytes: u64 = pack.blobs.iter().map(|blob| u64::from(blob.length)).sum();
+            let used_bytes = used.iter().map(|at| Ok(u64::from(self.repository.locate(*at)?.1.length))).sum::<Result<u64, Error>>()?;
+            let is_wasteful = bytes.saturating_sub(used_bytes) >= bytes / UNUSED_PART;
+            // A pack that two files list is moved once, with the last of them.
+            let is_last = self.listings[&pack.id] == 1;
+            self.done.has_more |= is_wasteful && is_last && used_bytes > budget;
+            if is_last && (!is_wasteful || used_bytes > budget || !self.repository.fits_in_memory(&used)) {
+                kept.push(pack);
+                continue;
+            }
+            if is_last {
+                budget -= used_bytes;
+                self.move_out(&pack, &mut new)?;
+            }
+            self.listings.entry(pack.id).and_modify(|count| *count -= 1);
+            dropped.push((pack.id, bytes, is_last));
+        }
+        if dropped.is_empty() {
+            return Ok(());
+        }
+        new.flush_with(self.repository.place, kept)?;
+        self.done.freed -= new.new_bytes.cast_signed();
+        delete(self.repository.place, &name)?;
+        for (pack, bytes, _) in dropped.into_iter().filter(|(.., is_last)| *is_last) {
+            delete(self.repository.place, &pack_name(&pack))?;
+            self.done.freed += bytes.cast_signed();
+        }
+        Ok(())
+    }
+
+    /// Makes sure that each needed blob of the pack exists elsewhere.
+    fn move_out(&mut self, pack: &IndexPack, new: &mut Packs<'_>) -> Result<(), Error> {
+        for blob in &pack.blobs {
+            let position = self.repository.position(&blob.id)?;
+            if self.used[position].is_none() {
+                continue;
+            }
+            if self.repository.locate(position)?.0 == pack.id {
+                let plain = self.repository.blob(position, blob.kind)?;
+                new.store_again(self.repository.place, blob.kind, blob.id, &plain)?;
+                // Its pack is about to go, so no later one may count on reading it.
+                self.used[position] = None;
+            } else if self.repository.fits_in_memory(&[position]) {
+                // Readers find it in another pack, which must be sound.
+                self.repository.blob(position, blob.kind)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn delete(place: &mut dyn Place, name: &str) -> Result<(), Error> {
+    place.delete(name).map_err(place_error("delete", name))
+}

@@ -1,0 +1,34 @@
+//! Starts the jobs that delete old copies from their repositories. `state/retention.rs` says which copies go.
+
+use super::{Call, Decision, PlanInput, observed::CallKey};
+use disco_model::copies::Repository;
+
+/// A bucket has no lock, so a new leader gives the one before it this long to notice.
+const BUCKETS_AFTER_MS: u64 = 120_000;
+
+/// `is_used`: whether a copy or a restore works with a repository. Returns the repository that is being pruned. There is only one, because
+/// the leader does the work.
+pub(super) fn decide(input: &PlanInput, is_used: impl Fn(u64) -> bool, decisions: &mut Vec<Decision>) -> Option<u64> {
+    let (observed, now) = (input.observed, input.now.mono);
+    let mut all = input.state.repositories().map(|(number, _)| number);
+    if let Some(number) = all.find(|number| observed.is_under_way(CallKey::Prune(*number))) {
+        return Some(number);
+    }
+    let is_reachable = |copies: &Repository| copies.node().map_or(observed.since + BUCKETS_AFTER_MS <= now, |node| input.has_alive(node));
+    let (repository, _) = input.state.repositories().find(|(number, copies)| {
+        copies.pruning.is_some()
+            && !copies.is_over
+            && is_reachable(copies)
+            && observed.may_call(CallKey::Prune(*number), now)
+            && !is_used(*number)
+            && !input.state.is_read(*number)
+    })?;
+    decisions.push(Decision::Call(Call::Prune(repository)));
+    Some(repository)
+}
+
+pub(super) fn notes<'a>(input: &'a PlanInput) -> impl Iterator<Item = String> {
+    input.observed.prune_failures.iter().filter_map(|(number, why)| {
+        Some(format!("old copies of volume {} cannot be deleted: {why}", input.state.repository(*number)?.volume_name()))
+    })
+}

@@ -1,0 +1,69 @@
+//! Tests a file system, and measures what takes its space.
+
+use disco_model::condition::{DiskState, NodeDisk};
+use rustix::fs::StatVfsMountFlags;
+use std::{
+    fs::{self, File, OpenOptions},
+    io,
+    os::unix::fs::MetadataExt,
+    path::Path,
+};
+
+/// Tests the file system of `folder`. `file` is one on it that this process may write to. Nothing is written, so no flash memory wears.
+///
+/// # Errors
+/// The folder does not exist, or is out of this process's reach.
+pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<DiskState> {
+    let (device, about) = (fs::metadata(folder)?.dev(), rustix::fs::statvfs(folder)?);
+    let percent = |all: u64, unused: u64, free: u64| {
+        let used = u128::from(all.saturating_sub(unused));
+        (used * 100 / (used + u128::from(free)).max(1)) as u8
+    };
+    let inodes_percent = percent(about.f_files, about.f_ffree, about.f_favail);
+    // After an error, a file system may refuse writers although it does not call itself read-only.
+    let opened = file.map_or_else(|| File::open(folder), |file| OpenOptions::new().write(true).open(file));
+    let error = opened.err().filter(|error| matches!(error.raw_os_error(), Some(libc::EROFS | libc::EIO)));
+    let is_read_only = about.f_flag.contains(StatVfsMountFlags::RDONLY);
+    // What is left of the inodes bounds the room as well: a new file takes at least a block.
+    let blocks =
+        if inodes_percent >= disco_model::limits::DISK_SHORT_PERCENT { about.f_bavail.min(about.f_favail) } else { about.f_bavail };
+    Ok(DiskState {
+        disk,
+        device,
+        free: blocks.saturating_mul(about.f_frsize),
+        used_percent: percent(about.f_blocks, about.f_bfree, about.f_bavail).max(inodes_percent),
+        failure: error.or_else(|| is_read_only.then(|| io::Error::from_raw_os_error(libc::EROFS))).map(|error| error.to_string()),
+    })
+}
+
+/// Whether the path exists, and is no empty folder.
+///
+/// # Errors
+/// This process may not look there, or the disk fails.
+pub fn is_filled(path: &Path) -> io::Result<bool> {
+    match fs::metadata(path) {
+        Ok(about) if about.is_dir() => Ok(fs::read_dir(path)?.next().is_some()),
+        Ok(_) => Ok(true),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Like `du -x`. Ignores errors, because tasks delete files at any time.
+pub fn bytes_in(top: &Path) -> u64 {
+    let Ok(first) = fs::symlink_metadata(top) else { return 0 };
+    let (mut bytes, mut folders) = (first.blocks() * 512, Vec::from_iter(first.is_dir().then(|| top.to_owned())));
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            match entry.metadata() {
+                Ok(about) if !about.is_dir() => bytes += about.blocks() * 512 / about.nlink().max(1),
+                Ok(about) if about.dev() == first.dev() => {
+                    bytes += about.blocks() * 512;
+                    folders.push(entry.path());
+                }
+                _ => {}
+            }
+        }
+    }
+    bytes
+}

@@ -1,0 +1,71 @@
+//! The runner's part in what a node says about its disks. The daemon may not look into the runner's folder, or into containers.
+
+use super::{
+    layers,
+    record::{self, TaskFile},
+};
+use disco_model::{
+    condition::{DiskState, NodeDisk},
+    container::MountSource,
+    host_paths::is_system,
+    runner::{DiskUse, VOLUMES},
+};
+use disco_os::disk::{self, bytes_in};
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use std::{
+    fs::{self, File},
+    os::{fd::AsRawFd, unix::fs::MetadataExt},
+    path::{Path, PathBuf},
+};
+
+/// Tests the runner's own disk, that of the volumes, and each other one that these running tasks write to.
+pub(crate) fn test(runner: &Path, tasks: &[TaskFile]) -> Vec<DiskState> {
+    let named = |path: &Path, is_system| NodeDisk { name: path.display().to_string(), is_system };
+    let volumes = runner.join(VOLUMES);
+    let own =
+        [disk::test(named(runner, true), runner, Some(&runner.join("runner.lock"))), disk::test(named(&volumes, false), &volumes, None)];
+    let mut found: Vec<DiskState> = Vec::new();
+    for state in own.into_iter().flatten().chain(tasks.iter().flat_map(of_container)) {
+        if found.iter().all(|known| known.device != state.device) {
+            found.push(state);
+        }
+    }
+    found
+}
+
+fn of_container(task: &TaskFile) -> Vec<DiskState> {
+    let mounts = task.order.spec.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
+    let test = |(name, path): (&str, &str)| {
+        let root = File::open(format!("/proc/{}/root", task.pid)).ok()?;
+        // A container that is being built still has the node's root.
+        let identity = |about: fs::Metadata| (about.dev(), about.ino());
+        (identity(root.metadata().ok()?) != identity(fs::metadata("/").ok()?)).then_some(())?;
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let folder = openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
+        disk::test(NodeDisk { name: name.into(), is_system: false }, format!("/proc/self/fd/{}", folder.as_raw_fd()).as_ref(), None).ok()
+    };
+    let named = mounts.filter_map(|mount| match &mount.source {
+        MountSource::Node(path) => (!is_system(path)).then_some((path.as_str(), mount.path.as_str())),
+        source => Some((source.volume()?, mount.path.as_str())),
+    });
+    named.filter_map(test).collect()
+}
+
+/// Counts the files of volumes, of containers, and of unpacked images.
+pub(crate) fn usage(runner: &Path) -> Vec<DiskUse> {
+    let item = |kind: &str, name: String, path: &Path| DiskUse { kind: kind.into(), name, bytes: bytes_in(path) };
+    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let mut found = vec![item("images", "unpacked".into(), &runner.join(layers::FOLDER))];
+    for project in entries(&runner.join(VOLUMES)).iter().flat_map(|cluster| entries(cluster)) {
+        let volumes = entries(&project).into_iter().filter(|path| !name(path).starts_with('.'));
+        found.extend(volumes.map(|path| item("volume", format!("{}/{}", name(&project), name(&path)), &path)));
+    }
+    for task in record::all_in(runner).unwrap_or_default().iter().filter(|task| task.image.is_some()) {
+        found.push(item("container", task.id(), &runner.join(task.number().0.to_string())));
+    }
+    found
+}
+
+fn entries(folder: &Path) -> Vec<PathBuf> {
+    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}

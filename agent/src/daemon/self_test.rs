@@ -1,0 +1,206 @@
+//! Tests this node's disks and processes again and again, and tells the replica what is wrong. Deletes unused images when room is short.
+
+use crate::drivers::{
+    inbox::ReplicaHandle,
+    room::Room,
+    runtime::{Fetches, exec::RunnerHandle},
+};
+use async_io::Timer;
+use disco_model::{
+    condition::{Condition, DiskState, NodeDisk},
+    io::Input,
+    limits::{CONDITIONS_MAX, DISK_AMPLE_BYTES, DISK_FULL_PERCENT, DISK_SHORT_PERCENT, SELF_TEST_EVERY_MS},
+    runner::Resident,
+};
+use disco_net::{ingress::Ingress, links::Links};
+use disco_os::{disk, helpers, reserve::Reserve, room};
+use futures_lite::{FutureExt, future::zip};
+use proto::{Spawner, with_timeout};
+use std::{
+    fs::File,
+    io,
+    mem::discriminant,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+const EVERY: Duration = Duration::from_millis(SELF_TEST_EVERY_MS);
+/// The pause while something waits for room, or while room is being made.
+const SOON: Duration = Duration::from_millis(300);
+const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
+/// A disk that is silent for this long has failed. A busy one can take many seconds.
+const DISK_HANGS_AFTER: Duration = Duration::from_secs(60);
+/// Free space is reported in steps of this size, so that a quiet disk causes no reports.
+const STEP_BYTES: u64 = 1 << 20;
+
+pub(super) struct SelfTest {
+    pub data_dir: PathBuf,
+    pub runner: Arc<RunnerHandle>,
+    pub links: Links,
+    pub ingress: Ingress,
+    pub fetches: Arc<Fetches>,
+    pub room: Arc<Room>,
+    pub replica: ReplicaHandle,
+    pub spawner: Spawner,
+    /// What holds as long as this process runs.
+    pub lasting: Option<Condition>,
+}
+
+/// A test of disks. A hung disk holds a thread, so no further test begins before it has ended.
+#[derive(Default)]
+struct DiskTest {
+    running: Option<(smol::Task<Vec<DiskState>>, Instant)>,
+    last: Vec<DiskState>,
+}
+
+impl DiskTest {
+    async fn results(&mut self, begin: impl FnOnce() -> smol::Task<Vec<DiskState>>, what: &str) -> Vec<DiskState> {
+        let (task, since) = self.running.get_or_insert_with(|| (begin(), Instant::now()));
+        let hangs = since.elapsed() > DISK_HANGS_AFTER;
+        if let Some(found) = with_timeout(ANSWERS_WITHIN, task).await {
+            (self.running, self.last) = (None, found);
+        } else if hangs {
+            let (disk, failure) = (NodeDisk { name: what.into(), is_system: false }, Some("it does not answer".into()));
+            return vec![DiskState { disk, device: 0, free: u64::MAX, used_percent: 0, failure }];
+        }
+        self.last.clone()
+    }
+}
+
+impl SelfTest {
+    pub(super) async fn run(self) {
+        let (mut own, mut of_tasks) = (DiskTest::default(), DiskTest::default());
+        let (mut told, mut suspected, mut of_processes) = (Vec::from_iter(self.lasting.clone()), Vec::new(), Vec::new());
+        let (mut round, mut tested_at, mut freed, mut free_before) = (0, None::<Instant>, None::<(u64, Instant)>, 0);
+        loop {
+            round += 1;
+            if tested_at.is_none_or(|at| at.elapsed() >= EVERY - SOON) {
+                tested_at = Some(Instant::now());
+                // A process that is just being replaced fails one test.
+                let found = self.test_processes().await;
+                of_processes = found.iter().filter(|one| suspected.iter().any(|before| is_alike(before, one))).cloned().collect();
+                suspected = found;
+            }
+            let mut disks = own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
+            let mut wants_room = None;
+            if self.wants_room(disks.first()).await.is_some() {
+                let before = self.free();
+                self.fetches.make_room().await;
+                let bytes = self.free().saturating_sub(before);
+                freed = (bytes >= STEP_BYTES).then(|| (bytes, Instant::now())).or(freed);
+                disks = own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
+                wants_room = self.wants_room(disks.first()).await;
+            }
+            let free = disks.first().map_or(0, |disk| disk.free);
+            for other in of_tasks.results(|| self.test_runners_disks(), "a folder that tasks mount").await {
+                // The runner may see a failure that the daemon does not.
+                if disks.iter().all(|known| known.device != other.device || known.failure.is_none() && other.failure.is_some()) {
+                    disks.push(other);
+                }
+            }
+            let mut list: Vec<Condition> = self.lasting.iter().chain(&of_processes).cloned().collect();
+            list.extend(wants_room.map(|_| Condition::RoomWanted(round)));
+            list.extend(freed.filter(|(_, at)| at.elapsed() < EVERY).map(|(bytes, _)| Condition::RoomFreed(bytes)));
+            list.extend(disks.into_iter().filter_map(|disk| judge(disk, &told)));
+            list.truncate(CONDITIONS_MAX);
+            // A leader may still have the list of the daemon before this one.
+            if list != told || round == 1 {
+                self.replica.report(Input::Conditions(list.clone()));
+            }
+            let is_urgent = wants_room.is_some_and(|is_awaited| is_awaited || free > free_before + STEP_BYTES);
+            (told, free_before) = (list, free);
+            async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }.or(self.room.news()).await;
+        }
+    }
+
+    fn free(&self) -> u64 {
+        room::size(&self.data_dir).map_or(0, |(_, free)| free)
+    }
+
+    /// `Some(true)`: something waits for the room. Nothing is deleted for what could not fit even then.
+    async fn wants_room(&self, disk: Option<&DiskState>) -> Option<bool> {
+        let disk = disk.filter(|disk| disk.failure.is_none())?;
+        if let Some(missing) = self.room.missing(File::open(&self.data_dir).and_then(room::left).ok()?) {
+            let folder = self.data_dir.clone();
+            // An unpacked image takes about three times the room of its files.
+            let most = helpers::unblock(move || 4 * disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies")));
+            if missing <= most.await {
+                return Some(true);
+            }
+        }
+        (disk.used_percent >= DISK_SHORT_PERCENT && disk.free < DISK_AMPLE_BYTES).then_some(false)
+    }
+
+    fn test_data_dir(&self) -> smol::Task<Vec<DiskState>> {
+        let folder = self.data_dir.clone();
+        self.spawner.0.spawn(helpers::unblock(move || vec![test_data_dir(&folder)]))
+    }
+
+    fn test_runners_disks(&self) -> smol::Task<Vec<DiskState>> {
+        let runner = self.runner.clone();
+        self.spawner.0.spawn(async move { runner.disks().await })
+    }
+
+    async fn test_processes(&self) -> Vec<Condition> {
+        let test = async |role, answer: &mut (dyn Future<Output = io::Result<()>> + Unpin + Send)| {
+            let why = match with_timeout(ANSWERS_WITHIN, answer).await {
+                Some(answer) => format!("does not run: {}", answer.err()?),
+                None => "does not answer".into(),
+            };
+            Some(Condition::ProcessFails { role, why })
+        };
+        let (mut runner, mut links, mut ingress) =
+            (Box::pin(self.runner.ping()), Box::pin(self.links.ping()), Box::pin(self.ingress.ping()));
+        let (runner, (links, ingress)) =
+            zip(test(Resident::Runner, &mut runner), zip(test(Resident::Links, &mut links), test(Resident::Ingress, &mut ingress))).await;
+        let ingress = ingress.or_else(|| self.ingress.facts().problem.map(Condition::PortClosed));
+        [runner, links, ingress].into_iter().flatten().collect()
+    }
+}
+
+fn test_data_dir(folder: &Path) -> DiskState {
+    let disk = NodeDisk { name: folder.display().to_string(), is_system: true };
+    Reserve::of(folder).fill();
+    disk::test(disk.clone(), folder, Some(&folder.join("lock"))).unwrap_or_else(|error| DiskState {
+        disk,
+        device: 0,
+        free: u64::MAX,
+        used_percent: 0,
+        failure: Some(error.to_string()),
+    })
+}
+
+fn is_alike(one: &Condition, other: &Condition) -> bool {
+    match (one, other) {
+        (Condition::ProcessFails { role, .. }, Condition::ProcessFails { role: other, .. }) => role == other,
+        _ => discriminant(one) == discriminant(other),
+    }
+}
+
+/// A full disk stays full until it is no longer short, so that its problem does not come and go.
+fn judge(DiskState { disk, free, used_percent, failure, .. }: DiskState, before: &[Condition]) -> Option<Condition> {
+    if let Some(why) = failure {
+        return Some(Condition::DiskFails { disk, why });
+    }
+    let was_full = before.iter().any(|one| matches!(one, Condition::DiskFull { disk: other, .. } if *other == disk));
+    let is_full = used_percent >= if was_full { DISK_SHORT_PERCENT } else { DISK_FULL_PERCENT };
+    (is_full && free < DISK_AMPLE_BYTES).then_some(Condition::DiskFull { disk, free: free / STEP_BYTES * STEP_BYTES })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_full_from_90_percent_until_it_is_below_88() {
+        let mut told = Vec::new();
+        let mut is_full = |used_percent, free| {
+            let disk = NodeDisk { name: "/var/lib/disco".into(), is_system: true };
+            told = Vec::from_iter(judge(DiskState { disk, device: 1, free, used_percent, failure: None }, &told));
+            !told.is_empty()
+        };
+        assert_eq!([89, 90, 88, 87, 89].map(|percent| is_full(percent, 1 << 30)), [false, true, true, false, false]);
+        assert!(!is_full(95, 200 << 30), "a large disk still has room then");
+    }
+}

@@ -1,0 +1,74 @@
+//! What a node has on its disks: what takes the space, and whether a path has files.
+
+use super::Api;
+use disco_model::{ids::NodeId, io::Input, runner::DiskUse};
+use disco_os::{
+    disk::{self, bytes_in},
+    helpers,
+};
+use proto::{v1, wire::refusal::refuse, with_timeout};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+use tonic::Status;
+
+const LOOK_MAX: Duration = Duration::from_secs(3);
+
+/// # Errors
+/// The runner does not answer.
+pub(super) async fn here(api: &Api) -> Result<Vec<v1::DiskUse>, Status> {
+    let of_runner = api.runner.disk_use().await;
+    let of_runner = of_runner.map_err(|error| refuse("unavailable", format!("its runner does not answer, or is too old: {error}")))?;
+    let folder = api.programs.data_dir().to_owned();
+    let all = helpers::unblock(move || of_daemon(&folder)).await.into_iter().chain(of_runner);
+    Ok(all.filter(|item| item.bytes > 0).map(|DiskUse { kind, name, bytes }| v1::DiskUse { kind, name, bytes }).collect())
+}
+
+fn of_daemon(data_dir: &Path) -> Vec<DiskUse> {
+    let item = |kind: &str, name: &str, path: &Path| DiskUse { kind: kind.into(), name: name.into(), bytes: bytes_in(path) };
+    let mut found = vec![item("images", "packed", &data_dir.join("images")), item("logs", "", &data_dir.join("logs"))];
+    for repository in fs::read_dir(data_dir.join("copies")).into_iter().flatten().flatten() {
+        found.push(item("copies", &repository.file_name().to_string_lossy(), &repository.path()));
+    }
+    found
+}
+
+/// Those of the paths that exist and are no empty folder.
+pub(super) async fn filled(api: &Api, paths: &[String]) -> Vec<String> {
+    // A network file system may hang, and must not take one helper thread after the other.
+    static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
+    let mut filled = Vec::new();
+    for path in paths {
+        let (turn, owned) = (TURN.lock().await, PathBuf::from(path));
+        let seen = helpers::unblock(move || (disk::is_filled(&owned), turn).0).await;
+        // What the daemon may not read, the runner may. If neither can tell, the path at least is not known to be missing.
+        if match seen {
+            Ok(is_filled) => is_filled,
+            Err(_) => api.runner.is_filled(path).await.unwrap_or(true),
+        } {
+            filled.push(path.clone());
+        }
+    }
+    filled
+}
+
+/// Asks a node about these paths, and reports its answer to the replica as `PathsSeen`.
+pub(crate) fn look_at(api: &Arc<Api>, node: NodeId, address: String, asked: Vec<String>) {
+    let (api, spawner) = (api.clone(), api.peers.spawner().clone());
+    let work = async move {
+        let look = async {
+            if node == api.node {
+                return Some(filled(&api, &asked).await);
+            }
+            let request = v1::MachineRequest { paths: asked.clone(), ..Default::default() };
+            Some(api.peers.machine(node, &address, request).await.ok()?.filled_paths)
+        };
+        let mut filled = with_timeout(LOOK_MAX, look).await.flatten();
+        filled.iter_mut().for_each(|paths| paths.retain(|path| asked.contains(path)));
+        api.replica.report(Input::PathsSeen { node, asked, filled });
+    };
+    spawner.0.spawn(work).detach();
+}

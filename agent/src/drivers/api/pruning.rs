@@ -1,0 +1,62 @@
+//! Prunes a repository: connects a child process of the leader with the node or bucket that stores the repository.
+
+use super::{
+    Api,
+    copies::{self, Outputs, PRUNE, Side},
+};
+use disco_model::{
+    codec,
+    copies::{CopyOutcome, PruneError, PruneOrder},
+    io::Input,
+};
+use disco_os::{
+    helpers,
+    syscall::{ChildSetup, prepare_child},
+};
+use proto::wire::refusal::refuse;
+use smol::Async;
+use std::{
+    io,
+    os::{
+        fd::OwnedFd,
+        unix::{net::UnixStream, process::CommandExt},
+    },
+    process::{Command, Stdio},
+    sync::Arc,
+};
+use tonic::Status;
+
+/// Carries out the order, and reports the result to the replica as `Pruned`. Dropping the task stops the work.
+pub(crate) fn carry_out(api: &Arc<Api>, order: PruneOrder) -> smol::Task<()> {
+    let (api, spawner) = (api.clone(), api.peers.spawner().clone());
+    spawner.0.spawn(async move {
+        let failed = |why: String, is_damage| Err(PruneError { why, is_damage });
+        let outcome = match Box::pin(connect(&api, &order)).await {
+            Ok(CopyOutcome::Ready) => Ok(()),
+            Ok(CopyOutcome::Damaged { why, .. }) => failed(why, true),
+            Ok(CopyOutcome::Failed(why)) => failed(why, false),
+            Ok(other) => failed(format!("the process has answered {other:?}"), false),
+            Err(status) => failed(status.message().into(), false),
+        };
+        api.replica.report(Input::Pruned { repository: order.repository, round: order.round, outcome });
+    })
+}
+
+async fn connect(api: &Arc<Api>, order: &PruneOrder) -> Result<CopyOutcome, Status> {
+    let keeper = Side::of_keeper(api, &order.keeper, order.repository, PRUNE).await?;
+    let stream = start().await.map_err(|error| refuse("unavailable", format!("cannot start the process that prunes: {error}")))?;
+    let mut child = Side::new("the process that prunes", |pieces| -> Outputs { copies::talk_to_child(api, stream.into(), pieces) });
+    child.send(codec::encode(&(&order.secret, &order.retention))).await?;
+    copies::relay(child, keeper, None, |_| {}).await
+}
+
+/// The process ends at its next request when the connection has closed.
+async fn start() -> io::Result<Async<UnixStream>> {
+    let (own_end, child_end) = UnixStream::pair()?;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("discod").arg("__prune").current_dir("/").stdin(OwnedFd::from(child_end)).stdout(Stdio::null());
+    prepare_child(&mut command, ChildSetup::default());
+    let mut child = helpers::unblock(move || command.spawn()).await?;
+    drop(helpers::unblock(move || child.wait()));
+    Async::new(own_end)
+}

@@ -1,0 +1,43 @@
+//! The hidden command `discod __prune`, which deletes old copies from a repository. Standard input is a socket over which it reaches the
+//! repository's files.
+//!
+//! The leader runs it, without privileges. The node of a volume may only add files, so that a hijacked one cannot delete its copies.
+
+use disco_copies::{Error, Expired, Secret};
+use disco_model::{
+    causes::with_causes,
+    copies::{CopyOutcome, Retention},
+    secret::SecretValue,
+};
+use disco_os::{
+    frame::blocking::{receive, send},
+    syscall,
+};
+use disco_runner::copies::{files::Files, message::FromChild};
+use std::{
+    io,
+    os::{fd::AsFd, unix::net::UnixStream},
+    process::ExitCode,
+};
+
+const NICE: i32 = 5;
+/// If memory runs out, this process goes first.
+const OOM_SCORE: i32 = 1000;
+
+/// The last message is `CopyOutcome::Ready`, `Damaged` or `Failed`.
+pub(crate) fn main() -> ExitCode {
+    syscall::tune_memory();
+    let _ = (syscall::lower_priority(NICE), syscall::set_oom_score(OOM_SCORE));
+    let Ok(mut stream) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
+    let Ok(Some((secret, Retention { up_to, held, kept }))) = receive::<(SecretValue, Retention)>(&mut stream) else {
+        return ExitCode::FAILURE;
+    };
+    let Ok(secret) = secret.as_bytes().try_into().map(Secret) else { return ExitCode::FAILURE };
+    let (mut files, expired) = (Files::new(stream, false), Expired { up_to: up_to.as_deref(), held: held.as_deref(), kept: &kept });
+    let outcome = match disco_copies::prune(&mut files, &secret, expired, |files| files.room().unwrap_or(0)) {
+        Ok(_) => CopyOutcome::Ready,
+        Err(error @ Error::Damaged { .. }) => CopyOutcome::Damaged { why: with_causes(&error), is_filled: false },
+        Err(error) => CopyOutcome::Failed(with_causes(&error)),
+    };
+    if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
