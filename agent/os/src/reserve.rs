@@ -2,7 +2,10 @@
 
 use crate::room;
 use disco_model::limits::DISK_RESERVE_BYTES;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::{
+    fs::{FallocateFlags, fallocate},
+    io::Errno,
+};
 use std::{
     fs::{File, OpenOptions},
     os::unix::fs::OpenOptionsExt,
@@ -45,13 +48,17 @@ impl Reserve {
 
     /// Call it before a few small writes. Gives a piece back if they would fail, and fills the reserve again once there is room.
     pub fn make_way(&self) {
-        // Root may also use the blocks that ext4 keeps for it.
-        let free = rustix::fs::statvfs(self.0.parent().unwrap_or(&self.0))
-            .map(|disk| disk.f_frsize.saturating_mul(if rustix::process::geteuid().is_root() { disk.f_bfree } else { disk.f_bavail }));
-        if free.is_ok_and(|free| free < PIECE_BYTES) {
+        let Some((file, length)) = self.open() else { return };
+        if room::left(&file).is_ok_and(|left| left > 0) {
+            return self.fill();
+        }
+        // Only an attempt tells how many of the free blocks this user may take.
+        let is_full = fallocate(&file, FallocateFlags::empty(), length, PIECE_BYTES) == Err(Errno::NOSPC);
+        let _ = file.set_len(length);
+        if is_full {
             self.release();
         } else {
-            self.fill();
+            let _ = file.sync_all();
         }
     }
 }
