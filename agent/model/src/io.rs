@@ -363,6 +363,8 @@ pub enum Effect {
     CopyVolume(Box<CopyOrder>),
     /// Delete old copies from a repository; answered by `Pruned`.
     Prune(Box<PruneOrder>),
+    /// Interrupt `Prune`, which then has no answer.
+    StopPruning,
     /// This node no longer leads, so it must stop pruning and writing to buckets, which have no lock. There are no answers.
     LeaveRepositories,
     /// Ask a node what it has at these paths; answered by `PathsSeen`.

@@ -77,10 +77,7 @@ pub(crate) enum Message {
     Over(TaskNumber, TaskEvent),
     /// The TCP ports on which this task listens in its own network.
     Listening(TaskNumber, Vec<u16>),
-    /// The machine is shutting down. `ends_tasks`: the runner is asked to stop, and its tasks go first.
-    ShutDown {
-        ends_tasks: bool,
-    },
+    ShutDown(Shutdown),
     /// Like `Over`, for an end that is in doubt (`shutdown.rs`).
     OverInDoubt(TaskNumber, TaskEvent),
     /// The links of this task are open.
@@ -124,4 +121,13 @@ pub(crate) async fn next(messages: &Receiver<Message>) -> Option<Message> {
             messages.recv().await.ok()
         }
     }
+}
+
+/// How far the machine's shutdown has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Shutdown {
+    /// No task starts any more.
+    Noticed,
+    /// The runner ends its tasks, and then itself.
+    Stopping,
 }

@@ -10,9 +10,8 @@ use disco_model::{
     container::ImageConfig,
     ids::NodeId,
     limits,
-    migration::awaits_program,
     network::{Address, Attachment},
-    service::RestartPolicy,
+    service::{RestartPolicy, single_of},
     task::{Exit, TaskEvent, TaskNumber, TaskOrder},
 };
 use disco_os::{folder, plain_file, process, process::ProcessRecord, reserve::Reserve};
@@ -122,9 +121,9 @@ pub struct Stopping {
 }
 
 impl TaskFile {
-    /// A program of `disco run` does not, because its caller is gone.
+    /// A program of `disco run` does not, because its caller is gone, and a migration must not run twice.
     pub(crate) fn returns_after_shutdown(&self) -> bool {
-        !awaits_program(&self.order.service)
+        single_of(&self.order.service).is_none()
     }
 
     /// Whether the restart policy alone might not bring the task back after a shutdown.

@@ -5,7 +5,7 @@
 //! until the daemon has outlived it. What is still in doubt at the next boot counts as interrupted.
 
 use super::{
-    message::Message,
+    message::{Message, Shutdown},
     record::{self, TaskFile, Tasks},
 };
 use async_channel::Sender;
@@ -48,7 +48,7 @@ pub(crate) async fn watch(tasks: Tasks, is_service: bool, messages: Sender<Messa
             .for_each(|task| tasks.set_doubt(task.number(), true));
     });
     doubt.or(async { _ = Timer::after(ANSWERS_WITHIN).await }).await;
-    if !(is_service && has_begun().await && messages.send(Message::ShutDown { ends_tasks: true }).await.is_ok()) {
+    if !(is_service && has_begun().await && messages.send(Message::ShutDown(Shutdown::Stopping)).await.is_ok()) {
         std::process::exit(0);
     }
 }

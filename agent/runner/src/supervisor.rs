@@ -13,7 +13,7 @@ use super::{
     },
     exec::Beside,
     listening, message,
-    message::{Message, Stopped},
+    message::{Message, Shutdown, Stopped},
     output::{Moving, Output},
     packets::Lost,
     pipe,
@@ -95,8 +95,7 @@ pub(crate) struct Supervisor {
     /// See `share::watch`.
     counting: Option<smol::Task<()>>,
     daemon_left: Option<Instant>,
-    /// Set while the machine shuts down: whether the runner ends its tasks, and then itself.
-    shutdown: Option<bool>,
+    shutdown: Option<Shutdown>,
 }
 
 impl Supervisor {
@@ -216,7 +215,7 @@ impl Supervisor {
                     self.remove(number, event).await;
                     self.when_idle();
                 }
-                Message::ShutDown { ends_tasks } => self.shutdown = self.shutdown.max(Some(ends_tasks)),
+                Message::ShutDown(stage) => self.shutdown = self.shutdown.max(Some(stage)),
                 Message::Listening(number, ports) => {
                     if let Some(running) = self.running.get_mut(&number) {
                         running.listening = Some(ports.clone());
@@ -246,10 +245,10 @@ impl Supervisor {
                 Message::Idle { starts } if self.starts == starts && self.is_idle() => return Stopped::Idle,
                 Message::Idle { .. } => {}
             }
-            if self.shutdown == Some(true) {
+            if self.shutdown == Some(Shutdown::Stopping) {
                 self.stop_for_shutdown().await;
             }
-            if self.replaced && self.is_idle() || self.shutdown == Some(true) && self.running.is_empty() {
+            if self.replaced && self.is_idle() || self.shutdown == Some(Shutdown::Stopping) && self.running.is_empty() {
                 return Stopped::Idle;
             }
             if self.beside == 0
@@ -597,7 +596,7 @@ impl Supervisor {
             if is_in_doubt {
                 async_io::Timer::after(shutdown::SIGNALS_APART).await;
                 if is_service && shutdown::has_begun().await {
-                    let _ = messages.send(Message::ShutDown { ends_tasks: false }).await;
+                    let _ = messages.send(Message::ShutDown(Shutdown::Noticed)).await;
                 }
             }
             let _ = messages.send(if is_in_doubt { Message::OverInDoubt(number, event) } else { Message::Over(number, event) }).await;

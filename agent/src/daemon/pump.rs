@@ -53,7 +53,8 @@ pub(crate) struct Pump {
     /// Whether the tasks go on when the daemon is asked to stop.
     pub keeps_tasks: bool,
     /// See `Effect::LeaveRepositories`.
-    pub in_repositories: Vec<smol::Task<()>>,
+    pub bucket_copies: Vec<smol::Task<()>>,
+    pub pruning: Option<smol::Task<()>>,
     pub provider: Option<Provider>,
     pub runtime: Runtime,
     pub links: Links,
@@ -133,11 +134,6 @@ impl Pump {
         self.replica.handle(input, self.clock.now());
     }
 
-    fn work_in_repository(&mut self, work: smol::Task<()>) {
-        self.in_repositories.retain(|other| !other.is_finished());
-        self.in_repositories.push(work);
-    }
-
     fn carry_out(&mut self, effect: Effect) -> Option<Ended> {
         match effect {
             Effect::Persist { number, batch } => match &self.store {
@@ -156,9 +152,13 @@ impl Pump {
             Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
             Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
             Effect::CopyVolume(order) if matches!(order.keeper, Access::Node(_)) => copies::carry_out(&self.api, *order).detach(),
-            Effect::CopyVolume(order) => self.work_in_repository(copies::carry_out(&self.api, *order)),
-            Effect::Prune(order) => self.work_in_repository(pruning::carry_out(&self.api, *order)),
-            Effect::LeaveRepositories => self.in_repositories.clear(),
+            Effect::CopyVolume(order) => {
+                self.bucket_copies.retain(|copy| !copy.is_finished());
+                self.bucket_copies.push(copies::carry_out(&self.api, *order));
+            }
+            Effect::Prune(order) => self.pruning = Some(pruning::carry_out(&self.api, *order)),
+            Effect::StopPruning => self.pruning = None,
+            Effect::LeaveRepositories => (self.bucket_copies, self.pruning) = Default::default(),
             Effect::LookAtPaths { node, address, paths } => disk_use::look_at(&self.api, node, address, paths),
             Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),
             Effect::Provide { id, call, script } => match &self.provider {

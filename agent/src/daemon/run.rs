@@ -398,6 +398,9 @@ fn begin(
     let (script, scripted) = script::open(handle.clone(), setting);
     let server = Server::listen(&config, &data_dir, &keys.trust, &api, shed::room(script.clone()), links.clone())?;
 
+    if damage.is_some() {
+        runtime.fetches.keep_all();
+    }
     let self_test = SelfTest {
         data_dir: data_dir.path().to_owned(),
         runner: runtime.runner.clone(),
@@ -471,7 +474,8 @@ fn begin(
         peers,
         store,
         keeps_tasks: config.on_stop == OnStop::Keep,
-        in_repositories: Vec::new(),
+        bucket_copies: Vec::new(),
+        pruning: None,
         provider,
         runtime,
         links,

@@ -31,6 +31,7 @@ const SOON: Duration = Duration::from_millis(300);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(4);
 /// A disk that is silent for this long has failed. A busy one can take many seconds.
 const DISK_HANGS_AFTER: Duration = Duration::from_secs(60);
+const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// Free space is reported in steps of this size, so that a quiet disk causes no reports.
 const STEP_BYTES: u64 = 1 << 20;
 
@@ -45,6 +46,14 @@ pub(super) struct SelfTest {
     pub spawner: Spawner,
     /// What holds as long as this process runs.
     pub lasting: Option<Condition>,
+}
+
+/// Why the node asks the leader for room.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Want {
+    Short,
+    /// A push, a pull or a copy waits for it.
+    Awaited,
 }
 
 /// A test of disks. A hung disk holds a thread, so no further test begins before it has ended.
@@ -73,6 +82,7 @@ impl SelfTest {
         let (mut own, mut of_tasks) = (DiskTest::default(), DiskTest::default());
         let (mut told, mut suspected, mut of_processes) = (Vec::from_iter(self.lasting.clone()), Vec::new(), Vec::new());
         let (mut round, mut tested_at, mut freed, mut free_before) = (0, None::<Instant>, None::<(u64, Instant)>, 0);
+        let began = Instant::now();
         loop {
             round += 1;
             if tested_at.is_none_or(|at| at.elapsed() >= EVERY - SOON) {
@@ -84,13 +94,16 @@ impl SelfTest {
             }
             let mut disks = own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
             let mut wants_room = None;
-            if self.wants_room(disks.first()).await.is_some() {
+            let is_short =
+                |disk: &DiskState| disk.disk.is_system && disk.used_percent >= DISK_SHORT_PERCENT && disk.free < DISK_AMPLE_BYTES;
+            // At first the replica may not have applied the entries that name pushed images.
+            if began.elapsed() >= SETTLED_AFTER && (self.missing().is_some() || disks.iter().chain(&of_tasks.last).any(is_short)) {
                 let before = self.free();
                 self.fetches.make_room().await;
                 let bytes = self.free().saturating_sub(before);
                 freed = (bytes >= STEP_BYTES).then(|| (bytes, Instant::now())).or(freed);
                 disks = own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
-                wants_room = self.wants_room(disks.first()).await;
+                wants_room = self.wants_room(disks.first().is_some_and(is_short)).await;
             }
             let free = disks.first().map_or(0, |disk| disk.free);
             for other in of_tasks.results(|| self.test_runners_disks(), "a folder that tasks mount").await {
@@ -108,7 +121,8 @@ impl SelfTest {
             if list != told || round == 1 {
                 self.replica.report(Input::Conditions(list.clone()));
             }
-            let is_urgent = wants_room.is_some_and(|is_awaited| is_awaited || free > free_before + STEP_BYTES);
+            let is_urgent = self.missing().is_some() && began.elapsed() < SETTLED_AFTER
+                || wants_room.is_some_and(|want| want == Want::Awaited || free > free_before + STEP_BYTES);
             (told, free_before) = (list, free);
             async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }.or(self.room.news()).await;
         }
@@ -118,18 +132,20 @@ impl SelfTest {
         room::size(&self.data_dir).map_or(0, |(_, free)| free)
     }
 
-    /// `Some(true)`: something waits for the room. Nothing is deleted for what could not fit even then.
-    async fn wants_room(&self, disk: Option<&DiskState>) -> Option<bool> {
-        let disk = disk.filter(|disk| disk.failure.is_none())?;
-        if let Some(missing) = self.room.missing(File::open(&self.data_dir).and_then(room::left).ok()?) {
-            let folder = self.data_dir.clone();
-            // An unpacked image takes about three times the room of its files.
-            let most = helpers::unblock(move || 4 * disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies")));
-            if missing <= most.await {
-                return Some(true);
-            }
-        }
-        (disk.used_percent >= DISK_SHORT_PERCENT && disk.free < DISK_AMPLE_BYTES).then_some(false)
+    /// How many bytes a push, a pull or a copy lacks.
+    fn missing(&self) -> Option<u64> {
+        self.room.missing(File::open(&self.data_dir).and_then(room::left).ok()?)
+    }
+
+    /// No version and no copy is deleted if all of them together would not be enough.
+    async fn wants_room(&self, is_short: bool) -> Option<Want> {
+        let (all, free) = room::size(&self.data_dir).ok()?;
+        let short_of = (all / 100 * u64::from(100 - DISK_SHORT_PERCENT)).checked_sub(free).filter(|_| is_short);
+        let wants = [(self.missing(), Want::Awaited), (short_of, Want::Short)];
+        wants.iter().find_map(|(bytes, _)| *bytes)?;
+        let folder = self.data_dir.clone();
+        let most = helpers::unblock(move || disk::bytes_in(&folder.join("images")) + disk::bytes_in(&folder.join("copies"))).await;
+        wants.into_iter().find_map(|(bytes, want)| (bytes? <= most).then_some(want))
     }
 
     fn test_data_dir(&self) -> smol::Task<Vec<DiskState>> {

@@ -64,9 +64,10 @@ fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
             let find = |volumes: &'_ [v1::Volume]| volumes.iter().find(|volume| Some(volume.number) == number).map(|one| one.name.clone());
             match (find(&status.volumes), find(&status.given_up_volumes).zip(number)) {
                 (Some(name), _) => (name.clone(), format!("delete files in it, or `disco volume move {name} NODE`")),
-                (_, Some((name, number))) => {
-                    (format!("{name}.{number}"), format!("`disco volume rm {name}.{number}` deletes this old data"))
-                }
+                (_, Some((name, number))) => (
+                    format!("{name}.{number}"),
+                    format!("`disco volume rm {name}.{number}` deletes it for good, with any write that {name} lacks"),
+                ),
                 _ => (used.name.clone(), String::new()),
             }
         }

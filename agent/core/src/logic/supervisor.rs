@@ -173,7 +173,7 @@ impl TaskSupervisor {
                 entry.health.begin(limits);
                 entry.paused = if ready { None } else { Some(false) };
                 if !matches!(entry.phase, Phase::Stopping { .. } | Phase::FallingAsleep) {
-                    entry.phase = Phase::Up { since: now, ready };
+                    (entry.phase, entry.waits_until) = (Phase::Up { since: now, ready }, None);
                 }
                 if ready {
                     entry.error = None;
@@ -395,6 +395,7 @@ impl TaskSupervisor {
         for (number, order) in &self.orders {
             self.entries.entry(*number).or_insert_with(|| Entry::new(order.clone(), now));
         }
+        self.entries.values_mut().for_each(|entry| entry.waits_until = entry.waits_until.filter(|at| now < *at && !entry.has_slept));
         for (number, order) in &self.orders {
             let must_wait = must_wait(&self.entries, order);
             let Some(entry) = self.entries.get_mut(number) else { continue };
@@ -441,8 +442,12 @@ impl TaskSupervisor {
         let may_start = self.found && self.trusted && !self.has_moved_tasks();
         let due = |entry: &Entry| match entry.phase {
             // The task has its image, so it waits only for the lease, or for another task.
-            Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() || must_wait(&self.entries, &entry.order) => None,
-            Phase::Waiting { .. } if entry.spec().container.is_none() && must_wait(&self.entries, &entry.order) => None,
+            Phase::Waiting { has_image, .. }
+                if (has_image || entry.spec().container.is_none()) && must_wait(&self.entries, &entry.order) =>
+            {
+                entry.waits_until.filter(|_| may_start)
+            }
+            Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() => None,
             Phase::Waiting { until, .. } if may_start => Some(until),
             Phase::Up { .. } if entry.drained_at.is_some() => entry.drained_at,
             _ => entry.ready_at().or_else(|| entry.unhealthy_at().filter(|_| self.trusted)),
@@ -461,7 +466,8 @@ fn must_wait(entries: &BTreeMap<TaskNumber, Entry>, order: &TaskOrder) -> bool {
         // A rollback can close a circle of services. None of them may wait then.
         tasks.peek().is_some() && tasks.all(|entry| entry.is_on_its_way_to(*milestone)) && !leads_back(entries, service, &order.service)
     };
-    order.joins.is_some_and(|owner| !is_up(entries, owner)) || order.spec.after.iter().flatten().any(is_returning)
+    let is_first = entries.get(&order.number).is_some_and(|entry| entry.waits_until.is_some());
+    order.joins.is_some_and(|owner| !is_up(entries, owner)) || is_first && order.spec.after.iter().flatten().any(is_returning)
 }
 
 /// Whether the service `from` waits for `to`, directly or through other tasks of this node.

@@ -41,6 +41,8 @@ pub(super) struct Entry {
     pub attachment: Option<Attachment>,
     /// The task has fallen asleep, and nothing has gone wrong since. It counts as running all that time.
     pub has_slept: bool,
+    /// Until then, its first start under this daemon waits for the tasks of this node that it comes `after`.
+    pub waits_until: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,6 +72,7 @@ impl Entry {
     pub(super) fn new(order: TaskOrder, now: u64) -> Entry {
         let phase = Phase::Waiting { until: now, has_image: false };
         Entry {
+            waits_until: order.spec.after.as_ref().map(|_| now + order.spec.update.deadline_ms),
             order,
             phase,
             restarts: 0,

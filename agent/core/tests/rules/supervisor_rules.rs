@@ -63,15 +63,13 @@ fn after_a_shutdown_tasks_return_whatever_their_policy_and_in_their_order() {
     let mut app = order(2, true);
     app.spec.after = Some([("db".into(), Milestone::Healthy)].into());
     let mut supervisor = supervisor(vec![db, app]);
-    for now in [0, 100_000] {
-        assert_eq!(calls(&mut supervisor, now), ["start 1"]);
-        supervisor.handle(FIRST, up(true), now);
-        assert!(calls(&mut supervisor, now + 2_000).contains(&"start 2".into()));
-        supervisor.handle(TaskNumber(2), up(true), now + 2_000);
-        for number in [2, 1] {
-            supervisor.handle(TaskNumber(number), TaskEvent::Failed { exit: Exit::Code(0), why: SHUT_DOWN.into() }, now + 50_000);
-        }
-    }
+    assert_eq!(calls(&mut supervisor, 0), ["start 1"]);
+    supervisor.handle(FIRST, up(true), 0);
+    assert!(calls(&mut supervisor, 2_000).contains(&"start 2".into()));
+    supervisor.handle(TaskNumber(2), up(true), 2_000);
+    supervisor.handle(FIRST, TaskEvent::Failed { exit: Exit::Code(0), why: SHUT_DOWN.into() }, 50_000);
+    supervisor.handle(TaskNumber(2), TaskEvent::Ended(Exit::Code(1)), 50_000);
+    assert_eq!(calls(&mut supervisor, 100_000), ["start 1", "start 2"], "a task that has crashed waits for no other");
 }
 
 #[test]

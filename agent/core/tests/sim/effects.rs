@@ -141,7 +141,7 @@ impl World {
                 let input = Input::Pruned { repository: order.repository, round: order.round, outcome: Ok(()) };
                 self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
             }
-            Effect::LeaveRepositories => {}
+            Effect::LeaveRepositories | Effect::StopPruning => {}
             Effect::LookAtPaths { node, address, paths } => {
                 let filled = self.host_at(&address).filter(|to| self.is_up(*to)).map(|_| paths.clone());
                 self.later((1, 200), Event::Tell { host, life: Some(life), input: Input::PathsSeen { node, asked: paths, filled } });

@@ -6,6 +6,7 @@ use super::{
     wire::{self, events},
 };
 use disco_model::service::USER_INGRESS;
+use disco_os::syscall::Watchdog;
 use disco_os::{resident::Life, syscall};
 use smol::Async;
 use std::{
@@ -14,7 +15,6 @@ use std::{
 };
 
 /// How often to check whether this process is still needed, and to close unused connections.
-use disco_os::syscall::Watchdog;
 const LOOK_MS: u64 = 1_000;
 const LOOK_MS_WHEN_QUIET: u64 = 5_000;
 /// The process exits if the daemon has not sent a routing table within this time after startup.

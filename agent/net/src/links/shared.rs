@@ -50,9 +50,9 @@ pub(super) struct Shared {
     pub places: Places,
     pub switch: Switch,
     pub sleepers: Rc<Sleepers>,
-    /// Wakes `limits::serve`.
     /// Why each public port could not be opened, and since when.
     pub closed_ports: RefCell<BTreeMap<String, Instant>>,
+    /// Wakes `limits::serve`.
     pub look_at_limits: RefCell<Option<Sender<()>>>,
     pub answers: RefCell<Answers>,
     pub resolver: Resolver,

@@ -303,8 +303,8 @@ impl Job {
             match self.hand_over(runner, &request, &blob.digest) {
                 Ok(Some(LayerAnswer::Unpacked)) => self.daemon.add(blob.bytes),
                 Ok(Some(LayerAnswer::Full { why })) => {
-                    // The task's next attempt finds the room.
-                    let _ = self.store.check_space(self.store.room()? + blob.bytes);
+                    // The task's next attempt finds the room. Few layers grow to more than four times their size.
+                    let _ = self.store.check_space(4 * blob.bytes);
                     return Err(format!("cannot unpack the layer {}: {why}", blob.digest));
                 }
                 Ok(Some(LayerAnswer::Refused(why))) => {

@@ -85,7 +85,7 @@ const FILE_TIMES_LAG: Duration = Duration::from_secs(2);
 
 /// How much a clean-up deletes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pace {
+pub enum CleanUp {
     Routine,
     /// Also new images, and the unpacked layers of all that no task uses.
     ForRoom,
@@ -273,13 +273,13 @@ impl Images {
     ///
     /// # Errors
     /// Some files cannot be deleted.
-    pub async fn keep(&self, mut used: Vec<Digest>, earlier: Vec<Digest>, pace: Pace, runner: Option<&Path>) -> io::Result<()> {
+    pub async fn keep(&self, mut used: Vec<Digest>, earlier: Vec<Digest>, kind: CleanUp, runner: Option<&Path>) -> io::Result<()> {
         let now = SystemTime::now();
         let arriving_since = self.arriving_since.lock().unwrap_or_else(PoisonError::into_inner).upgrade().map_or(now, |since| *since);
-        let new_since = if pace == Pace::Routine { now - NEW_FOR } else { arriving_since - FILE_TIMES_LAG };
+        let new_since = if kind == CleanUp::Routine { now - NEW_FOR } else { arriving_since - FILE_TIMES_LAG };
         used.extend(self.in_transfer());
         let (store, kept) = (self.store.clone(), [used.clone(), earlier, self.pushed.digests()].concat());
-        let is_unpacked = move |digest: &Digest| pace == Pace::Routine || used.contains(digest);
+        let is_unpacked = move |digest: &Digest| kind == CleanUp::Routine || used.contains(digest);
         let layers = helpers::unblock(move || store.keep_only(&kept, new_since, is_unpacked)).await?;
         match runner {
             Some(runner) if layers.len() < NODE_LAYERS_MAX => {

@@ -1,7 +1,7 @@
 //! Fetches the images of tasks, and hands their layers to the runner. Removes images that no task needs any more.
 
 use super::{Place, Report, connect::connect};
-use crate::drivers::images::{Images, Login, Pace};
+use crate::drivers::images::{CleanUp, Images, Login};
 use async_io::Timer;
 use disco_model::{
     container::{Image, ImageConfig},
@@ -36,6 +36,7 @@ pub(crate) struct Fetches {
     pub has_old_runner: AtomicBool,
     /// Whether all tasks of this node are known, and so all images that they need.
     knows_tasks: AtomicBool,
+    keeps_all: AtomicBool,
     images: Arc<Images>,
     place: Place,
     node: NodeInfo,
@@ -50,6 +51,7 @@ impl Fetches {
         Arc::new(Fetches {
             has_old_runner: Default::default(),
             knows_tasks: Default::default(),
+            keeps_all: Default::default(),
             images,
             place,
             node,
@@ -162,7 +164,7 @@ impl Fetches {
             loop {
                 Timer::after(KEPT_FOR).await;
                 let used = fetches.used().take_recent();
-                fetches.clean_up(used, Pace::Routine).await;
+                fetches.clean_up(used, CleanUp::Routine).await;
             }
         };
         self.spawner.0.spawn(clean_up).detach();
@@ -172,16 +174,24 @@ impl Fetches {
     pub(crate) async fn make_room(&self) {
         if self.knows_tasks.load(Ordering::Relaxed) {
             let used = self.used().by_task.iter().map(|(_, digest)| *digest).collect();
-            self.clean_up(used, Pace::ForRoom).await;
+            self.clean_up(used, CleanUp::ForRoom).await;
         }
     }
 
-    async fn clean_up(&self, used: Vec<Digest>, pace: Pace) {
+    /// For a node without its store: it does not know which images were pushed, and may have their only files.
+    pub(crate) fn keep_all(&self) {
+        self.keeps_all.store(true, Ordering::Relaxed);
+    }
+
+    async fn clean_up(&self, used: Vec<Digest>, kind: CleanUp) {
+        if self.keeps_all.load(Ordering::Relaxed) {
+            return;
+        }
         // The runner deletes the unpacked layers. But if the daemon started the runner, the runner exits when no task is running, and its
         // layers stay on the disk. So start the runner again if necessary.
         let runner = if self.may_have_layers() { connect(&self.place, self.node.node).await.ok() } else { None };
         let (socket, earlier) = (self.place.socket(), self.used().earlier.values().copied().collect());
-        if let Err(error) = self.images.keep(used, earlier, pace, runner.is_some().then_some(socket.as_path())).await {
+        if let Err(error) = self.images.keep(used, earlier, kind, runner.is_some().then_some(socket.as_path())).await {
             log::warn!("cannot delete images that no task uses: {error}");
         }
     }

@@ -5,7 +5,7 @@ use crate::images::{
     registry::{Registry, config, digest},
     rig::{Rig, block_on, image},
 };
-use agent::drivers::images::Pace;
+use agent::drivers::images::CleanUp;
 use disco_model::digest::Digest;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
@@ -93,18 +93,18 @@ fn a_damaged_layer_is_fetched_again_and_what_no_image_needs_is_deleted() {
         fetch(index).and_then(|()| unpack(index)).expect("the image is fetched again");
     }
     let unpacked = || layers.each_ref().map(|layer| (blob(layer).exists(), rig.layer(&digest(layer)).exists()));
-    block_on(rig.images.keep(Vec::new(), Vec::new(), Pace::Routine, Some(&rig.runner()))).expect("the disk works");
+    block_on(rig.images.keep(Vec::new(), Vec::new(), CleanUp::Routine, Some(&rig.runner()))).expect("the disk works");
     assert_eq!(unpacked(), [(true, true); 3], "new files must not be deleted");
     rig.age_images();
     // Create this file to simulate another process that is still writing the record.
     let unfinished = rig.path().join("images/records").join(digests[0].hex()).with_extension("unfinished");
     fs::write(&unfinished, "").expect("the disk works");
-    block_on(rig.images.keep(vec![digests[1]], Vec::new(), Pace::Routine, Some(&rig.runner()))).expect("the disk works");
+    block_on(rig.images.keep(vec![digests[1]], Vec::new(), CleanUp::Routine, Some(&rig.runner()))).expect("the disk works");
     assert_eq!(unpacked(), [(true, true), (false, false), (true, true)]);
     fs::remove_file(&unfinished).expect("the file was not deleted");
     assert_eq!(block_on(rig.images.config(digests[0])), None);
     assert!(block_on(rig.images.config(digests[1])).is_some());
-    block_on(rig.images.keep(Vec::new(), Vec::new(), Pace::Routine, Some(&rig.runner()))).expect("the disk works");
+    block_on(rig.images.keep(Vec::new(), Vec::new(), CleanUp::Routine, Some(&rig.runner()))).expect("the disk works");
     let left = ["blobs", "records"].map(|folder| fs::read_dir(rig.path().join("images").join(folder)).expect("the folder exists").count());
     assert_eq!((left, rig.layers().len()), ([0, 0], 0));
 }

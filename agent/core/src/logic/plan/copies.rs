@@ -63,7 +63,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
             is_later || reserved.iter().flatten().any(|node| nodes.contains(node))
         });
         let is_taken = lane.waits_for().iter().any(|lane| nodes.iter().any(|node| busy.contains(&(*lane, *node))));
-        if !waits && !is_taken && pruned != Some(repository) && input.observed.may_call(CallKey::CopyVolume(volume), now) {
+        let is_pruned = pruned == Some(repository) || matches!(lane, Lane::Soon | Lane::Usual) && pruning::may_linger(input, repository);
+        if !waits && !is_taken && !is_pruned && input.observed.may_call(CallKey::CopyVolume(volume), now) {
             busy.extend(nodes.map(|node| (lane, node)));
             decisions.push(Decision::Call(Call::CopyVolume { repository, volume }));
         }

@@ -65,7 +65,11 @@ impl HostPaths {
         }
         let has = |node: &NodeId, path: &str| filled.get(node).is_some_and(|paths| paths.iter().any(|one| one == path));
         let is_home_away = !homes.is_empty() && !homes.iter().any(|node| filled.contains_key(node));
-        let needed: Vec<&str> = paths.iter().copied().filter(|path| is_home_away || filled.keys().any(|node| has(node, path))).collect();
+        // A new service may begin a folder that it writes to. One that it only reads is somewhere already.
+        let is_only_read = |path: &str| spec.host_paths().all(|mount| mount != (path, true));
+        let may_be_away = |path: &str| is_home_away || homes.is_empty() && filled.len() < state.nodes.len() && is_only_read(path);
+        let needed: Vec<&str> =
+            paths.iter().copied().filter(|path| may_be_away(path) || filled.keys().any(|node| has(node, path))).collect();
         let (with_files, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|node| needed.iter().all(|path| has(node, path)));
         let allowed = if with_files.is_empty() { others.iter().copied().filter(|node| homes.contains(node)).collect() } else { with_files };
         if !allowed.is_empty() {
@@ -88,7 +92,10 @@ fn homes(state: &State, service: &str) -> BTreeSet<NodeId> {
     let service = single_of(service).unwrap_or(service);
     let mounts = |spec: &ServiceSpec| spec.host_paths().next().is_some();
     let tasks = state.tasks_of(service).filter(|task| state.spec_of(task).is_some_and(mounts)).map(|task| task.node);
-    let homes: BTreeSet<NodeId> = tasks.chain(state.services.get(service).and_then(|service| service.last_node)).collect();
+    let homes: BTreeSet<NodeId> = tasks
+        .chain(state.services.get(service).and_then(|service| service.last_node))
+        .filter(|node| state.nodes.contains_key(node))
+        .collect();
     if homes.is_empty() && state.nodes.len() == 1 { state.nodes.keys().copied().collect() } else { homes }
 }
 

@@ -184,6 +184,7 @@ pub enum Call {
     },
     /// Deletes old copies from the repository with this number.
     Prune(u64),
+    StopPruning(u64),
     /// Asks a node what it has at these paths.
     LookAtPaths {
         node: NodeId,
@@ -219,7 +220,7 @@ impl Call {
             Call::Test { node } => CallKey::Test(*node),
             Call::DeleteVolume { number, .. } | Call::DeleteFromBucket(number) => CallKey::DeleteVolume(*number),
             Call::CopyVolume { volume, .. } => CallKey::CopyVolume(*volume),
-            Call::Prune(repository) => CallKey::Prune(*repository),
+            Call::Prune(repository) | Call::StopPruning(repository) => CallKey::Prune(*repository),
             Call::LookAtPaths { node, .. } => CallKey::LookAtPaths(*node),
             Call::Disk(key, _) => *key,
             Call::OrderDisk(_, order) => CallKey::Disk(order.number, order.turn),

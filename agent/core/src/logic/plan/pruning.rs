@@ -12,12 +12,15 @@ pub(super) fn decide(input: &PlanInput, is_used: impl Fn(u64) -> bool, decisions
     let (observed, now) = (input.observed, input.now.mono);
     let mut all = input.state.repositories().map(|(number, _)| number);
     if let Some(number) = all.find(|number| observed.is_under_way(CallKey::Prune(*number))) {
+        // A restore does not wait.
+        decisions.extend(input.state.is_read(number).then_some(Decision::Call(Call::StopPruning(number))));
         return Some(number);
     }
     let is_reachable = |copies: &Repository| copies.node().map_or(observed.since + BUCKETS_AFTER_MS <= now, |node| input.has_alive(node));
     let (repository, _) = input.state.repositories().find(|(number, copies)| {
         copies.pruning.is_some()
             && !copies.is_over
+            && copies.origin.is_none()
             && is_reachable(copies)
             && observed.may_call(CallKey::Prune(*number), now)
             && !is_used(*number)
@@ -25,6 +28,12 @@ pub(super) fn decide(input: &PlanInput, is_used: impl Fn(u64) -> bool, decisions
     })?;
     decisions.push(Decision::Call(Call::Prune(repository)));
     Some(repository)
+}
+
+/// Whether the leader before this one may still be pruning the repository. A new copy could then rely on data that is about to go.
+pub(super) fn may_linger(input: &PlanInput, repository: u64) -> bool {
+    let is_unsure = |copies: &Repository| copies.node().is_none() && copies.pruning.is_some();
+    input.now.mono < input.observed.since + BUCKETS_AFTER_MS && input.state.repository(repository).is_some_and(is_unsure)
 }
 
 pub(super) fn notes<'a>(input: &'a PlanInput) -> impl Iterator<Item = String> {

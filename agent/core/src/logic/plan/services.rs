@@ -242,7 +242,12 @@ impl<'a> ServicePlan<'a> {
             look.unplaced.extend(bound.filter(|_| emptied));
             let failed_update = stopped && target != service.version && task.version == service.version && has_failed(task);
             // Stop the task now. It is not up, so its replacement does not have to start first.
-            let is_stuck = may_leave && !over && input.observed.failed_starts.is_stuck(task, input.now.mono) && look.has_better_node(room);
+            let keeps_files = task.started && spreading::has_data(look.spec());
+            let is_stuck = may_leave
+                && !over
+                && !keeps_files
+                && input.observed.failed_starts.is_stuck(task, input.now.mono)
+                && look.has_better_node(room);
             if failed_update || is_stuck || (must_move && !task.is_up() && look.fits(moved.get_or_insert_with(|| room.clone()))) {
                 look.stop(task);
             } else if must_move || (!stopped && task.version != service.version) {

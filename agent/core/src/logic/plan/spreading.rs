@@ -66,7 +66,7 @@ pub(super) fn may_move(state: &State, service: &ServiceRecord) -> bool {
 }
 
 /// A `VOLUME` of the image is among the own files of a replica.
-fn has_data(spec: &ServiceSpec) -> bool {
+pub(super) fn has_data(spec: &ServiceSpec) -> bool {
     let has_own = spec.container.iter().any(|one| matches!(&one.image_volumes, Some(ImageVolumes::At(paths)) if !paths.is_empty()));
     has_own || spec.data().next().is_some() || spec.host_paths().any(|(_, is_written)| is_written)
 }

@@ -420,6 +420,11 @@ impl Replica {
             }
             Call::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
             Call::Prune(repository) => return self.prune(*repository).unwrap_or_default(),
+            Call::StopPruning(_) => {
+                leading.observed.end_key(call.key());
+                self.outbox.push(Effect::StopPruning);
+                return self.plan_soon();
+            }
             Call::LookAtPaths { node, paths } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);

@@ -265,7 +265,7 @@ impl State {
             // select one of those later copies.
             copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
             copies.newest = copies.newest.take().map(|copy| CopyRecord { snapshot: LATEST.into(), ..copy });
-            (copies.is_due, copies.failures, copies.problem) = Default::default();
+            (copies.is_due, copies.failures, copies.problem, copies.pruning) = Default::default();
         }
         self.begin_history();
         self.forget_unused_copies();

@@ -6,8 +6,15 @@ use crate::services::{
     history::{change, copy_of, listed},
     volumes::with_db,
 };
-use disco_core::logic::plan::Call;
-use disco_model::{backup::Backups, command::Command, condition::Condition, copies::CopyRecord, ids::NodeId, volume::VolumeChange::*};
+use disco_core::logic::plan::{Call, CallKey};
+use disco_model::{
+    backup::Backups,
+    command::Command,
+    condition::{Condition, RoomStep},
+    copies::CopyRecord,
+    ids::NodeId,
+    volume::VolumeChange::*,
+};
 
 /// Does what the leader's plan asks for. Returns whether it has pruned.
 fn prune(cluster: &mut Cluster) -> bool {
@@ -63,6 +70,19 @@ fn for_room_the_oldest_copies_go_step_by_step_but_never_the_newest_or_the_newest
     let counts = beg_for_room(&mut cluster);
     assert!(counts[0] >= 20 && counts.len() > 10, "{counts:?}");
     assert_eq!(listed(&cluster, "data"), [verified, newest]);
+}
+
+#[test]
+fn a_restore_interrupts_the_pruning() {
+    let mut cluster = with_db();
+    for _ in 0..3 {
+        copy_of(&mut cluster, 5);
+    }
+    cluster.apply(Command::NodeRoom { node: NodeId(2), step: RoomStep::Copies });
+    assert_eq!(cluster.calls(), [Call::Prune(2)]);
+    cluster.observed.begin(CallKey::Prune(2), cluster.now.mono);
+    change(&mut cluster, FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None });
+    assert_eq!(cluster.calls(), [Call::StopPruning(2)]);
 }
 
 #[test]

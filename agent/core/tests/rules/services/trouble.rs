@@ -5,6 +5,7 @@ use crate::services::{
     volumes::{bring_back, with},
 };
 use disco_model::{
+    command::Command,
     condition::{Condition, NodeDisk},
     ids::NodeId,
     service::{Replicas, ServiceSpec},
@@ -114,4 +115,11 @@ fn a_task_follows_its_folder_and_never_starts_on_an_empty_one() {
     cluster.files.push((3, "/music"));
     wait(&mut cluster, 10);
     assert_eq!(cluster.spread("player"), [0, 0, 2]);
+
+    cluster.run("films", reading("/films", 1));
+    wait(&mut cluster, 10);
+    assert_eq!(cluster.spread("films"), [0, 0, 0], "the lost node may have them");
+    cluster.apply(Command::NodeRemove(NodeId(2)));
+    wait(&mut cluster, 10);
+    assert_eq!(cluster.tasks("films").len(), 1);
 }
