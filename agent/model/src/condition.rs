@@ -13,6 +13,8 @@ pub enum Condition {
         disk: NodeDisk,
         #[n(1)]
         free: u64,
+        #[n(2)]
+        lacks_inodes: bool,
     },
     /// The disk is read-only, or does not answer.
     #[n(1)]
@@ -64,7 +66,7 @@ pub struct DiskState {
     /// The same for all folders of one file system.
     #[n(1)]
     pub device: u64,
-    /// Bytes that an ordinary user can still write; 0 if no inode is left.
+    /// Bytes that an ordinary user can still write.
     #[n(2)]
     pub free: u64,
     /// As in `df`, for bytes or for inodes.
@@ -73,6 +75,9 @@ pub struct DiskState {
     /// Why it takes no writes.
     #[n(4)]
     pub failure: Option<String>,
+    /// A greater part of its inodes is used than of its bytes.
+    #[n(5)]
+    pub lacks_inodes: bool,
 }
 
 /// How the cluster makes room on a node's disk, in this order.
@@ -116,7 +121,8 @@ impl Condition {
 
     pub fn problem(self, node: String) -> Option<Problem> {
         Some(match self {
-            Condition::DiskFull { disk, free } => Problem::NodeDiskFull { node, free, disk: Some(disk.name) },
+            Condition::DiskFull { disk, lacks_inodes: true, .. } => Problem::NodeInodesFull { node, disk: disk.name },
+            Condition::DiskFull { disk, free, .. } => Problem::NodeDiskFull { node, free, disk: Some(disk.name) },
             Condition::DiskFails { disk, why } => Problem::NodeDiskFails { node, disk: disk.name, why },
             Condition::ProcessFails { role, why } => Problem::NodeProcessFails { node, process: role.name().into(), why },
             Condition::PortClosed(why) => Problem::NodePortClosed { node, why },

@@ -25,6 +25,7 @@ coded! {
         NodeClockWrong = "node_clock_wrong" { node: String, ahead_ms: i64 },
         /// `disk`: a folder on it, or a volume. An earlier release does not say.
         NodeDiskFull = "node_disk_full" { node: String, free: u64, disk: Option<String> },
+        NodeInodesFull = "node_inodes_full" { node: String, disk: String },
         NodeDiskFails = "node_disk_fails" { node: String, disk: String, why: String },
         NodeProcessFails = "node_process_fails" { node: String, process: String, why: String },
         NodePortClosed = "node_port_closed" { node: String, why: String },
@@ -147,6 +148,7 @@ impl Problem {
             NodeClockWrong { node, .. } => format!("clock of {node}"),
             NodeDiskFull { node, disk: None, .. } => format!("disk of {node}"),
             NodeDiskFull { node, disk: Some(disk), .. } => format!("disk of {node} with {disk}"),
+            NodeInodesFull { node, disk } => format!("inodes of {node} with {disk}"),
             NodeDiskFails { node, disk, .. } => format!("writes to {disk} on {node}"),
             NodeProcessFails { node, process, .. } => format!("{process} of {node}"),
             NodePortClosed { node, why } => format!("port of {node}: {why}"),
@@ -275,11 +277,18 @@ impl fmt::Display for Problem {
                 write!(f, "the clock of node {node} is {wrong} {direction}: correct it, or let the machine use a time server")
             }
             NodeDiskFull { node, free, disk: Some(volume) } if !volume.starts_with('/') => {
-                write!(f, "volume {volume} on node {node} is almost full ({} free): delete files in it, or raise its size", size(*free))
+                write!(
+                    f,
+                    "volume {volume} on node {node} is almost full ({} free): raise its size, or let its service delete data",
+                    size(*free)
+                )
             }
             NodeDiskFull { node, free, disk } => {
                 let (with, free) = (disk.as_ref().map(|path| format!(" with {path}")).unwrap_or_default(), size(*free));
                 write!(f, "the disk of node {node}{with} is almost full ({free} free): `disco node df {node}` shows what takes the space")
+            }
+            NodeInodesFull { node, disk } => {
+                write!(f, "the disk of node {node} with {disk} has almost no inodes left: `disco node df {node}` shows what has many files")
             }
             NodeDiskFails { node, disk, why } => write!(
                 f,

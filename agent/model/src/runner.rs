@@ -100,13 +100,15 @@ pub struct TaskUsage {
 /// One thing that takes space on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DiskUse {
-    /// `volume`, `container`, `images`, `copies`, `logs` or `other`.
+    /// `volume`, `container`, `folder`, `images`, `copies` or `logs`; or `disk` for all of another file system that tasks write to.
     #[n(0)]
     pub kind: String,
     #[n(1)]
     pub name: String,
     #[n(2)]
     pub bytes: u64,
+    #[n(3)]
+    pub files: u64,
 }
 
 /// A message to the program of an [`ExecOrder`].

@@ -1,6 +1,9 @@
 //! Tests a file system, and measures what takes its space.
 
-use disco_model::condition::{DiskState, NodeDisk};
+use disco_model::{
+    condition::{DiskState, NodeDisk},
+    runner::DiskUse,
+};
 use rustix::fs::StatVfsMountFlags;
 use std::{
     fs::{self, File, OpenOptions},
@@ -24,14 +27,13 @@ pub fn test(disk: NodeDisk, folder: &Path, file: Option<&Path>) -> io::Result<Di
     let opened = file.map_or_else(|| File::open(folder), |file| OpenOptions::new().write(true).open(file));
     let error = opened.err().filter(|error| matches!(error.raw_os_error(), Some(libc::EROFS | libc::EIO)));
     let is_read_only = about.f_flag.contains(StatVfsMountFlags::RDONLY);
-    // What is left of the inodes bounds the room as well: a new file takes at least a block.
-    let blocks =
-        if inodes_percent >= disco_model::limits::DISK_SHORT_PERCENT { about.f_bavail.min(about.f_favail) } else { about.f_bavail };
+    let bytes_percent = percent(about.f_blocks, about.f_bfree, about.f_bavail);
     Ok(DiskState {
         disk,
         device,
-        free: blocks.saturating_mul(about.f_frsize),
-        used_percent: percent(about.f_blocks, about.f_bfree, about.f_bavail).max(inodes_percent),
+        free: about.f_bavail.saturating_mul(about.f_frsize),
+        used_percent: bytes_percent.max(inodes_percent),
+        lacks_inodes: inodes_percent > bytes_percent,
         failure: error.or_else(|| is_read_only.then(|| io::Error::from_raw_os_error(libc::EROFS))).map(|error| error.to_string()),
     })
 }
@@ -49,12 +51,23 @@ pub fn is_filled(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Like `du -x`. Ignores errors, because tasks delete files at any time.
 pub fn bytes_in(top: &Path) -> u64 {
-    let Ok(first) = fs::symlink_metadata(top) else { return 0 };
+    count(top).0
+}
+
+pub fn usage(kind: &str, name: String, top: &Path) -> DiskUse {
+    let (bytes, files) = count(top);
+    DiskUse { kind: kind.into(), name, bytes, files }
+}
+
+/// Bytes and files, like `du -x`. Ignores errors, because tasks delete files at any time.
+fn count(top: &Path) -> (u64, u64) {
+    let Ok(first) = fs::symlink_metadata(top) else { return (0, 0) };
+    let mut files = 0;
     let (mut bytes, mut folders) = (first.blocks() * 512, Vec::from_iter(first.is_dir().then(|| top.to_owned())));
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            files += 1;
             match entry.metadata() {
                 Ok(about) if !about.is_dir() => bytes += about.blocks() * 512 / about.nlink().max(1),
                 Ok(about) if about.dev() == first.dev() => {
@@ -65,5 +78,5 @@ pub fn bytes_in(top: &Path) -> u64 {
             }
         }
     }
-    bytes
+    (bytes, files)
 }

@@ -6,13 +6,14 @@ use super::{
 };
 use disco_model::{
     condition::{DiskState, NodeDisk},
-    container::MountSource,
+    container::{MountSource, contains},
     host_paths::is_system,
     runner::{DiskUse, VOLUMES},
 };
-use disco_os::disk::{self, bytes_in};
+use disco_os::disk::{self, usage as item};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     os::{fd::AsRawFd, unix::fs::MetadataExt},
     path::{Path, PathBuf},
@@ -51,19 +52,33 @@ fn of_container(task: &TaskFile) -> Vec<DiskState> {
     named.filter_map(test).collect()
 }
 
-/// Counts the files of volumes, of containers, and of unpacked images.
+/// Counts the files of volumes, of containers, of the folders that they write to, and of unpacked images.
 pub(crate) fn usage(runner: &Path) -> Vec<DiskUse> {
-    let item = |kind: &str, name: String, path: &Path| DiskUse { kind: kind.into(), name, bytes: bytes_in(path) };
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut found = vec![item("images", "unpacked".into(), &runner.join(layers::FOLDER))];
     for project in entries(&runner.join(VOLUMES)).iter().flat_map(|cluster| entries(cluster)) {
         let volumes = entries(&project).into_iter().filter(|path| !name(path).starts_with('.'));
         found.extend(volumes.map(|path| item("volume", format!("{}/{}", name(&project), name(&path)), &path)));
     }
-    for task in record::all_in(runner).unwrap_or_default().iter().filter(|task| task.image.is_some()) {
+    let tasks = record::all_in(runner).unwrap_or_default();
+    for task in tasks.iter().filter(|task| task.image.is_some()) {
         found.push(item("container", task.id(), &runner.join(task.number().0.to_string())));
     }
+    let written = tasks.iter().flat_map(|task| task.order.spec.host_paths()).filter_map(|(path, is_written)| is_written.then_some(path));
+    let written = BTreeSet::from_iter(written.filter(|path| !runner.starts_with(path)));
+    let outermost = written.iter().filter(|path| !written.iter().any(|other| other != *path && contains(other, path)));
+    found.extend(outermost.filter_map(|path| folder_use(runner, path)));
     found
+}
+
+/// Another disk may have terabytes of files, so its own figures stand for the folder.
+fn folder_use(runner: &Path, path: &str) -> Option<DiskUse> {
+    if fs::metadata(path).ok()?.dev() == fs::metadata(runner).ok()?.dev() {
+        return Some(item("folder", path.into(), path.as_ref()));
+    }
+    let disk = rustix::fs::statvfs(path).ok()?;
+    let bytes = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_mul(disk.f_frsize);
+    Some(DiskUse { kind: "disk".into(), name: path.into(), bytes, files: disk.f_files.saturating_sub(disk.f_ffree) })
 }
 
 fn entries(folder: &Path) -> Vec<PathBuf> {

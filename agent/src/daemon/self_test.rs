@@ -71,7 +71,7 @@ impl DiskTest {
             (self.running, self.last) = (None, found);
         } else if hangs {
             let (disk, failure) = (NodeDisk { name: what.into(), is_system: false }, Some("it does not answer".into()));
-            return vec![DiskState { disk, device: 0, free: u64::MAX, used_percent: 0, failure }];
+            return vec![DiskState { disk, device: 0, free: u64::MAX, used_percent: 0, failure, lacks_inodes: false }];
         }
         self.last.clone()
     }
@@ -94,8 +94,9 @@ impl SelfTest {
             }
             let mut disks = own.results(|| self.test_data_dir(), &self.data_dir.display().to_string()).await;
             let mut wants_room = None;
-            let is_short =
-                |disk: &DiskState| disk.disk.is_system && disk.used_percent >= DISK_SHORT_PERCENT && disk.free < DISK_AMPLE_BYTES;
+            let is_short = |disk: &DiskState| {
+                disk.disk.is_system && disk.used_percent >= DISK_SHORT_PERCENT && (disk.lacks_inodes || disk.free < DISK_AMPLE_BYTES)
+            };
             // At first the replica may not have applied the entries that name pushed images.
             if began.elapsed() >= SETTLED_AFTER && (self.missing().is_some() || disks.iter().chain(&of_tasks.last).any(is_short)) {
                 let before = self.free();
@@ -140,7 +141,7 @@ impl SelfTest {
     /// No version and no copy is deleted if all of them together would not be enough.
     async fn wants_room(&self, is_short: bool) -> Option<Want> {
         let (all, free) = room::size(&self.data_dir).ok()?;
-        let short_of = (all / 100 * u64::from(100 - DISK_SHORT_PERCENT)).checked_sub(free).filter(|_| is_short);
+        let short_of = (all / 100 * u64::from(100 - DISK_SHORT_PERCENT)).checked_sub(free).filter(|_| is_short && free < DISK_AMPLE_BYTES);
         let wants = [(self.missing(), Want::Awaited), (short_of, Want::Short)];
         wants.iter().find_map(|(bytes, _)| *bytes)?;
         let folder = self.data_dir.clone();
@@ -184,6 +185,7 @@ fn test_data_dir(folder: &Path) -> DiskState {
         free: u64::MAX,
         used_percent: 0,
         failure: Some(error.to_string()),
+        lacks_inodes: false,
     })
 }
 
@@ -195,13 +197,17 @@ fn is_alike(one: &Condition, other: &Condition) -> bool {
 }
 
 /// A full disk stays full until it is no longer short, so that its problem does not come and go.
-fn judge(DiskState { disk, free, used_percent, failure, .. }: DiskState, before: &[Condition]) -> Option<Condition> {
+fn judge(DiskState { disk, free, used_percent, failure, lacks_inodes, .. }: DiskState, before: &[Condition]) -> Option<Condition> {
     if let Some(why) = failure {
         return Some(Condition::DiskFails { disk, why });
     }
     let was_full = before.iter().any(|one| matches!(one, Condition::DiskFull { disk: other, .. } if *other == disk));
     let is_full = used_percent >= if was_full { DISK_SHORT_PERCENT } else { DISK_FULL_PERCENT };
-    (is_full && free < DISK_AMPLE_BYTES).then_some(Condition::DiskFull { disk, free: free / STEP_BYTES * STEP_BYTES })
+    (is_full && (lacks_inodes || free < DISK_AMPLE_BYTES)).then_some(Condition::DiskFull {
+        disk,
+        free: free / STEP_BYTES * STEP_BYTES,
+        lacks_inodes,
+    })
 }
 
 #[cfg(test)]
@@ -213,7 +219,7 @@ mod tests {
         let mut told = Vec::new();
         let mut is_full = |used_percent, free| {
             let disk = NodeDisk { name: "/var/lib/disco".into(), is_system: true };
-            told = Vec::from_iter(judge(DiskState { disk, device: 1, free, used_percent, failure: None }, &told));
+            told = Vec::from_iter(judge(DiskState { disk, device: 1, free, used_percent, failure: None, lacks_inodes: false }, &told));
             !told.is_empty()
         };
         assert_eq!([89, 90, 88, 87, 89].map(|percent| is_full(percent, 1 << 30)), [false, true, true, false, false]);

@@ -17,12 +17,13 @@ struct Item {
     kind: String,
     name: String,
     bytes: u64,
+    files: Option<u64>,
     /// The command that frees it.
     remedy: String,
 }
 
 pub(super) async fn show(mut session: ClusterSession, status: &v1::Status, nodes: &[v1::Node]) -> Result<Exit, Failure> {
-    let (mut table, mut list, mut silent) = (Table::new(&["NODE", "KIND", "NAME", "SIZE", "TO FREE IT"]), Vec::new(), Vec::new());
+    let (mut table, mut list, mut silent) = (Table::new(&["NODE", "KIND", "NAME", "SIZE", "FILES", "TO FREE IT"]), Vec::new(), Vec::new());
     for node in nodes {
         let reply = if node.state == "lost" { None } else { session.client.disk_use(&node.id).await.ok() };
         let Some(reply) = reply.filter(|reply| reply.disk > 0) else {
@@ -30,9 +31,14 @@ pub(super) async fn show(mut session: ClusterSession, status: &v1::Status, nodes
             continue;
         };
         let items = items(status, &reply);
-        items.iter().for_each(|item| table.row(&[&node.name, &item.kind, &item.name, &size(item.bytes), &item.remedy]));
-        table.row(&[&node.name, "free", "", &size(reply.disk_free), &format!("(of {})", size(reply.disk))]);
-        let items = Vec::from_iter(items.iter().map(|item| json!({ "kind": item.kind, "name": item.name, "bytes": item.bytes })));
+        for item in &items {
+            let files = item.files.map(|files| files.to_string()).unwrap_or_default();
+            table.row(&[&node.name, &item.kind, &item.name, &size(item.bytes), &files, &item.remedy]);
+        }
+        table.row(&[&node.name, "free", "", &size(reply.disk_free), "", &format!("(of {})", size(reply.disk))]);
+        let items = Vec::from_iter(
+            items.iter().map(|item| json!({ "kind": item.kind, "name": item.name, "bytes": item.bytes, "files": item.files })),
+        );
         list.push(json!({ "node": node.id, "name": node.name, "disk": reply.disk, "disk_free": reply.disk_free, "items": items }));
     }
     if session.out.json {
@@ -52,8 +58,17 @@ pub(super) async fn show(mut session: ClusterSession, status: &v1::Status, nodes
 fn items(status: &v1::Status, reply: &v1::MachineReply) -> Vec<Item> {
     let mut items: Vec<Item> = reply.disk_use.iter().map(|used| item(status, used)).collect();
     items.sort_by_key(|item| Reverse(item.bytes));
-    let rest = reply.disk.saturating_sub(reply.disk_free).saturating_sub(items.iter().map(|item| item.bytes).sum());
-    items.push(Item { kind: "other".into(), name: String::new(), bytes: rest, remedy: "`du -xh /` on the node shows it".into() });
+    let rest = reply
+        .disk
+        .saturating_sub(reply.disk_free)
+        .saturating_sub(items.iter().filter(|item| item.kind != "disk").map(|item| item.bytes).sum());
+    items.push(Item {
+        kind: "other".into(),
+        name: String::new(),
+        bytes: rest,
+        files: None,
+        remedy: "`du -xh /` on the node shows it".into(),
+    });
     items
 }
 
@@ -63,7 +78,7 @@ fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
         "volume" => {
             let find = |volumes: &'_ [v1::Volume]| volumes.iter().find(|volume| Some(volume.number) == number).map(|one| one.name.clone());
             match (find(&status.volumes), find(&status.given_up_volumes).zip(number)) {
-                (Some(name), _) => (name.clone(), format!("delete files in it, or `disco volume move {name} NODE`")),
+                (Some(name), _) => (name.clone(), format!("let its service delete data, or `disco volume move {name} NODE`")),
                 (_, Some((name, number))) => (
                     format!("{name}.{number}"),
                     format!("`disco volume rm {name}.{number}` deletes it for good, with any write that {name} lacks"),
@@ -80,8 +95,10 @@ fn item(status: &v1::Status, used: &v1::DiskUse) -> Item {
             let service = used.name.rsplit_once('.').map_or("", |(service, _)| service);
             (used.name.clone(), format!("delete files with `disco exec`, or `disco service rm {service}`"))
         }
+        "folder" => (used.name.clone(), "let its service delete data".into()),
+        "disk" => (used.name.clone(), "another disk: `du -xh` on the node shows what takes it".into()),
         "images" => (used.name.clone(), "unused ones go when room is short; `disco image rm`".into()),
         _ => (used.name.clone(), String::new()),
     };
-    Item { kind: used.kind.clone(), name, bytes: used.bytes, remedy }
+    Item { kind: used.kind.clone(), name, bytes: used.bytes, files: Some(used.files), remedy }
 }

@@ -50,7 +50,7 @@ async fn accept(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let name = with_copies(&status, &session.project()?, name)?.name.clone();
     let reply = session.client.write(write_request::Op::VolumeAccept(v1::VolumeAccept { name: name.clone() })).await;
-    session.changed(&reply.map_err(|e| e.failure(what))?, format!("the loss in volume {name} is accepted"))
+    session.changed(&reply.map_err(|e| e.failure(what))?, format!("volume {name} counts as complete, as it is now"))
 }
 
 async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Failure> {

@@ -24,6 +24,7 @@ mod firewall;
 mod given;
 mod hand_over;
 mod helper;
+mod host_folders;
 mod legacy;
 pub(crate) mod link_rules;
 mod mounts;

@@ -3,6 +3,7 @@
 use super::{
     channel::{self, Errand},
     end, hand_over, helper,
+    host_folders::HostFolders,
     namespace::{inside, network_of},
     plan::{Network, Places, Plan},
     relay,
@@ -89,6 +90,9 @@ impl Building {
         match runs {
             Ok(()) => {
                 self.child.0 = None;
+                if let Some(folders) = HostFolders::of(&self.task, &self.means.tasks.folder(self.task.number())) {
+                    helpers::unblock(move || folders.remember()).await;
+                }
                 Ok(())
             }
             Err(why) => {
@@ -114,6 +118,14 @@ impl Building {
             }
         }
         let folder = self.means.tasks.folder(self.task.number());
+        if let Some(folders) = HostFolders::of(&self.task, &folder)
+            && let Some(path) = helpers::unblock(move || folders.replaced()).await
+        {
+            let service = &order.service;
+            return Err(format!(
+                "{path} is missing or empty since the boot: mount its disk or put it back, or run `disco service restart {service}` (start empty)"
+            ));
+        }
         for (name, number, path) in std::mem::take(&mut self.volumes) {
             let has_disk = self.task.order.disks.contains(&number);
             if has_disk {

@@ -165,12 +165,12 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
 /// If a new repository must be refused, returns the reason, and whether the cause is a lack of space. `room`: the keeper's free space in
 /// bytes.
 fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
-    let [has, free] = [data.bytes, room].map(|bytes| bytes.div_ceil(1 << 30));
+    let [has, free] = [data.bytes, room].map(disco_model::units::size);
     if data.bytes > room / 2 {
-        return Some((format!("it has {has} GiB, more than half of the {free} GiB that the other node has free"), true));
+        return Some((format!("it has {has}, more than half of the {free} that the other node has for copies (`disco node df`)"), true));
     }
     let waits = is_first && (data.bytes > COPY_UNASKED_BYTES_MAX || data.is_partial);
-    waits.then(|| (format!("its first copy transfers {has} GiB or more: `disco volume backup {name}` begins it"), false))
+    waits.then(|| (format!("its first copy transfers {has} or more: `disco volume backup {name}` begins it"), false))
 }
 
 /// Pauses the services of the volume, or lets them continue.

@@ -122,7 +122,8 @@ impl Work<'_> {
 /// `size`: set if the volume's size is the limit, and not the node's disk.
 fn no_room(needed: u64, room: u64, size: Option<u64>) -> String {
     let place = size.map_or_else(|| "on the node's disk".into(), |bytes| format!("into the volume's `size` of {}", units::size(bytes)));
-    format!("the data does not fit {place}: it needs at least {}, and there is room for {}", units::size(needed), units::size(room))
+    let (needed, room, hint) = (units::size(needed), units::size(room), if size.is_none() { " (`disco node df`)" } else { "" });
+    format!("the data does not fit {place}: it needs at least {needed}, perhaps much more, and there is room for {room}{hint}")
 }
 
 fn cannot(error: io::Error) -> String {

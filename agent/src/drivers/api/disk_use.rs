@@ -2,10 +2,7 @@
 
 use super::Api;
 use disco_model::{ids::NodeId, io::Input, runner::DiskUse};
-use disco_os::{
-    disk::{self, bytes_in},
-    helpers,
-};
+use disco_os::{disk, helpers};
 use proto::{v1, wire::refusal::refuse, with_timeout};
 use std::{
     fs,
@@ -24,11 +21,11 @@ pub(super) async fn here(api: &Api) -> Result<Vec<v1::DiskUse>, Status> {
     let of_runner = of_runner.map_err(|error| refuse("unavailable", format!("its runner does not answer, or is too old: {error}")))?;
     let folder = api.programs.data_dir().to_owned();
     let all = helpers::unblock(move || of_daemon(&folder)).await.into_iter().chain(of_runner);
-    Ok(all.filter(|item| item.bytes > 0).map(|DiskUse { kind, name, bytes }| v1::DiskUse { kind, name, bytes }).collect())
+    Ok(all.filter(|item| item.bytes > 0).map(|DiskUse { kind, name, bytes, files }| v1::DiskUse { kind, name, bytes, files }).collect())
 }
 
 fn of_daemon(data_dir: &Path) -> Vec<DiskUse> {
-    let item = |kind: &str, name: &str, path: &Path| DiskUse { kind: kind.into(), name: name.into(), bytes: bytes_in(path) };
+    let item = |kind: &str, name: &str, path: &Path| disk::usage(kind, name.into(), path);
     let mut found = vec![item("images", "packed", &data_dir.join("images")), item("logs", "", &data_dir.join("logs"))];
     for repository in fs::read_dir(data_dir.join("copies")).into_iter().flatten().flatten() {
         found.push(item("copies", &repository.file_name().to_string_lossy(), &repository.path()));

@@ -159,7 +159,7 @@ fn a_full_disk_is_a_problem_until_it_has_room_again() {
     let mut world = World::new();
     for free in [Some(1 << 20), None] {
         let disk = NodeDisk { name: "/var/lib/disco".into(), is_system: true };
-        world.input(Input::Conditions(Vec::from_iter(free.map(|free| Condition::DiskFull { disk, free }))));
+        world.input(Input::Conditions(Vec::from_iter(free.map(|free| Condition::DiskFull { disk, free, lacks_inodes: false }))));
         let problems = world.status(Query::Status).problem_texts();
         assert_eq!(problems.iter().any(|text| text.contains("is almost full")), free.is_some(), "{problems:?}");
     }
