@@ -283,7 +283,8 @@ pub(crate) fn start(
         }
         let mut errand = Some(Errand::Build(Box::new(plan)));
         // Files are taken over only into a folder with a record. The next runner would delete any other.
-        let is_ready = volumes.is_empty() && request.order.had_data.is_empty() && request.order.follows.is_empty();
+        let has_data = !volumes.is_empty() || !request.order.had_data.is_empty() || request.order.spec.host_paths().next().is_some();
+        let is_ready = !has_data && request.order.follows.is_empty();
         if let Some(errand) = errand.take_if(|_| is_ready) {
             tell(&control, &errand)?;
         }
