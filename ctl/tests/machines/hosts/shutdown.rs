@@ -10,7 +10,7 @@ const SERVICES: &str = r#"export function configure(cluster) {
   cluster.service("db", { image: "postgres", env: { POSTGRES_PASSWORD: "word" }, volumes: ["data:/var/lib/postgresql/data"], ports: [5432],
     restart: "on-failure", stop: { signal: "SIGINT", timeout: "60s" }, health: { tcp: 5432, every: "1s" } });
   cluster.service("app", { ...client, after: { db: "healthy" }, restart: "never", entrypoint: ["sh", "-c"],
-    command: ["trap 'sleep 1; psql -c "create table last_words ()"; exit 0' TERM; while :; do sleep 1 & wait; done"] });
+    command: [`trap 'sleep 1; psql -c "create table last_words ()"; exit 0' INT; while :; do sleep 1 & wait; done`] });
   cluster.service("keeper", { ...client, entrypoint: ["psql", "-c", "select pg_sleep(100000)"], stop: { signal: "SIGWINCH", timeout: "5s" } });
 }"#;
 

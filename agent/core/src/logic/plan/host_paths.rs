@@ -3,7 +3,7 @@
 //! As Docker does, a node makes a missing folder. On the wrong node, the service would then take its files for deleted. So the leader asks
 //! the nodes before it places such a task.
 
-use super::{Call, Decision, PlanInput, Unplaced};
+use super::{Call, Decision, PlanInput};
 use crate::logic::{kinds, state::State};
 use disco_model::{
     ids::NodeId,
@@ -99,10 +99,11 @@ fn homes(state: &State, service: &str) -> BTreeSet<NodeId> {
     if homes.is_empty() && state.nodes.len() == 1 { state.nodes.keys().copied().collect() } else { homes }
 }
 
-pub(super) fn decide(input: &PlanInput, unplaced: &Unplaced, decisions: &mut Vec<Decision>) {
+/// `unplaced`: the services that have a task without a node.
+pub(super) fn decide<'a>(input: &PlanInput, unplaced: impl Iterator<Item = &'a String>, decisions: &mut Vec<Decision>) {
     let (state, now) = (input.state, input.now.mono);
     let of = |name: &String| state.services.get(name).into_iter().flat_map(|service| service.specs.values());
-    let is_awaited = unplaced.keys().flat_map(of).any(|spec| sought(state, spec).next().is_some());
+    let is_awaited = unplaced.flat_map(of).any(|spec| sought(state, spec).next().is_some());
     if !is_awaited && state.nodes.len() == 1 {
         return;
     }

@@ -249,7 +249,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
         }
     }
     let unplaced = services::decide(input, &mut decisions);
-    host_paths::decide(input, &unplaced, &mut decisions);
+    host_paths::decide(input, unplaced.keys(), &mut decisions);
     replica_range::decide(input, &mut decisions);
     // These decisions change the room on the nodes, so the next plan judges it.
     let takes_room = |decision: &Decision| {

@@ -3,7 +3,7 @@
 //! If no node is suitable, the error message contains the reason. The filters run one
 //! after the other, and the filter that excludes the last remaining node determines the reason.
 
-use super::{Observed, PlanInput, score::ZONE};
+use super::{PlanInput, conditions::Conditions, failed_starts::FailedStarts, host_paths::HostPaths, score::ZONE};
 use crate::logic::state::{State, has_labels};
 use disco_model::{
     condition::Condition,
@@ -31,8 +31,8 @@ pub struct FreeCapacity<'a> {
     guests: BTreeMap<&'a str, NodeId>,
     /// The number of tasks in the cluster.
     tasks: usize,
-    /// What the leader knows beyond the state, and its time. Without it, all nodes count as sound.
-    observed: Option<(&'a Observed, u64)>,
+    /// Without it, all nodes count as sound.
+    observed: Option<NodeHealth<'a>>,
 }
 
 #[derive(Clone)]
@@ -53,6 +53,15 @@ struct Slot<'a> {
     orders_bytes: usize,
     /// Number of wanted tasks that have not failed, by service and version.
     runs: BTreeMap<(&'a str, u64), usize>,
+}
+
+/// What the leader knows about nodes beyond the state.
+#[derive(Clone, Copy, Debug)]
+struct NodeHealth<'a> {
+    conditions: &'a Conditions,
+    failed_starts: &'a FailedStarts,
+    host_paths: &'a HostPaths,
+    now: u64,
 }
 
 impl<'a> FreeCapacity<'a> {
@@ -89,13 +98,16 @@ impl<'a> FreeCapacity<'a> {
 
     /// Like `new`, for tasks that are to start now.
     pub(super) fn observed(input: &PlanInput<'a>) -> FreeCapacity<'a> {
-        FreeCapacity { observed: Some((input.observed, input.now.mono)), ..FreeCapacity::new(input.state) }
+        let (seen, now) = (input.observed, input.now.mono);
+        let health = NodeHealth { conditions: &seen.conditions, failed_starts: &seen.failed_starts, host_paths: &seen.host_paths, now };
+        FreeCapacity { observed: Some(health), ..FreeCapacity::new(input.state) }
     }
 
     /// Whether a task of the service may well fail on this node.
     pub(super) fn is_doubtful(&self, service: &str, node: NodeId) -> bool {
-        self.observed.is_some_and(|(observed, now)| {
-            observed.failed_starts.avoids(service, node, now) || observed.conditions.of(node).iter().any(Condition::is_system_disk_full)
+        self.observed.is_some_and(|observed| {
+            observed.failed_starts.avoids(service, node, observed.now)
+                || observed.conditions.of(node).iter().any(Condition::is_system_disk_full)
         })
     }
 
@@ -320,14 +332,15 @@ impl<'a> FreeCapacity<'a> {
             let offered = offered.map(String::as_str).collect::<Vec<_>>().join(" or ");
             return Err(format!("its image is for {offered}, and no suitable node has that processor"));
         }
-        if let Some((observed, now)) = self.observed {
+        if let Some(observed) = self.observed {
             let name = &fit[0].node.name;
             fit.retain(|s| !observed.conditions.is_broken(s.node.id));
             if fit.is_empty() {
                 return Err(format!("node {name} cannot start tasks"));
             }
             if spec.host_paths().next().is_some() {
-                let allowed = observed.host_paths.allowed(self.state, (service, spec), fit.iter().map(|s| s.node.id).collect(), now)?;
+                let allowed =
+                    observed.host_paths.allowed(self.state, (service, spec), fit.iter().map(|s| s.node.id).collect(), observed.now)?;
                 fit.retain(|s| allowed.contains(&s.node.id));
             }
         }
