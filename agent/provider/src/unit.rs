@@ -99,8 +99,9 @@ WantedBy=multi-user.target
 /// `/etc/systemd/system/disco-runner.service`.
 ///
 /// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like `ProtectSystem` or `NoNewPrivileges`. When
-/// systemd restarts the runner, the tasks keep running (`KillMode`). At a shutdown, the runner stops them while the network and their
-/// scope are still there (`After`), and each has the time that it has declared (`TimeoutStopSec`).
+/// systemd restarts the runner, the tasks keep running (`KillMode`). At a shutdown, the runner stops them while the network is still
+/// there (`After`), and each has the time that it has declared (`TimeoutStopSec`). The unit must not name their scope: systemd would keep
+/// a scope that has ended, and refuse the next one.
 ///
 /// `ExecStartPre` adds routing rules that prevent the services' Unix
 /// users from reaching the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails,
@@ -110,7 +111,7 @@ WantedBy=multi-user.target
 pub(crate) const RUNNER_UNIT_TEXT: &str = "\
 [Unit]
 Description=Tasks of the Disco node
-After=disco-tasks.scope network.target remote-fs.target
+After=network.target remote-fs.target
 StartLimitIntervalSec=0
 
 [Service]

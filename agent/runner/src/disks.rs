@@ -20,7 +20,7 @@ use std::{
 };
 
 /// Tests the runner's own disk, that of the volumes, and each other one that these running tasks write to.
-pub(crate) fn test(runner: &Path, tasks: &[TaskFile]) -> Vec<DiskState> {
+pub(crate) fn test(runner: &Path, tasks: &[Written]) -> Vec<DiskState> {
     let named = |path: &Path, is_system| NodeDisk { name: path.display().to_string(), is_system };
     let volumes = runner.join(VOLUMES);
     let own =
@@ -34,22 +34,35 @@ pub(crate) fn test(runner: &Path, tasks: &[TaskFile]) -> Vec<DiskState> {
     found
 }
 
-fn of_container(task: &TaskFile) -> Vec<DiskState> {
-    let mounts = task.order.spec.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
-    let test = |(name, path): (&str, &str)| {
+/// The volumes and folders of the node that a container writes to: the name of each, and its path inside.
+#[derive(Clone, Debug)]
+pub(crate) struct Written {
+    pid: u32,
+    mounts: Vec<(String, String)>,
+}
+
+impl Written {
+    pub(crate) fn of(task: &TaskFile) -> Option<Written> {
+        let mounts = task.order.spec.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
+        let named = mounts.filter_map(|mount| match &mount.source {
+            MountSource::Node(path) => (!is_system(path)).then(|| (path.clone(), mount.path.clone())),
+            source => Some((source.volume()?.into(), mount.path.clone())),
+        });
+        Some(Written { pid: task.pid, mounts: named.collect() }).filter(|written| !written.mounts.is_empty())
+    }
+}
+
+fn of_container(task: &Written) -> Vec<DiskState> {
+    let test = |(name, path): &(String, String)| {
         let root = File::open(format!("/proc/{}/root", task.pid)).ok()?;
         // A container that is being built still has the node's root.
         let identity = |about: fs::Metadata| (about.dev(), about.ino());
         (identity(root.metadata().ok()?) != identity(fs::metadata("/").ok()?)).then_some(())?;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let folder = openat2(&root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
-        disk::test(NodeDisk { name: name.into(), is_system: false }, format!("/proc/self/fd/{}", folder.as_raw_fd()).as_ref(), None).ok()
+        disk::test(NodeDisk { name: name.clone(), is_system: false }, format!("/proc/self/fd/{}", folder.as_raw_fd()).as_ref(), None).ok()
     };
-    let named = mounts.filter_map(|mount| match &mount.source {
-        MountSource::Node(path) => (!is_system(path)).then_some((path.as_str(), mount.path.as_str())),
-        source => Some((source.volume()?, mount.path.as_str())),
-    });
-    named.filter_map(test).collect()
+    task.mounts.iter().filter_map(test).collect()
 }
 
 /// Counts the files of volumes, of containers, of the folders that they write to, and of unpacked images.

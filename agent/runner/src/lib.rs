@@ -313,7 +313,14 @@ async fn serve(
         Ok(Some(Request::Exec(order))) => serve_exec(&stream, order, None, &messages).await,
         Ok(Some(Request::ExecAs { order, user })) => serve_exec(&stream, order, Some(user), &messages).await,
         Ok(Some(Request::Usage)) => answer(&stream, running(&messages).await, usage::of_tasks).await,
-        Ok(Some(Request::Disks)) => answer(&stream, running(&messages).await, move |tasks| disks::test(top(&layers), &tasks)).await,
+        Ok(Some(Request::Disks)) => {
+            let (asked, written) = async_channel::bounded(1);
+            let _ = messages.send(Message::Written { answer: asked }).await;
+            let served = answer(&stream, written.recv().await.unwrap_or_default(), move |tasks| disks::test(top(&layers), &tasks)).await;
+            // An idle node asks this all the time.
+            let _ = syscall::release_code_pages();
+            served
+        }
         Ok(Some(Request::DiskUse)) => answer(&stream, layers, |layers| disks::usage(top(&layers))).await,
         Ok(Some(Request::IsFilled(path))) => answer(&stream, path, |path| disco_os::disk::is_filled(path.as_ref()).unwrap_or(true)).await,
         Ok(Some(Request::Layer { digest, bytes, below })) => {
@@ -322,6 +329,8 @@ async fn serve(
             let _ = messages.send(Message::ExecOver).await;
             served
         }
+        // The daemon's test whether this process answers.
+        Ok(Some(Request::Layers { wanted, keep: None })) if wanted.is_empty() => disco_os::frame::send(&mut &*stream, &wanted).await,
         Ok(Some(Request::Layers { wanted, keep })) => {
             let keep = match keep {
                 Some(keep) => Some(with_used(keep, &messages).await),

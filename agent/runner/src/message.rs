@@ -47,6 +47,9 @@ pub(crate) enum Message {
         call: u64,
         built: Result<(), String>,
     },
+    Written {
+        answer: Sender<Vec<crate::disks::Written>>,
+    },
     /// Asks for the records of the running tasks.
     Running {
         answer: Sender<Vec<TaskFile>>,

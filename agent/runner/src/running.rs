@@ -14,6 +14,8 @@ pub(super) struct Running {
     /// The TCP ports on which the task listens in its own network, once they are known.
     pub listening: Option<Vec<u16>>,
     pub pid: u32,
+    /// Kept here, because reading the records at each test of the disks would take much more memory.
+    pub written: Option<crate::disks::Written>,
     pub cgroup: Option<String>,
     pub stop: Sender<StopWish>,
     /// A message on this channel reports that the task's links (its connections to other services) are open. The task's program waits for
@@ -56,6 +58,7 @@ impl Running {
             joins: task.order.joins.filter(|_| task.stopping.is_none()).map(|owner| (owner, with_owner())),
             ports,
             listening: None,
+            written: crate::disks::Written::of(task),
             pid,
             cgroup,
             stop,

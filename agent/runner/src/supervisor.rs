@@ -152,6 +152,9 @@ impl Supervisor {
                         }
                     }
                 }
+                Message::Written { answer } => {
+                    let _ = answer.try_send(self.running.values().filter_map(|running| running.written.clone()).collect());
+                }
                 Message::Running { answer } => {
                     let running = self.recorded().await.into_iter().filter(|task| self.running.contains_key(&task.number()));
                     let _ = answer.try_send(running.collect());

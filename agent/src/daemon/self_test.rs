@@ -13,7 +13,7 @@ use disco_model::{
     runner::Resident,
 };
 use disco_net::{ingress::Ingress, links::Links};
-use disco_os::{disk, helpers, reserve::Reserve, room};
+use disco_os::{disk, helpers, reserve::Reserve, room, syscall};
 use futures_lite::{FutureExt, future::zip};
 use proto::{Spawner, with_timeout};
 use std::{
@@ -125,6 +125,8 @@ impl SelfTest {
             let is_urgent = self.missing().is_some() && began.elapsed() < SETTLED_AFTER
                 || wants_room.is_some_and(|want| want == Want::Awaited || free > free_before + STEP_BYTES);
             (told, free_before) = (list, free);
+            // The code of this test need not stay in memory until the next one.
+            let _ = syscall::release_code_pages();
             async { _ = Timer::after(if is_urgent { SOON } else { EVERY }).await }.or(self.room.news()).await;
         }
     }

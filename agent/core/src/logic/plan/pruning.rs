@@ -36,7 +36,7 @@ pub(super) fn may_linger(input: &PlanInput, repository: u64) -> bool {
     input.now.mono < input.observed.since + BUCKETS_AFTER_MS && input.state.repository(repository).is_some_and(is_unsure)
 }
 
-pub(super) fn notes<'a>(input: &'a PlanInput) -> impl Iterator<Item = String> {
+pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     input.observed.prune_failures.iter().filter_map(|(number, why)| {
         Some(format!("old copies of volume {} cannot be deleted: {why}", input.state.repository(*number)?.volume_name()))
     })
