@@ -147,6 +147,7 @@ pub struct Asked {
 
 /// The content of a call.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "it is always in an `Rc`, and nearly always `Ask`")]
 pub enum Body {
     Ask(Request),
     AddMember { from: NodeId, member: MemberId, keyring: Keyring },
