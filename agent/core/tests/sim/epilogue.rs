@@ -189,9 +189,12 @@ fn leader(world: &World) -> &Replica {
     world.leader().and_then(|leader| world.replica(leader)).expect("a cluster at rest has a leader")
 }
 
-/// The services whose tasks may spread at any time.
+/// The services whose tasks may be replaced at any time: they spread, or a restore of their volume is still under way.
 fn moving(world: &World) -> BTreeSet<String> {
-    crate::moves::uneven(leader(world).state())
+    let state = leader(world).state();
+    let is_restored = |name: &str| state.given_up_volumes().any(|new| new.name == name && new.import.is_some() && !new.is_over);
+    let restored = state.services.values().filter(|service| service.spec().data().any(is_restored));
+    restored.map(|service| service.name.clone()).chain(crate::moves::uneven(state)).collect()
 }
 
 /// Whether the task must stay. A single run (`disco run`) may end at any time.

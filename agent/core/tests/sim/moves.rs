@@ -8,7 +8,10 @@ use crate::{
     tasks::TaskStep,
     world::{Event, World},
 };
-use disco_core::logic::state::{Outcome, State};
+use disco_core::logic::{
+    kinds,
+    state::{Outcome, State},
+};
 use disco_model::{
     command::{Command, Proposal},
     condition::{Condition, NodeDisk},
@@ -123,6 +126,8 @@ pub fn a_node_breaks(world: &mut World) {
         let is_starting =
             |service: &ServiceRecord| state.tasks_of(&service.name).any(|task| task.node == node && task.seen.state == TaskState::Starting);
         match free_services(state).find(|service| is_starting(service) && has_place(service)) {
+            // Until an upgrade is finished, the state cannot tell a failed start from a crash.
+            Some(_) if world.now >= end && !knows && state.kinds_allowed() < kinds::CODES => break,
             Some(service) => assert!(world.now < end, "violation: a task of {} stays on n{host}, which cannot start it", service.name),
             None => break,
         }
