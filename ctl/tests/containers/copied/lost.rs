@@ -46,6 +46,8 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     let length = || fs::metadata(new.join("a")).expect("the copy has the file").len();
     let copied = length();
     wait_until(SOON, "the service to continue from the copy", || length() > copied, || project.tell());
+    assert!(project.tell().contains("volume data lacks acknowledged writes"), "{}", project.tell());
+    project.ok(&["volume", "accept", "data"]);
 
     // Bring the node back. Its old volume must stay unchanged, and tasks must not use that volume.
     fs::rename(&away, &program).expect("the instance has its own program");
