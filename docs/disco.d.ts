@@ -487,7 +487,7 @@ interface ServiceSpec {
   health?: false | { command?: string[]; http?: string; tcp?: number; every?: Duration; timeout?: Duration; failures?: number; grace?: Duration };
   /**
    * Other services that this service waits for, each with the state that it must reach. This service waits before its first start and
-   * before each update, but not before a restart.
+   * before each update, but not before a restart. At a boot, it waits for those on its own node; at a shutdown, it stops before them.
    * "started": a process of the other service runs. "healthy": one of its tasks is healthy. "done": all of its tasks have ended with exit
    * code 0. If the wait takes longer than `update.deadline`, the update stops.
    */
