@@ -241,6 +241,13 @@ LONG = [
     longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
     Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=tests("containers", only=[UPGRADE])),
     Job("long:by-hand", (), ["build"], DAEMONS, apart=True, expand=tests("cluster", only=[BY_HAND])),
+    # Only the soak needs this tool. Under the name `tools:debian13`, every run of the manual would make it.
+    replace(fetch("debian13", "scripts/tools pc debian13", "root", "e2fsprogs"), name="long:debian-image"),
+    replace(
+        scenes("long:debian13", f"debian13 {os.environ.get('SCENES', '')}", needs=["openssh-client", "pebble"]),
+        after=["static", "long:debian-image"],
+        env=STATIC,
+    ),
     longer("old-volumes", "docker:kept", "kept upgrade"),
     longer("old-network", "network", "network upgrade"),
 ]
