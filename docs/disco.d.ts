@@ -69,7 +69,7 @@ declare class LocalProvider {
 }
 /**
  * Machines that exist already: `disco` installs a node on each of them over SSH. `address` may be a name from your `~/.ssh/config`, which
- * then also provides `user` and `port`. `user` must be able to use sudo or doas without a password. `host_key` is the machine's public key
+ * then also provides `user` and `port`. `user` must be root, or be able to use sudo or doas. `host_key` is the machine's public key
  * (`ssh-ed25519 AAAA…`) or its fingerprint (`SHA256:…`). Without it, the machine's key must be in known_hosts.
  */
 declare class HostsProvider {
@@ -83,6 +83,8 @@ interface Host {
   user?: string;
   port?: number;
   host_key?: string;
+  /** for `place` and `ingress`; `disco bootstrap` sets them */
+  labels?: Record<string, string | number | boolean>;
 }
 /** Amazon EC2. Credentials come from the environment, else from the profile in ~/.aws, else from the instance's role (IMDSv2). */
 declare class AwsProvider {
@@ -443,7 +445,11 @@ interface ServiceSpec {
    */
   ports?: (number | { port: number; public?: number; protocol?: "tcp" | "udp";
     /** the only IP address at which `public` is open, like "127.0.0.1"; needs a container with a network of its own */
-    at?: string })[];
+    at?: string;
+    /** "host": only the nodes that run the service open `public` */
+    mode?: "ingress" | "host";
+    /** false: without `public`, not even other nodes and private addresses reach the container at the node's port */
+    private?: boolean })[];
   memory?: Size;
   /** cores: 0.5, 2 */
   cpus?: number;
@@ -453,7 +459,9 @@ interface ServiceSpec {
    * `labels`: the labels that the node must have. `spread`: tasks are always spread over the nodes; with `"zone"`, first over the values
    * of the nodes' label `zone`. `avoid`: the cluster avoids the nodes that run these services, unless no other node is possible.
    */
-  place?: { labels?: Record<string, string>; spread?: "node" | "zone"; avoid?: string[] };
+  place?: { labels?: Record<string, string>; spread?: "node" | "zone"; avoid?: string[];
+    /** true: volunteers' nodes may get its secrets and volumes */
+    volunteers?: boolean };
   /**
    * When a task is restarted; default: "always". With "never" and "on-failure", a task whose program ends with exit code 0 is done. It runs
    * again only after its declaration has changed, or after `disco service restart`.
@@ -472,7 +480,9 @@ interface ServiceSpec {
   /** Stops a task after this long without a connection (at least "1s"). The next connection waits and starts it. See docs/sleep.md. */
   sleep?: Duration;
   /** Also sends the output to "https://…" or to syslog, like "syslog+tls://HOST:PORT". See docs/logs.md. */
-  logs?: { to: string | Secret; headers?: Record<string, string | Secret | (string | Secret)[]>; tag?: string; facility?: string; root?: string };
+  logs?: { to: string | Secret; headers?: Record<string, string | Secret | (string | Secret)[]>; tag?: string; facility?: string; root?: string;
+    /** also sends a line for each request of a visitor */
+    requests?: boolean };
   /**
    * How the node checks whether a task works. Set at most one of `command`, `http` and `tcp`. Without them, the node uses the image's
    * health check, unless `health` is `false`.
@@ -688,6 +698,8 @@ interface RouteOptions {
   auth?: { service: string; port?: number; path?: string; headers?: string[] } | null;
   /** the HTML that visitors get while no task answers */
   down?: string | null;
+  /** a request with a larger body gets 413 */
+  max_upload?: Size | null;
   /** a secret with lines of the form `user:password` */
   password?: Secret | null;
   /** how long the task may take to begin its answer (default 1m) */

@@ -1,25 +1,44 @@
 //! Makes a TCP connection to `host:port`.
 
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::{
+    future::poll_fn,
+    net::{SocketAddr, TcpStream, ToSocketAddrs},
+    task::Poll,
+    time::Duration,
+};
 
-use smol::Async;
+use smol::{Async, Timer};
 
 use crate::explain::explain;
+
+/// A firewall may drop the packets of one family, so the next address is tried meanwhile (RFC 8305, 5).
+const NEXT_AFTER: Duration = Duration::from_millis(250);
 
 /// Tries each address of the host. The error is a human-readable message that says why the last attempt failed. This function has no
 /// timeout, so the caller must apply one.
 pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, String> {
-    let mut why = "no such host".to_owned();
-    for address in resolve(address).await? {
-        match Async::<TcpStream>::connect(address).await {
-            Ok(socket) => {
-                let _ = socket.get_ref().set_nodelay(true);
-                return Ok(socket);
+    let attempt = |(place, address): (u32, SocketAddr)| {
+        Box::pin(async move {
+            if place > 0 {
+                Timer::after(NEXT_AFTER * place).await;
             }
-            Err(error) => why = explain(&error).to_string(),
-        }
-    }
-    Err(why)
+            Async::<TcpStream>::connect(address).await
+        })
+    };
+    let mut attempts: Vec<_> = (0..).zip(resolve(address).await?).map(attempt).collect();
+    let mut last = Err("no such host".to_owned());
+    poll_fn(|cx| {
+        attempts.retain_mut(|attempt| match attempt.as_mut().poll(cx) {
+            Poll::Ready(result) if last.is_err() => {
+                last = result.map_err(|error| explain(&error).to_string());
+                false
+            }
+            other => other.is_pending(),
+        });
+        if last.is_ok() || attempts.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    last.inspect(|socket| drop(socket.get_ref().set_nodelay(true)))
 }
 
 async fn resolve(address: &str) -> Result<Vec<SocketAddr>, String> {

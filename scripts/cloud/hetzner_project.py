@@ -3,6 +3,7 @@
 import itertools
 import re
 import time
+from collections.abc import Sequence
 from typing import Any
 
 Json = dict[str, Any]
@@ -14,7 +15,7 @@ IN_USE_REFUSALS = 4
 PER_PAGE = 2
 USER_DATA_MAX = 32 * 1024
 ZONES = {"fsn1": "eu-central", "nbg1": "eu-central", "hel1": "eu-central", "ash": "us-east"}
-TYPES = {"cx23": ("x86", "4.1500"), "cax11": ("arm", "4.5100")}
+TYPES = {"cx23": ("x86", "4.1500"), "cax11": ("arm", "4.5100"), "cpx22": ("x86", "7.7200"), "cax21": ("arm", "7.7200")}
 IDS = itertools.count(4711)
 
 
@@ -27,9 +28,9 @@ def prices(gross: str) -> list[Json]:
     return [{"location": name, "price_monthly": {"net": "1.0000", "gross": gross}} for name in ZONES]
 
 
-def server_type(name: str) -> Json:
+def server_type(name: str, sold_out: Sequence[str] = ()) -> Json:
     architecture, gross = TYPES[name]
-    places = [{"name": place} for place in ZONES if place != "ash"]
+    places = [{"name": place, "available": name not in sold_out} for place in ZONES if place != "ash"]
     return {"name": name, "architecture": architecture, "memory": 4, "prices": prices(gross), "locations": places}
 
 
@@ -96,7 +97,7 @@ class Project:
             return page(kind, [self.shown(server) for server in self.servers.values() if server["born"] <= newest], query)
         fixed: dict[str, list[Json]] = {
             "locations": [{"name": name, "network_zone": zone} for name, zone in ZONES.items()],
-            "server_types": [server_type(name) for name in TYPES],
+            "server_types": [server_type(name, self.settings.get("sold_out", ())) for name in TYPES],
             "images": [{"name": "debian-12", "architecture": architecture} for architecture in ("arm", "x86")],
             "zones": [{"id": at, "name": name, "mode": "primary"} for at, name in enumerate(("ample.org", "org", "example.org"), 1)],
         }

@@ -162,6 +162,8 @@ GATE = [
     scenes("scenes:habits", "habits"),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
     scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
+    # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.
+    scenes("edge", needs=["e2fsprogs", "nftables"]),
     # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
     Job(

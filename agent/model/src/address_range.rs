@@ -8,6 +8,21 @@ use minicbor::{Decode, Encode};
 
 /// The bits before an IPv4 address that is mapped to IPv6.
 const MAPPED_BITS: u8 = 96;
+/// RFC 1918, RFC 4193, and loopback.
+pub const PRIVATE: &str = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 127.0.0.0/8 fc00::/7 ::1";
+/// RFC 6598. Overlay networks like Tailscale use it.
+const SHARED: &str = "100.64.0.0/10";
+/// Where containers have their IPv6 addresses.
+const CONTAINERS_6: AddressRange = AddressRange { first: Ipv6Addr::new(0xfdd1, 0x5c0d, 0x15c0, 0, 0, 0, 0, 0).octets(), bits: 48 };
+
+/// The callers that may reach a port without `public`.
+pub fn private_callers() -> impl Iterator<Item = AddressRange> {
+    PRIVATE.split(' ').chain([SHARED]).filter_map(AddressRange::parse)
+}
+
+pub fn is_private_caller(address: IpAddr) -> bool {
+    private_callers().any(|range| range.contains(address))
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AddressRange {
@@ -33,7 +48,24 @@ impl AddressRange {
         prefix(address, self.bits) == self.first && address.to_canonical().is_ipv4() == self.first().is_ipv4()
     }
 
-    fn first(&self) -> IpAddr {
+    /// Like `contains`, but a range like 10.0.0.0/8 does not cover the cluster's containers by accident. `network`: the cluster's range.
+    pub fn means(&self, address: IpAddr, network: Option<AddressRange>) -> bool {
+        let is_everybody = || self.first().is_unspecified();
+        let is_accident = |own: &AddressRange| own.contains(address) && self.bits < own.bits;
+        self.contains(address) && (!network.iter().chain([&CONTAINERS_6]).any(is_accident) || is_everybody())
+    }
+
+    pub fn of(address: IpAddr, bits: u8) -> AddressRange {
+        let bits = bits.saturating_add(if address.is_ipv4() { MAPPED_BITS } else { 0 }).min(128);
+        AddressRange { first: prefix(address, bits), bits }
+    }
+
+    /// As IPv6. The last four bytes are the mask of an IPv4 range.
+    pub fn mask(&self) -> [u8; 16] {
+        prefix(Ipv6Addr::from_bits(u128::MAX).into(), self.bits)
+    }
+
+    pub fn first(&self) -> IpAddr {
         Ipv6Addr::from(self.first).to_canonical()
     }
 }
@@ -75,5 +107,21 @@ mod tests {
             assert_eq!([inside, outside].map(|address| range.contains(address.parse().expect(address))), [true, false], "{text}");
         }
         assert_eq!(["", "a.org", "10.0.0.0/33", "::/129", "10.0.0.0/", "10.0.0.0/200"].map(AddressRange::parse), [None; 6]);
+    }
+
+    #[test]
+    fn only_a_list_that_names_the_clusters_range_covers_containers() {
+        let means = |range, address: &str| {
+            AddressRange::parse(range).expect(range).means(address.parse().expect(address), AddressRange::parse("10.77.0.0/16"))
+        };
+        assert!(means("10.0.0.0/8", "10.1.0.1") && !means("10.0.0.0/8", "10.77.4.2") && !means("fc00::/7", "fdd1:5c0d:15c0::9"));
+        assert!(["10.77.0.0/16", "10.77.4.2", "0.0.0.0/0"].into_iter().all(|range| means(range, "10.77.4.2")));
+    }
+
+    #[test]
+    fn documentation_ranges_are_not_private() {
+        let is = |address: &str| is_private_caller(address.parse().expect(address));
+        assert!(["192.168.1.5", "100.100.1.1", "fd7a::1", "::ffff:10.0.0.1"].into_iter().all(is));
+        assert!(!["203.0.113.1", "100.128.0.1", "169.254.0.1", "2001:db8::1"].into_iter().any(is));
     }
 }

@@ -94,6 +94,9 @@ pub enum ProjectChange {
     DeployWish(#[n(0)] DeployWish),
     #[n(22)]
     DeployPass(#[n(0)] Pass),
+    /// The nodes try the project's ports again that they have found in use.
+    #[n(23)]
+    PortsRetry,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -110,7 +113,7 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | KvDelete(_) => Topic::Keys(project),
-            ModulesPut(_) | ModulesRollback | ReturnTo(_) => Topic::Modules(project),
+            ModulesPut(_) | ModulesRollback | ReturnTo(_) | PortsRetry => Topic::Modules(project),
             ServiceSet { .. } => Topic::Service(project),
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => Topic::Cluster,
             DeployReport(_) => Topic::Modules(project),
@@ -133,6 +136,7 @@ impl ProjectChange {
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
+            PortsRetry => 9,
         }
     }
 
@@ -141,7 +145,7 @@ impl ProjectChange {
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => false,
-            DeployReport(_) | DeployWish(_) | DeployPass(_) => false,
+            DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry => false,
             KvDelete(_)
             | ModulesRollback
             | ScriptError(_)

@@ -491,6 +491,13 @@ pub enum Command {
         #[n(1)]
         step: super::condition::RoomStep,
     },
+    #[n(241)]
+    NodePortInUse {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        found: super::link::PortInUse,
+    },
 }
 
 impl Command {
@@ -508,7 +515,9 @@ impl Command {
             ServiceImage { service: name, .. } | ServiceRun(name) => Topic::Copies(owner(name)),
             Scale(_) => Topic::Size,
             BuildStart(_) => Topic::Cluster,
-            NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | NodeRoom { .. } | Load(_) => Topic::Leader,
+            NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | NodeRoom { .. } | NodePortInUse { .. } | Load(_) => {
+                Topic::Leader
+            }
             Configure(_) | TokenRevoke(_) | InstanceSet { .. } | Destroy | CaAdvance { .. } | StateCheck => Topic::Cluster,
             Volume(change) => change.topic(),
             InstanceEnd { .. } | Piece { .. } | NodeDiffered { .. } | NodeVisitors { .. } | ServiceMigrate(_) => Topic::Leader,
@@ -530,7 +539,13 @@ impl Command {
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } => true,
             Configure(change) => change.launch.is_some(),
-            BuildStart(_) | NodeArchitecture { .. } | NodeOffer { .. } | NodeDocker { .. } | NodeRoom { .. } | Load(_) => false,
+            BuildStart(_)
+            | NodeArchitecture { .. }
+            | NodeOffer { .. }
+            | NodeDocker { .. }
+            | NodeRoom { .. }
+            | NodePortInUse { .. }
+            | Load(_) => false,
             Project { change, .. } => change.adds(),
             // The leader has checked the whole command.
             Piece { .. } => false,
@@ -571,7 +586,7 @@ impl Command {
             TaskSeen { tasks, .. } if tasks.iter().any(|task| task.has_new_fields()) => 7,
             TaskPlace { .. } | TaskStop(_) | TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } => 2,
             Piece { .. } => 8,
-            NodeRoom { .. } => 9,
+            NodeRoom { .. } | NodePortInUse { .. } => 9,
             Volume(change) => change.kind(),
             ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,

@@ -45,6 +45,9 @@ pub enum Condition {
     /// The node has just deleted this many bytes of unused images and layers.
     #[n(6)]
     RoomFreed(#[n(0)] u64),
+    /// The machine keeps containers from the network. The text has the command that mends it.
+    #[n(7)]
+    NetworkBlocked(#[n(0)] String),
 }
 
 /// A file system that the node or its tasks write to.
@@ -113,7 +116,10 @@ impl Condition {
         let (first, second) = match self {
             Condition::DiskFull { disk, .. } => (Some(&mut disk.name), None),
             Condition::DiskFails { disk, why } => (Some(&mut disk.name), Some(why)),
-            Condition::ProcessFails { why, .. } | Condition::PortClosed(why) | Condition::StoreDamaged(why) => (Some(why), None),
+            Condition::ProcessFails { why, .. }
+            | Condition::PortClosed(why)
+            | Condition::StoreDamaged(why)
+            | Condition::NetworkBlocked(why) => (Some(why), None),
             Condition::RoomWanted(_) | Condition::RoomFreed(_) => (None, None),
         };
         first.into_iter().chain(second)
@@ -127,6 +133,7 @@ impl Condition {
             Condition::ProcessFails { role, why } => Problem::NodeProcessFails { node, process: role.name().into(), why },
             Condition::PortClosed(why) => Problem::NodePortClosed { node, why },
             Condition::StoreDamaged(why) => Problem::NodeStoreDamaged { node, why },
+            Condition::NetworkBlocked(why) => Problem::NodeNetworkFails { node, why },
             Condition::RoomWanted(_) | Condition::RoomFreed(_) => return None,
         })
     }

@@ -20,6 +20,8 @@ pub struct DrainOrder {
     pub drain: LogDrain,
     secrets: TaskSecrets,
     pub tasks: BTreeSet<TaskNumber>,
+    /// This node serves the service's visitors, and sends their requests too.
+    pub has_requests: bool,
 }
 
 impl DrainOrder {
@@ -38,6 +40,7 @@ impl Orders {
         let mut drains = before.clone();
         drains.retain(|_, order| {
             order.tasks.retain(|number| self.tasks.iter().any(|task| task.number == *number));
+            order.has_requests = false;
             !order.tasks.is_empty()
         });
         for task in &self.tasks {
@@ -46,7 +49,11 @@ impl Orders {
             secrets.retain(|name, _| drain.secrets().any(|used| used == name));
             let mut tasks = drains.remove(&task.service).map(|order| order.tasks).unwrap_or_default();
             tasks.insert(task.number);
-            drains.insert(task.service.clone(), DrainOrder { drain: drain.clone(), secrets, tasks });
+            drains.insert(task.service.clone(), DrainOrder { drain: drain.clone(), secrets, tasks, has_requests: false });
+        }
+        for (service, (drain, secrets)) in &self.ingress.request_logs {
+            let tasks = drains.remove(service).map(|order| order.tasks).unwrap_or_default();
+            drains.insert(service.clone(), DrainOrder { drain: drain.clone(), secrets: secrets.clone(), tasks, has_requests: true });
         }
         drains
     }

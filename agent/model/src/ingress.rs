@@ -4,9 +4,19 @@
 //! requests, so public services also work while the cluster has no leader.
 
 pub use super::visitor_load::{VisitorLimit, VisitorLoad, VisitorTrouble};
-use super::{address_range::AddressRange, ids::TaskNumber, public::PublicName, route_options::RouteOptions, secret::SecretValue};
-use alloc::{boxed::Box, string::String, vec::Vec};
+use super::{
+    address_range::AddressRange,
+    ids::TaskNumber,
+    log_drain::LogDrain,
+    public::PublicName,
+    route_options::RouteOptions,
+    secret::{SecretValue, TaskSecrets},
+};
+use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
+
+/// Tokens that begin like this are the leader's test whether a name leads to the cluster.
+pub const TEST_TOKEN: &str = "disco-test-";
 
 /// If any node has this label, only the nodes with the label serve public names.
 pub const INGRESS_LABEL: &str = "ingress";
@@ -25,6 +35,17 @@ pub struct IngressTable {
     /// The proxies that may say who a visitor is. `None`: the cluster has no list, and anybody may send `X-Forwarded-Proto: https`.
     #[n(3)]
     pub trusted_proxies: Option<Vec<AddressRange>>,
+    /// The cluster's `network_range`.
+    #[n(4)]
+    pub network: Option<AddressRange>,
+    /// The hosts for which the cluster has ordered a certificate. The challenges of other hosts are those of their services. `None`: the
+    /// leader does not say.
+    #[n(5)]
+    pub ordered: Option<Vec<String>>,
+    /// By service: where its requests are logged. Only the daemon reads this.
+    #[n(6)]
+    #[cbor(default)]
+    pub request_logs: BTreeMap<String, (LogDrain, TaskSecrets)>,
 }
 
 /// Where requests for one public name are routed.
@@ -55,6 +76,10 @@ pub struct Route {
     /// As `tasks`, for the service that `options.auth` names.
     #[n(8)]
     pub auth_tasks: Option<Vec<TaskNumber>>,
+    /// `timeout_ms` is not declared.
+    #[n(9)]
+    #[cbor(default)]
+    pub has_default_timeout: bool,
 }
 
 /// A certificate with its key.

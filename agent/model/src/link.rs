@@ -66,6 +66,22 @@ pub struct LinkTable {
     #[n(15)]
     #[cbor(default)]
     pub containers: BTreeMap<String, Option<ContainerAddress>>,
+    /// The public ports that this node passes on from IPv6, wherever their tasks run. Most containers listen only for IPv4.
+    #[n(16)]
+    #[cbor(default)]
+    pub published_6: Vec<PublishedPort>,
+    /// The public ports of this node's tasks that fail to start. Another program may have one of them.
+    #[n(17)]
+    #[cbor(default)]
+    pub awaited: Vec<PublishedPort>,
+    /// For each container of this node with ports that are not public: see `ServiceSpec::closed_ports`.
+    #[n(18)]
+    #[cbor(default)]
+    pub closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
+    /// The hosts of the other nodes that may call such ports, and are not private callers anyway.
+    #[n(19)]
+    #[cbor(default)]
+    pub node_hosts: Vec<String>,
 }
 
 /// A node that relays traffic between two other nodes, each of which can open connections but cannot accept them.
@@ -108,6 +124,8 @@ impl LinkTable {
             && self.network.is_none()
             && self.published_too.is_empty()
             && self.sleepers.is_empty()
+            && self.published_6.is_empty()
+            && self.awaited.is_empty()
     }
 }
 
@@ -204,9 +222,27 @@ pub struct PublishedPort {
     pub at: Option<String>,
 }
 
+/// A public port that another program has on a node. The node leaves it alone until a person asks for another attempt, because a server
+/// like sshd would lose its port at its next restart.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PortInUse {
+    #[n(0)]
+    pub port: PublishedPort,
+    /// Only `LinkTable::published_6` has failed.
+    #[n(1)]
+    pub only_ipv6: bool,
+    /// Like `sshd (process 12)`.
+    #[n(2)]
+    pub holder: String,
+}
+
 impl PublishedPort {
+    pub fn of(service: &str, port: &PortSpec) -> Option<PublishedPort> {
+        Some(PublishedPort { public: port.public?, target: service.into(), port: port.port, udp: port.udp, at: port.at.clone() })
+    }
+
     pub fn as_declared(&self) -> PortSpec {
-        PortSpec { port: self.port, public: Some(self.public), udp: self.udp, at: self.at.clone() }
+        PortSpec { port: self.port, public: Some(self.public), udp: self.udp, at: self.at.clone(), scope: None }
     }
 }
 

@@ -39,21 +39,25 @@ pub struct LogDrain {
     /// The authorities that may certify the receiver, as PEM. `None`: those that the node's machine trusts.
     #[n(4)]
     pub root: Option<String>,
+    /// `Some(true)`: each request of a visitor is a line too (kind 9).
+    #[n(5)]
+    pub requests: Option<bool>,
 }
 
 impl LogDrain {
-    pub(super) fn secrets(&self) -> impl Iterator<Item = &String> {
+    pub fn secrets(&self) -> impl Iterator<Item = &String> {
         let parts = self.headers.values().flatten().chain([&self.to]);
         parts.filter_map(|part| if let Content::Secret(name) = part { Some(name) } else { None })
     }
 
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
-        let LogDrain { to, headers, tag, facility, root } = self;
+        let LogDrain { to, headers, tag, facility, root, requests } = self;
         let mut options = vec![
             option("logs.to", [to.to_string()]),
             option("logs.tag", tag.clone()),
             option("logs.facility", facility.clone()),
             option("logs.root", root.clone()),
+            option("logs.requests", requests.map(|is_on| is_on.to_string())),
         ];
         options.extend(headers.iter().map(|(name, parts)| option(&format!("logs.headers.{name}"), parts.iter().map(Content::to_string))));
         options

@@ -125,6 +125,8 @@ pub enum NetworkLimit {
     /// Why a public port cannot be opened.
     #[n(6)]
     PortClosed(#[n(0)] String),
+    #[n(7)]
+    PortInUse(#[n(0)] super::link::PortInUse),
     /// The output of this service does not reach its `logs.to`.
     #[n(240)]
     Drain(#[n(0)] String, #[n(1)] super::log_drain::DrainTrouble),

@@ -29,6 +29,7 @@ coded! {
         NodeDiskFails = "node_disk_fails" { node: String, disk: String, why: String },
         NodeProcessFails = "node_process_fails" { node: String, process: String, why: String },
         NodePortClosed = "node_port_closed" { node: String, why: String },
+        PortInUse = "public_port_in_use" { node: String, service: String, port: u64, udp: bool, only_ipv6: bool, holder: String },
         NodeStoreDamaged = "node_store_damaged" { node: String, why: String },
         StartFails = "start_fails" { node: String, service: String, why: String },
         NodeShareFull = "node_share_full" { node: String, disk: u64 },
@@ -152,6 +153,7 @@ impl Problem {
             NodeDiskFails { node, disk, .. } => format!("writes to {disk} on {node}"),
             NodeProcessFails { node, process, .. } => format!("{process} of {node}"),
             NodePortClosed { node, why } => format!("port of {node}: {why}"),
+            PortInUse { node, service, port, .. } => format!("port {port} of {service} on {node}"),
             NodeStoreDamaged { node, .. } => format!("store of {node}"),
             StartFails { node, service, .. } => format!("service {service} on {node}"),
             NodeShareFull { node, .. } => format!("share of {node}"),
@@ -238,7 +240,9 @@ impl fmt::Display for Problem {
                 kept_because.iter().try_for_each(|why| write!(f, "; its machine is not replaced, because {why}"))
             }
             NodeUnreachable { node: to, leader: from, address } | LeaderUnreachable { node: from, leader: to, address } => {
-                write!(f, "{from} cannot reach {to} at {address}: is the port open, and is that the address of {to}?")
+                write!(f, "{from} cannot reach {to} at {address}: is the port open, and is that the address of {to}?")?;
+                let is_node = matches!(self, NodeUnreachable { .. });
+                if is_node { write!(f, " Behind a router, `disco node demote {to}` makes it a worker for good") } else { Ok(()) }
             }
             NodeAddressWrong { node, leader, address } => {
                 write!(
@@ -298,6 +302,14 @@ impl fmt::Display for Problem {
                 write!(f, "`discod {process}` on node {node} {why}: if this lasts, see `journalctl -u disco -u disco-runner` there")
             }
             NodePortClosed { node, why } => write!(f, "node {node} {why}: free the port there, and the node opens it by itself"),
+            PortInUse { node, service, port, udp, only_ipv6, holder } => {
+                let (udp, family) = (if *udp { "/udp" } else { "" }, if *only_ipv6 { " for IPv6" } else { "" });
+                write!(
+                    f,
+                    "node {node} leaves port {port}{udp} of {service} closed{family}, because {holder} uses it: free it and run `disco apply`, \
+                     choose another port, or open it only on the service's nodes with `mode: \"host\"`"
+                )
+            }
             NodeStoreDamaged { node, why } => {
                 write!(f, "node {node} only keeps its tasks running, because {why}. Do not use an older copy of the store: {JOIN_AGAIN}")
             }

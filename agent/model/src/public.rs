@@ -56,6 +56,11 @@ pub struct PublicRoute {
 }
 
 impl PublicRoute {
+    /// Whether it passes requests on, but only those of some visitors.
+    pub fn is_protected(&self) -> bool {
+        self.redirect.is_none() && (self.password.is_some() || self.options.auth.is_some() || !self.options.allow.is_empty())
+    }
+
     fn options(&self) -> impl Iterator<Item = (String, Vec<String>)> {
         let own = [
             option("port", self.port.map(|port| port.to_string())),

@@ -296,6 +296,8 @@ pub struct Plan {
     /// Why the script has failed, or why the cluster would refuse what it declares.
     pub error: String,
     pub warnings: Vec<String>,
+    /// See `ScriptReport::unresolved`.
+    pub registry_without_login: String,
     /// See `Declaration::local_images`.
     pub local_images: Vec<String>,
     /// See `ScriptReport::builds`.
@@ -422,6 +424,8 @@ pub struct StatusView {
     pub notes: Vec<String>,
     /// There is a bucket for backups, and the leader has not stored all pushed images in it.
     pub bucket_lacks_images: bool,
+    /// The public ports that the end of this upgrade opens for IPv6, like `port 22/tcp of git`.
+    pub finishing_opens: Vec<String>,
     pub answered_by: NodeId,
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,

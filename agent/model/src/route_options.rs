@@ -1,6 +1,9 @@
 //! What a node does with the requests of a route, besides passing them on.
 
-use super::{address_range::AddressRange, units::option};
+use super::{
+    address_range::AddressRange,
+    units::{self, option},
+};
 use alloc::{
     format,
     string::{String, ToString},
@@ -37,6 +40,9 @@ pub struct RouteOptions {
     /// The HTML that visitors get while no task answers.
     #[n(9)]
     pub down_page: Option<String>,
+    /// A request with a larger body gets status 413 (kind 9).
+    #[n(10)]
+    pub upload_bytes_max: Option<u64>,
 }
 
 impl RouteOptions {
@@ -46,8 +52,20 @@ impl RouteOptions {
     }
 
     /// See `ServiceSpec::options`.
-    pub(super) fn listed(&self) -> [(String, Vec<String>); 11] {
-        let RouteOptions { strip, protocol, sticky, compress, request_headers, response_headers, allow, deny, auth, down_page } = self;
+    pub(super) fn listed(&self) -> [(String, Vec<String>); 12] {
+        let RouteOptions {
+            strip,
+            protocol,
+            sticky,
+            compress,
+            request_headers,
+            response_headers,
+            allow,
+            deny,
+            auth,
+            down_page,
+            upload_bytes_max,
+        } = self;
         let header = |(name, value): &(String, String)| format!("{name}={value}");
         let protocol = match protocol {
             TaskProtocol::Http => None,
@@ -70,6 +88,7 @@ impl RouteOptions {
             option("auth", auth.as_ref().map(asked)),
             option("auth.headers", auth.iter().flat_map(|auth| auth.headers.clone())),
             option("down", down_page.clone()),
+            option("max_upload", upload_bytes_max.map(units::size)),
         ]
     }
 }

@@ -228,6 +228,9 @@ pub enum Request {
     /// The first and only request on a connection of its own. The answer says whether this path exists and is no empty folder.
     #[n(15)]
     IsFilled(#[n(0)] String),
+    /// The first and only request on a connection of its own. The answer is `None`, or what keeps containers from the network.
+    #[n(16)]
+    NetworkTrouble,
     /// Work on the data of a volume. This is the first and only request on a connection of its own. [`VolumeAnswer`] follows.
     #[n(12)]
     Volume {
@@ -335,6 +338,10 @@ pub enum LinkRequest {
         /// An IP address and a port.
         #[n(0)]
         address: String,
+        /// `::` leaves the same port of IPv4 free. An earlier release ignores this.
+        #[n(1)]
+        #[cbor(default)]
+        only_ipv6: bool,
     },
     /// Connect to a port of a task from inside its network, and send back the socket.
     #[n(4)]
@@ -403,6 +410,17 @@ pub enum LinkRequest {
     BindUdp {
         #[n(0)]
         address: String,
+        #[n(1)]
+        #[cbor(default)]
+        only_ipv6: bool,
+    },
+    /// The answer is [`LinkAnswer::Holder`], or `Done` if no program has this address but those of the node itself and its tasks.
+    #[n(13)]
+    Holder {
+        #[n(0)]
+        address: String,
+        #[n(1)]
+        udp: bool,
     },
 }
 
@@ -520,6 +538,9 @@ pub enum LinkAnswer {
     InSwitch(#[n(0)] Address),
     #[n(9)]
     Traffic(#[n(0)] Vec<Traffic>),
+    /// Like `sshd (process 12)`.
+    #[n(10)]
+    Holder(#[n(0)] String),
 }
 
 /// The answer to [`Request::Renew`].

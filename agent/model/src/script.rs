@@ -285,6 +285,8 @@ pub struct ScriptReport {
     pub stopped: Vec<u32>,
     /// What looks like a mistake in the script, for `disco plan`.
     pub warnings: Vec<String>,
+    /// A plan has failed at an image of a registry for which the project has no login: the registry, and the error.
+    pub unresolved: Option<(String, String)>,
     /// JSON (or, for `eval`, a printed form).
     pub value: String,
 }

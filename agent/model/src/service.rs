@@ -17,7 +17,7 @@ use super::{
 use alloc::{
     borrow::ToOwned,
     boxed::Box,
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     format,
     string::{String, ToString},
     vec,
@@ -26,7 +26,7 @@ use alloc::{
 use core::ops::RangeInclusive;
 use minicbor::{Decode, Encode};
 
-pub use super::service_options::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, STOP_SIGNALS, Update};
+pub use super::service_options::{PortScope, PortSpec, Replicas, Reserve, Restart, RestartPolicy, STOP_SIGNALS, Update};
 
 /// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
 /// 100,000 on are reserved for the containers of login accounts (subuid(5)).
@@ -161,6 +161,9 @@ pub struct ServiceSpec {
     /// Set if `cluster.deploy` has declared the service.
     #[n(35)]
     pub deploy: Option<Box<Source>>,
+    /// `Some(true)`: volunteers' nodes may get its secrets and volumes (kind 9).
+    #[n(42)]
+    pub on_volunteers: Option<bool>,
 }
 
 impl Default for ServiceSpec {
@@ -200,6 +203,7 @@ impl Default for ServiceSpec {
             networks: None,
             sleep_ms: None,
             builds_on: None,
+            on_volunteers: None,
         }
     }
 }
@@ -218,6 +222,14 @@ impl ServiceSpec {
 
     /// The kind of a log command that contains this spec: the newest kind that introduced a field that is set here.
     pub fn kind(&self) -> u32 {
+        let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
+        if self.on_volunteers.is_some()
+            || self.ports.iter().any(|port| port.scope.is_some())
+            || self.logs.as_ref().is_some_and(|logs| logs.requests.is_some())
+            || routes.any(|route| route.options.upload_bytes_max.is_some())
+        {
+            return 9;
+        }
         if self.reserve.is_some() || self.restart_with.is_some() || self.container.as_ref().is_some_and(|one| one.has_fields_of_kind_8()) {
             return 8;
         }
@@ -301,7 +313,7 @@ impl ServiceSpec {
     pub fn may_start_first(&self) -> bool {
         // A container in the node's network opens its ports directly on the node, so two copies would conflict.
         let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
-        let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || self.container.is_none());
+        let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || port.is_host_mode() || self.container.is_none());
         !self.ports.iter().any(needs_its_node) && !uses_node_network && self.network_owner().is_none() && self.data().next().is_none()
     }
 
@@ -313,7 +325,8 @@ impl ServiceSpec {
         let replicas = if matches!(self.replicas, Replicas::Count(_)) { self.replicas } else { Replicas::Count(2) };
         let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
         // Remove the fixed ports, because the service's regular tasks already use them.
-        let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, ..port.clone() }).collect();
+        let scope = |port: &PortSpec| port.scope.filter(|scope| *scope == PortScope::Closed);
+        let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, scope: scope(port), ..port.clone() }).collect();
         let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
         let update = ServiceSpec::default().update;
         // The service's health check would fail, because this task does not run the service's program.
@@ -346,6 +359,21 @@ impl ServiceSpec {
     /// Whether the service has a fixed port: then two copies cannot run on one node at the same time.
     pub fn has_public_port(&self) -> bool {
         self.ports.iter().any(|p| p.public.is_some())
+    }
+
+    /// The ports without `public` that not even private callers reach: by their option, or because a route protects them.
+    pub fn closed_ports(&self) -> BTreeSet<u16> {
+        let first = self.ports.iter().find(|port| !port.udp).map(|port| port.port);
+        let routes = self.public.as_ref().map(|public| public.all_routes()).unwrap_or_default();
+        let protected: BTreeSet<u16> =
+            routes.iter().filter(|route| route.is_protected()).filter_map(|route| route.port.or(first)).collect();
+        let is_closed = |port: &&PortSpec| port.scope == Some(PortScope::Closed) || protected.contains(&port.port);
+        self.ports.iter().filter(|port| port.public.is_none()).filter(is_closed).map(|port| port.port).collect()
+    }
+
+    /// Whether the owner of a node could read secrets or data of the service.
+    pub fn has_secrets_or_data(&self) -> bool {
+        self.secrets().next().is_some() || self.data().next().is_some()
     }
 
     /// The size of one task's order in bytes: the encoded spec, plus 128 bytes for the service's name and some numbers.
@@ -392,6 +420,7 @@ impl ServiceSpec {
             networks,
             sleep_ms,
             builds_on: _,
+            on_volunteers,
         } = self;
         let secret = |name: &String| Content::Secret(name.clone()).to_string();
         let mut command = command.clone();
@@ -411,6 +440,7 @@ impl ServiceSpec {
             option("sleep", sleep_ms.map(units::duration)),
             option("place.avoid", avoid.clone()),
             option("place.spread", spread_zones.map(|_| "zone".to_owned())),
+            option("place.volunteers", on_volunteers.map(|is_on| is_on.to_string())),
             option("restart.policy", [restart.policy.as_str().to_owned()]),
             option("restart.backoff", [units::duration(restart.backoff_ms)]),
             option("restart.max", restart.max.map(|max| max.to_string())),
@@ -454,6 +484,8 @@ impl ServiceSpec {
             replicas: Replicas::EveryNode,
             avoid: Vec::new(),
             spread_zones: None,
+            on_volunteers: None,
+            ports: s.ports.iter().map(|port| PortSpec { scope: None, ..port.clone() }).collect(),
             stop_signal: 0,
             stop_timeout_ms: 0,
             restart: Restart { policy: RestartPolicy::Always, backoff_ms: 0, max: None },

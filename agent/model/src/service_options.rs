@@ -40,9 +40,28 @@ pub struct PortSpec {
     /// The only IP address at which `public` is open.
     #[n(3)]
     pub at: Option<String>,
+    /// Kind 9.
+    #[n(4)]
+    pub scope: Option<PortScope>,
+}
+
+/// Narrows who reaches a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum PortScope {
+    /// `private: false`, without `public`: no other machine reaches it at the node.
+    #[n(0)]
+    Closed,
+    /// `mode: "host"`, with `public`: only nodes with a task open it.
+    #[n(1)]
+    Host,
 }
 
 impl PortSpec {
+    pub fn is_host_mode(&self) -> bool {
+        self.scope == Some(PortScope::Host)
+    }
+
     pub fn address(&self) -> Option<IpAddr> {
         self.at.as_ref()?.parse().ok()
     }
@@ -69,7 +88,12 @@ impl fmt::Display for PortSpec {
             (Some(public), None) => write!(f, "={public}")?,
             (None, _) => {}
         }
-        f.write_str(if self.udp { "/udp" } else { "" })
+        f.write_str(if self.udp { "/udp" } else { "" })?;
+        f.write_str(match self.scope {
+            None => "",
+            Some(PortScope::Closed) => " (closed)",
+            Some(PortScope::Host) => " (host)",
+        })
     }
 }
 

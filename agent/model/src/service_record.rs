@@ -80,6 +80,9 @@ pub struct ServiceRecord {
     /// If the service mounts host paths: the node of the task that was forgotten last (kind 9).
     #[n(32)]
     pub last_node: Option<super::ids::NodeId>,
+    /// Kind 9.
+    #[n(33)]
+    pub ports_in_use: Option<Vec<(super::ids::NodeId, super::link::PortInUse)>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

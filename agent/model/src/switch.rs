@@ -2,7 +2,8 @@
 //! packets of its containers.
 
 use super::{
-    ids::NodeId,
+    address_range::AddressRange,
+    ids::{NodeId, TaskNumber},
     network::{Address, NetworkTable, Port},
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
@@ -20,9 +21,20 @@ pub struct SwitchOrder {
     pub proxied: BTreeMap<String, Vec<u16>>,
     #[n(3)]
     pub forwarded: Vec<ForwardedPort>,
+    /// See `LinkTable::closed_ports`. For any other task, the spec that it has started with decides.
+    #[n(4)]
+    #[cbor(default)]
+    pub closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
+    /// The addresses of `LinkTable::node_hosts`.
+    #[n(5)]
+    #[cbor(default)]
+    pub nodes: Vec<AddressRange>,
 }
 
 pub const EVERY_PORT: u16 = 0;
+/// Connections of the ingress have the highest TTL. No packet has it that a node has only passed on, so a visitor cannot forge it (as in RFC
+/// 5082).
+pub const INGRESS_HOPS: u8 = 255;
 
 /// A public port of this node that leads to tasks on other nodes. The sender has bound it, so no other program loses its visitors.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -231,6 +231,9 @@ pub struct TaskOrder {
     /// The image of the version before the one in force. A node that has it keeps it for a rollback.
     #[n(35)]
     pub earlier_image: Option<super::digest::Digest>,
+    /// A start must fail without trying this port.
+    #[n(36)]
+    pub port_in_use: Option<Box<super::link::PortInUse>>,
 }
 
 /// The reason of `TaskEvent::Failed` for a task that was running when its machine began to shut down. Such a task starts again.

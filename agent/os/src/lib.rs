@@ -4,6 +4,7 @@
 
 #![warn(unreachable_pub)]
 
+pub mod datagrams;
 #[cfg(target_os = "linux")]
 pub mod descriptor;
 pub mod digest;
@@ -16,6 +17,7 @@ pub mod lock_file;
 pub mod machine;
 #[cfg(target_os = "linux")]
 mod mappings;
+pub mod own_address;
 pub mod plain_file;
 #[cfg(target_os = "linux")]
 pub mod port_holder;

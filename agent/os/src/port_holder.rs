@@ -1,46 +1,106 @@
 //! Names the program that is using a port, so that the user knows what to stop.
 
 use std::{
-    fs,
-    io::{self, ErrorKind},
+    fmt,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, ErrorKind},
+    net::{IpAddr, SocketAddr},
     path::Path,
 };
 
-/// If bind(2) failed because the port is in use, returns an error that names the program using it.
+/// One line of /proc/net/tcp or its like (proc_pid_net(5)).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Socket {
+    pub address: SocketAddr,
+    pub listens: bool,
+    /// 0: its program has closed it.
+    pub inode: u64,
+}
+
+impl Socket {
+    pub fn parse(line: &str) -> Option<Socket> {
+        const LISTEN: &str = "0A";
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else { return None };
+        let (ip, port) = local.split_once(':')?;
+        // The kernel prints each four bytes of an address as one number.
+        let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+        let ip = match ip.len() {
+            8 => IpAddr::from(word(0)?),
+            _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?),
+        };
+        let address = SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?);
+        Some(Socket { address, listens: state == LISTEN, inode: inode.parse().ok()? })
+    }
+
+    pub fn overlaps(&self, other: SocketAddr) -> bool {
+        let (own, ip) = (self.address.ip(), other.ip());
+        self.address.port() == other.port() && (own.is_unspecified() || ip.is_unspecified() || own == ip)
+    }
+}
+
+/// The sockets of this process's network. A busy machine has megabytes of them, so they are read one by one.
+pub fn sockets(udp: bool) -> impl Iterator<Item = Socket> {
+    let names = if udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
+    let tables = names.into_iter().filter_map(|name| File::open(format!("/proc/self/net/{name}")).ok());
+    tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)).filter_map(|line| Socket::parse(&line))
+}
+
+/// A program that listens on a port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Holder {
+    /// Usually it belongs to another Unix user.
+    Unknown,
+    Disco(u32),
+    Other(u32, String),
+}
+
+impl Holder {
+    /// `None`: nothing listens there. Of several programs, Disco counts last, because it may have the port for the other family.
+    pub fn of(address: SocketAddr, udp: bool) -> Option<Holder> {
+        let fits = |own: IpAddr| address.is_ipv6() || own.is_ipv4() || own.is_unspecified();
+        let listening = sockets(udp).filter(|socket| socket.overlaps(address) && fits(socket.address.ip()) && (udp || socket.listens));
+        let inodes: Vec<u64> = listening.map(|socket| socket.inode).collect();
+        inodes.into_iter().filter_map(|inode| Holder::of_socket(inode, udp)).min_by_key(|holder| matches!(holder, Holder::Disco(_)))
+    }
+
+    fn of_socket(inode: u64, udp: bool) -> Option<Holder> {
+        let name = format!("socket:[{inode}]");
+        let mut processes = fs::read_dir("/proc").ok()?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+        let has_socket = |pid: &u32| {
+            let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            files.filter_map(|file| fs::read_link(file.path()).ok()).any(|target| target == Path::new(&name))
+        };
+        let Some(pid) = processes.find(has_socket) else {
+            // It may have closed the socket meanwhile.
+            return sockets(udp).any(|socket| socket.inode == inode).then_some(Holder::Unknown);
+        };
+        let (name, words) = (fs::read_to_string(format!("/proc/{pid}/comm")).ok()?, fs::read(format!("/proc/{pid}/cmdline")).ok()?);
+        let is_disco = name.trim() == "disco-relay" || words.split(|byte| *byte == 0).next().is_some_and(|word| word.ends_with(b"discod"));
+        Some(if is_disco { Holder::Disco(pid) } else { Holder::Other(pid, name.trim().into()) })
+    }
+}
+
+/// Like `nginx (process 12)`.
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Holder::Unknown => f.write_str("another program"),
+            Holder::Disco(pid) => write!(f, "discod (process {pid})"),
+            Holder::Other(pid, name) => write!(f, "{name} (process {pid})"),
+        }
+    }
+}
+
+/// If bind(2) of a TCP socket failed because the port is in use, returns an error that names the program using it.
 pub fn explain(error: io::Error, port: u16) -> io::Error {
     match error.kind() {
         ErrorKind::AddrInUse => {
-            let holder = holder(port).unwrap_or_else(|| "another program".into());
+            let holder = Holder::of(([0_u16; 8], port).into(), false).unwrap_or(Holder::Unknown);
             io::Error::new(ErrorKind::AddrInUse, format!("{holder} uses it"))
         }
         _ => error,
     }
-}
-
-/// Describes the program that listens on the port, for example `nginx (process 12)`. Returns `None` if the program cannot be found, usually
-/// because it belongs to another Unix user.
-fn holder(port: u16) -> Option<String> {
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
-    let sockets: Vec<String> = tables.iter().flat_map(|table| table.lines()).filter_map(|line| listening(line, port)).collect();
-    let processes = fs::read_dir("/proc").ok()?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let has_socket = |pid: &u32| {
-        let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        files.filter_map(|file| fs::read_link(file.path()).ok()).any(|target| sockets.iter().any(|socket| target == Path::new(socket)))
-    };
-    let pid = processes.into_iter().find(has_socket)?;
-    let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?;
-    Some(format!("{} (process {pid})", name.trim()))
-}
-
-/// Parses a line of /proc/net/tcp. If its socket listens on this port, returns the socket's name as it appears in /proc/PID/fd, for
-/// example `socket:[1234]`.
-fn listening(line: &str, port: u16) -> Option<String> {
-    const LISTEN: &str = "0A";
-    // The fields are a number, the local address, the remote address, the state, queues, a timer, retransmits, the user, a timeout, and the
-    // inode (proc_pid_net(5)).
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let is_port = fields.get(1)?.rsplit_once(':')?.1 == format!("{port:04X}");
-    (is_port && *fields.get(3)? == LISTEN).then(|| Some(format!("socket:[{}]", fields.get(9)?)))?
 }
 
 #[cfg(test)]

@@ -82,6 +82,8 @@ NoNewPrivileges=yes
 CapabilityBoundingSet=
 ProtectSystem=strict
 ReadWritePaths=/var/lib/disco /tmp /var/tmp
+# An upgrade puts its program there, also if /var is mounted with noexec.
+ExecPaths=/var/lib/disco
 ProtectHome=yes
 ProtectKernelTunables=yes
 ProtectKernelModules=yes
@@ -165,6 +167,7 @@ lib=/usr/local/lib/disco
 if [ -n "$changed" ] || [ ! -x $lib/discod ]; then
     mkdir -p $lib && chmod 755 $lib
     ln -f /usr/local/bin/discod $lib/.new 2>/dev/null || cp -f /usr/local/bin/discod $lib/.new
+    chcon -t bin_t $lib/.new 2>/dev/null || true
     mv -f $lib/.new $lib/discod
 fi
 if [ -f /etc/disco/.disco.toml.new ]; then
@@ -224,6 +227,23 @@ fi
     )
 }
 
+/// Changes the labels in the text of a configuration. `None` removes one.
+///
+/// # Errors
+/// The text is no TOML.
+pub fn labelled<'a>(text: &str, labels: impl Iterator<Item = (&'a str, Option<&'a str>)>) -> Result<String, toml::de::Error> {
+    let mut table: toml::Table = text.parse()?;
+    let mut own = table.get("labels").and_then(toml::Value::as_table).cloned().unwrap_or_default();
+    for (key, value) in labels {
+        match value {
+            Some(value) => own.insert(key.into(), value.into()),
+            None => own.remove(key),
+        };
+    }
+    table.insert("labels".into(), own.into());
+    Ok(table.to_string())
+}
+
 /// Returns a script for root that switches the runner to this program while the tasks keep running. If root has no copy of the program, the
 /// script changes nothing and prints [`MISSING`]. In that case, put the program into [`RUNNER_NEW`], named `discod`, and run the script
 /// again.
@@ -246,6 +266,8 @@ for folder in . new before; do
 done
 [ -n "$from" ] || { echo missing; exit 0; }
 chmod 755 $from $from/discod
+# With SELinux, a new file here is labelled as a library, which systemd may not run as a service.
+chcon -t bin_t $from/discod 2>/dev/null || true
 # If this fails, the runner continues with its program, and also starts with it the next time.
 $PWD/$from/discod runner --renew /run/disco/runner.sock
 [ $from != . ] || exit 0

@@ -139,7 +139,8 @@ impl Cgroups {
     pub(crate) fn limit_processes(&self, leaf: &Path, max: u32) -> bool {
         let _turn = self.turn.lock().expect("no code that holds this lock can panic");
         // The `pids` controller must be enabled in both groups above the leaf.
-        let passed = [&self.base, &self.tasks].into_iter().all(|group| fs::write(group.join("cgroup.subtree_control"), "+pids").is_ok());
+        let pass = |group: &PathBuf| vacate(group).and_then(|()| fs::write(group.join("cgroup.subtree_control"), "+pids")).is_ok();
+        let passed = [&self.base, &self.tasks].into_iter().all(pass);
         passed && fs::write(leaf.join("pids.max"), max.to_string()).is_ok()
     }
 
@@ -257,23 +258,39 @@ fn pass_down(group: &Path) -> io::Result<()> {
         (false, true) => "+cpu",
         (false, false) => return Err(io::Error::new(ErrorKind::Unsupported, "no memory and cpu controllers here")),
     };
+    // An earlier release may have turned it into a group for threads.
+    if fs::read_to_string(group.join("cgroup.type")).is_ok_and(|kind| kind.trim() == "domain threaded") {
+        for group in self::inside(group).chain([group.to_owned()]) {
+            let _ = fs::write(group.join("cgroup.subtree_control"), "-cpu -pids");
+        }
+    }
     if Limits::in_file(group, "cgroup.subtree_control") == available {
         return Ok(());
     }
-    let control = group.join("cgroup.subtree_control");
-    if fs::write(&control, wanted).is_ok() {
-        return Ok(());
-    }
-    let inside = fs::read_to_string(group.join("cgroup.procs"))?;
-    if inside.lines().all(is_our_program) {
+    vacate(group)?;
+    fs::write(group.join("cgroup.subtree_control"), wanted)
+}
+
+/// Moves this program's processes into a leaf. This must come before any controller: the kernel takes `+cpu` or `+pids` alone also beside
+/// processes, and turns the group into one for threads, below which no process can run.
+fn vacate(group: &Path) -> io::Result<()> {
+    // Only the root of the machine's groups has no type, and it may have processes.
+    let inside = if group.join("cgroup.type").exists() { fs::read_to_string(group.join("cgroup.procs"))? } else { String::new() };
+    if !inside.is_empty() {
+        if !inside.lines().all(|pid| is_our_program(pid) || !Path::new("/proc").join(pid).exists()) {
+            return Err(io::Error::new(ErrorKind::ResourceBusy, "the group has processes of other programs"));
+        }
         let leaf = group.join(OWN_LEAF);
         fs::create_dir_all(&leaf)?;
         for pid in inside.lines() {
             // A process that has ended meanwhile needs no group.
             let _ = fs::write(leaf.join("cgroup.procs"), pid);
         }
+        if !fs::read_to_string(group.join("cgroup.procs"))?.is_empty() {
+            return Err(io::Error::new(ErrorKind::ResourceBusy, "a process has just started in the group"));
+        }
     }
-    fs::write(&control, wanted)
+    Ok(())
 }
 
 /// Whether the process `pid` runs the same program as this process. Compares only the file names, because after an upgrade the daemon and

@@ -321,6 +321,7 @@ async fn serve(
             let _ = syscall::release_code_pages();
             served
         }
+        Ok(Some(Request::NetworkTrouble)) => disco_os::frame::send(&mut &*stream, &switch.trouble()).await,
         Ok(Some(Request::DiskUse)) => answer(&stream, layers, |layers| disks::usage(top(&layers))).await,
         Ok(Some(Request::IsFilled(path))) => answer(&stream, path, |path| disco_os::disk::is_filled(path.as_ref()).unwrap_or(true)).await,
         Ok(Some(Request::Layer { digest, bytes, below })) => {

@@ -16,11 +16,13 @@ use disco_model::{
     task::TaskNumber,
 };
 use disco_os::{
-    descriptor, frame, helpers, port_holder,
+    descriptor, frame, helpers,
+    own_address::unbound,
+    port_holder::{self, Holder},
     resident::{self, Home, Rank, compat::Inspected},
 };
 use futures_lite::AsyncReadExt;
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+use rustix::net::{self, SocketType, sockopt};
 use smol::Async;
 use std::{
     io,
@@ -51,7 +53,7 @@ pub(super) async fn serve(
         LinkRequest::Begin { folder, runner } => begin(Resident::Links, Rank::Current, folder, runner, daemon).await,
         LinkRequest::BeginIngress { folder } => begin(Resident::Ingress, Rank::Current, folder, String::new(), daemon).await,
         LinkRequest::BeginSuccessor { role, folder, runner } => begin(role, Rank::Successor, folder, runner, daemon).await,
-        LinkRequest::BindUdp { address } => bind_udp(&address),
+        LinkRequest::BindUdp { address, only_ipv6 } => bind_udp(&address, only_ipv6),
         LinkRequest::ListenersOf { pid } => helpers::unblock(move || inspect(pid, daemon)?.listeners()).await.map(|found| {
             listeners = found;
             (LinkAnswer::Count(listeners.len()), None)
@@ -68,7 +70,8 @@ pub(super) async fn serve(
             None => Ok((LinkAnswer::Refused(format!("task {} does not run", task.0)), None)),
         },
         LinkRequest::Find { task } => Ok((address_of(record_of(task, messages).await), None)),
-        LinkRequest::Listen { address } => helpers::unblock(move || listen(&address)).await,
+        LinkRequest::Listen { address, only_ipv6 } => helpers::unblock(move || listen(&address, only_ipv6)).await,
+        LinkRequest::Holder { address, udp } => holder(&address, udp, messages).await,
         LinkRequest::Switch { own, host } => return switching::serve(stream, own, host, switch, messages).await,
         LinkRequest::Sockets { count, for_visitors } => switch.with(move |switch| switch.sockets(count, for_visitors)).await.map(|made| {
             listeners = made;
@@ -91,12 +94,32 @@ pub(super) async fn serve(
     Ok(())
 }
 
-async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
+async fn running(messages: &Sender<Message>) -> Vec<TaskFile> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::Running { answer }).await;
+    tasks.recv().await.unwrap_or_default()
+}
+
+async fn holder(address: &str, udp: bool, messages: &Sender<Message>) -> io::Result<Answered> {
+    let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+    // Look at the tasks first, so that one that ends meanwhile is not taken for another program.
+    if running(messages)
+        .await
+        .iter()
+        .any(|task| task.ports.values().any(|port| *port == address.port()) && !task.order.spec.has_own_network())
+    {
+        return Ok((LinkAnswer::Done, None));
+    }
+    Ok(match helpers::unblock(move || Holder::of(address, udp)).await {
+        None | Some(Holder::Disco(_)) => (LinkAnswer::Done, None),
+        Some(other) => (LinkAnswer::Holder(other.to_string()), None),
+    })
+}
+
+async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
     // The supervisor may still list tasks that have ended, so skip those. The records of such tasks have no network any more, so they would
     // seem to use the node's network.
-    tasks.recv().await.ok()?.into_iter().find(|task| task.number() == number && task.exit.is_none())
+    running(messages).await.into_iter().find(|task| task.number() == number && task.exit.is_none())
 }
 
 async fn connect(task: TaskNumber, port: u16, messages: &Sender<Message>) -> io::Result<Answered> {
@@ -156,17 +179,18 @@ fn address_of(task: Option<TaskFile>) -> LinkAnswer {
     }
 }
 
-fn listen(address: &str) -> io::Result<Answered> {
+fn listen(address: &str, only_ipv6: bool) -> io::Result<Answered> {
     let address: SocketAddr = address.parse().map_err(io::Error::other)?;
-    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    let socket = unbound(address, SocketType::STREAM, only_ipv6)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     net::bind(&socket, &address).map_err(|error| port_holder::explain(error.into(), address.port()))?;
     net::listen(&socket, WAITING_MAX)?;
     Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket)))
 }
 
-fn bind_udp(address: &str) -> io::Result<Answered> {
-    let socket = std::net::UdpSocket::bind(address.parse::<SocketAddr>().map_err(io::Error::other)?)?;
-    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket.into())))
+fn bind_udp(address: &str, only_ipv6: bool) -> io::Result<Answered> {
+    let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+    let socket = unbound(address, SocketType::DGRAM, only_ipv6)?;
+    net::bind(&socket, &address)?;
+    Ok((LinkAnswer::Socket { pid: 0, started: 0 }, Some(socket)))
 }

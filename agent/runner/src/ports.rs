@@ -9,12 +9,13 @@
 
 use super::record::TaskFile;
 use disco_model::service::PortSpec;
+use disco_os::port_holder::{self, Holder, Socket};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
-    io::{self, BufRead, BufReader, ErrorKind},
-    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket},
+    fmt::Display,
+    io::{self, ErrorKind},
+    net::{IpAddr, SocketAddr, TcpListener, UdpSocket},
     os::fd::OwnedFd,
     thread::sleep,
     time::{Duration, Instant},
@@ -65,8 +66,7 @@ pub(crate) fn assign(
         if let Some(public) = spec.public {
             match open_public(ip, public, spec.udp) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && (spec.udp || !has_only_closed((ip, public).into())) => {
-                    let holder = if spec.udp { String::new() } else { format!(": {}", disco_os::port_holder::explain(error, public)) };
-                    return Err(format!("port {public} is in use on this node{holder}"));
+                    return Err(in_use(public, Holder::of((ip, public).into(), spec.udp).unwrap_or(Holder::Unknown)));
                 }
                 // Ignore other errors. For example, the runner may lack permission to bind this port even though the task's program is
                 // allowed to. If the program cannot bind the port either, the program reports the error.
@@ -125,49 +125,17 @@ pub(crate) fn is_in_use(address: SocketAddr) -> bool {
 
 /// Whether closed connections have this TCP port, and no program listens on it.
 fn has_only_closed(address: SocketAddr) -> bool {
-    // A busy machine has megabytes of these lines, so read them one by one.
-    let tables = ["tcp", "tcp6"].into_iter().filter_map(|name| File::open(format!("/proc/self/net/{name}")).ok());
-    only_closed(tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)), address)
+    only_closed(port_holder::sockets(false), address)
 }
 
-/// `table`: the lines of /proc/net/tcp (proc_pid_net(5)). A socket that its program has closed has the inode 0.
-fn only_closed(table: impl Iterator<Item = String>, address: SocketAddr) -> bool {
-    const LISTEN: &str = "0A";
-    let overlaps = |ip: IpAddr| ip.is_unspecified() || address.ip().is_unspecified() || ip == address.ip();
-    let mut found = false;
-    for line in table {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else { continue };
-        if address_in_table(local).is_some_and(|local| local.port() == address.port() && overlaps(local.ip())) {
-            if state == LISTEN {
-                return false;
-            }
-            found |= inode == "0";
-        }
-    }
-    found
+fn only_closed(sockets: impl Iterator<Item = Socket>, address: SocketAddr) -> bool {
+    let there: Vec<Socket> = sockets.filter(|socket| socket.overlaps(address) && (socket.listens || socket.inode == 0)).collect();
+    !there.is_empty() && there.iter().all(|socket| !socket.listens)
 }
 
-/// The kernel prints each four bytes of an address as one number.
-fn address_in_table(text: &str) -> Option<SocketAddr> {
-    let (ip, port) = text.split_once(':')?;
-    let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
-    let ip = match ip.len() {
-        8 => IpAddr::from(word(0)?),
-        _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?),
-    };
-    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
-}
-
-/// Returns the IP address to bind. `host` is the name or address at which other nodes reach this node. If a local interface has that
-/// address, returns it. Otherwise returns the wildcard address.
-pub(crate) fn own_address(host: &str) -> IpAddr {
-    let all = IpAddr::from(Ipv4Addr::UNSPECIFIED);
-    let ip = match host.trim_matches(['[', ']']).parse() {
-        Ok(ip) => ip,
-        Err(_) => (host, 0).to_socket_addrs().ok().and_then(|mut found| found.next()).map_or(all, |address| address.ip()),
-    };
-    if UdpSocket::bind((ip, 0)).is_ok() { ip } else { all }
+/// The error of a task whose public port another program has.
+pub(crate) fn in_use(port: u16, holder: impl Display) -> String {
+    format!("port {port} is in use on this node: {holder} uses it")
 }
 
 /// The ports of the node that are forwarded to a container. No program listens on these ports, because the kernel forwards their
@@ -214,7 +182,11 @@ mod tests {
             (vec![closed, line(&format!("{}:0050", "0".repeat(32)), "0A", 7)], false),
         ];
         for (table, expected) in cases {
-            assert_eq!(only_closed(table.iter().cloned(), ([127, 0, 0, 2], 80).into()), expected, "{table:?}");
+            assert_eq!(
+                only_closed(table.iter().filter_map(|line| Socket::parse(line)), ([127, 0, 0, 2], 80).into()),
+                expected,
+                "{table:?}"
+            );
         }
     }
 }

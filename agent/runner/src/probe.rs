@@ -3,9 +3,10 @@
 //! No helper process is needed. A socket stays in the network namespace in which it was created, even if a thread in another namespace uses
 //! it.
 
-use super::{exec::Beside, listening, ports::own_address};
+use super::{exec::Beside, listening};
 use disco_model::health::HttpCheck;
 use disco_os::helpers;
+use disco_os::own_address::own_address;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use rustix::{
     io::Errno,

@@ -20,7 +20,7 @@ use disco_model::{
     secret::{SecretValue, TaskSecrets},
     task::TaskOrder,
 };
-use disco_os::{reserve::Reserve, syscall, syscall::Program, user::User};
+use disco_os::{own_address::own_address, reserve::Reserve, syscall, syscall::Program, user::User};
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
@@ -52,19 +52,22 @@ pub(crate) fn start(
     if let Some(before) = &before {
         end_last_run(before).map_err(|error| format!("its last run has not ended: {error}"))?;
     }
+    if let Some(found) = &request.order.port_in_use {
+        return Err(ports::in_use(found.port.public, &found.holder));
+    }
     Reserve::of(means.tasks.top()).make_way();
     means.lease.check(&request.order.spec)?;
     if request.order.spec.container.is_some() {
         let (started, building) = container::start(node, means, switch, request, before, taken)?;
         let binds_on_node = started.task.order.spec.container.as_ref().is_some_and(|container| container.host_network);
-        let closing = if binds_on_node { ports::closing(&started.task, ports::own_address(&node.host)) } else { Vec::new() };
+        let closing = if binds_on_node { ports::closing(&started.task, own_address(&node.host)) } else { Vec::new() };
         return Ok((started, Some(Building::Container(building, closing))));
     }
     let order = &request.order;
     let spec = &order.spec;
     let user = means.users.user_of(order)?;
     let before = before.map(|task| task.ports).unwrap_or_default();
-    let address = ports::own_address(&node.host);
+    let address = own_address(&node.host);
     let ports = ports::assign(&spec.ports, |_| address, &before, taken)?;
     let environment = environment(node, order, &request.secrets, user.as_ref(), &ports);
     let cwd = PathBuf::from(spec.cwd.as_deref().unwrap_or("/"));

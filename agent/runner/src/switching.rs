@@ -6,11 +6,12 @@ use super::{
         switch::{SharedSwitch, Switch},
     },
     message::Message,
-    ports,
 };
 use async_channel::Sender;
+use async_io::Timer;
 use disco_model::{network::Address, runner::LinkAnswer, switch::SwitchOrder};
-use disco_os::{descriptor, frame, syscall};
+use disco_os::{descriptor, frame, own_address::own_address, syscall};
+use futures_lite::FutureExt;
 use rustix::{
     io::Errno,
     net::{
@@ -23,6 +24,8 @@ use std::{io, os::unix::net::UnixStream, path::PathBuf, time::Duration};
 
 /// A firewall's reload takes several steps.
 const SETTLED: Duration = Duration::from_millis(200);
+/// The kernel does not report all changes that end a trouble, like those of legacy iptables.
+const TROUBLE_AGAIN: Duration = Duration::from_secs(15);
 
 /// Serves `LinkRequest::Switch`.
 pub(crate) async fn serve(
@@ -47,7 +50,7 @@ async fn follow(
 ) -> io::Result<()> {
     let is_root = syscall::effective_uid() == 0;
     let open = move |switch: &mut Switch| {
-        switch.descriptors(own, ports::own_address(&host)).map(|all| (LinkAnswer::Switch { has_tun: switch.has_tun() }, all))
+        switch.descriptors(own, own_address(&host)).map(|all| (LinkAnswer::Switch { has_tun: switch.has_tun() }, all))
     };
     let (answer, descriptors) = match if is_root { switch.with(open).await } else { Ok((LinkAnswer::Done, Vec::new())) } {
         Ok(opened) => opened,
@@ -71,22 +74,35 @@ async fn follow(
     Ok(())
 }
 
-/// Checks the machine's rules for containers now, and whenever any of its nftables rules have changed. `folder`: the runner's.
+/// Checks the machine's rules for containers now, and whenever its nftables rules or its forwarding have changed. `folder`: the runner's.
 ///
 /// # Errors
 /// The kernel does not report such changes to this process.
 pub(crate) async fn watch_firewall(switch: SharedSwitch, folder: PathBuf) -> io::Result<()> {
     const CHANGES_OF_NFTABLES: u32 = 1 << 6;
-    let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(NETFILTER))?;
-    net::bind(&socket, &SocketAddrNetlink::new(0, CHANGES_OF_NFTABLES))?;
-    let socket = Async::new(socket)?;
+    /// RTNLGRP_IPV4_NETCONF and RTNLGRP_IPV6_NETCONF.
+    const CHANGES_OF_FORWARDING: u32 = 1 << 23 | 1 << 24;
+    let watch = |protocol, groups| {
+        let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
+        net::bind(&socket, &SocketAddrNetlink::new(0, groups))?;
+        Async::new(socket)
+    };
+    let sockets = [watch(Some(NETFILTER), CHANGES_OF_NFTABLES)?, watch(None, CHANGES_OF_FORWARDING)?];
+    // An earlier release has made other rules.
+    let mut is_first = true;
     loop {
-        let folder = folder.clone();
-        if let Err(error) = switch.with(move |switch| switch.mend().and(reconnect(&folder))).await {
+        let (folder, renews) = (folder.clone(), std::mem::take(&mut is_first));
+        if let Err(error) = switch.with(move |switch| switch.mend().and(reconnect(&folder, renews))).await {
             log::warn!("cannot restore the rules for containers on this machine: {error}");
         }
-        socket.readable().await?;
-        async_io::Timer::after(SETTLED).await;
-        while matches!(net::recv(&socket, &mut [0; 16], RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS)) {}
+        let again = async {
+            if switch.trouble().is_some() { Timer::after(TROUBLE_AGAIN) } else { Timer::never() }.await;
+            Ok(())
+        };
+        sockets[0].readable().or(sockets[1].readable()).or(again).await?;
+        Timer::after(SETTLED).await;
+        for socket in &sockets {
+            while matches!(net::recv(socket, &mut [0; 16], RecvFlags::empty()), Ok(_) | Err(Errno::NOBUFS)) {}
+        }
     }
 }

@@ -469,7 +469,7 @@ fn begin(
         replica,
         clock,
         inbox,
-        drains: crate::drivers::drains::Drains::new(api.logs.clone(), handle.clone()),
+        drains: crate::drivers::drains::Drains::new(api.logs.clone(), ingress.clone(), handle.clone()),
         handle,
         peers,
         store,

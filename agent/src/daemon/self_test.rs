@@ -174,7 +174,8 @@ impl SelfTest {
         let (runner, (links, ingress)) =
             zip(test(Resident::Runner, &mut runner), zip(test(Resident::Links, &mut links), test(Resident::Ingress, &mut ingress))).await;
         let ingress = ingress.or_else(|| self.ingress.facts().problem.map(Condition::PortClosed));
-        [runner, links, ingress].into_iter().flatten().collect()
+        let network = with_timeout(ANSWERS_WITHIN, self.runner.network_trouble()).await.flatten().map(Condition::NetworkBlocked);
+        [runner, links, ingress, network].into_iter().flatten().collect()
     }
 }
 

@@ -9,6 +9,7 @@ mod builder_image;
 pub mod certificate;
 pub mod client;
 pub mod docker;
+pub mod docker_logins;
 pub mod identity;
 pub mod local_files;
 pub mod local_images;

@@ -75,6 +75,9 @@ pub async fn until_ready(client: &mut Client, nodes: u32, mut tell: impl FnMut(&
         if progress.all_ready(nodes) {
             let since = *ready_since.get_or_insert_with(Instant::now);
             if progress.votes_as_wanted(status.managers) || since.elapsed() > VOTES_MAX {
+                if status.nodes.iter().any(|node| node.cannot_be_called) {
+                    problems.iter().for_each(|problem| tell(&format!("warning: {problem}")));
+                }
                 return Ok(status.clone());
             }
         } else {
@@ -87,6 +90,11 @@ pub async fn until_ready(client: &mut Client, nodes: u32, mut tell: impl FnMut(&
             return Err(NotReady::Still(failure.hint("the cluster keeps trying; `disco status` shows the progress")));
         }
     }
+}
+
+/// A node behind a router is `unreachable`, and does all that a worker does.
+pub fn is_ready(node: &v1::Node) -> bool {
+    ["ready", disco_model::node::UNREACHABLE].contains(&node.state.as_str())
 }
 
 /// Whether an administrator has stopped the instance of this node on purpose.
@@ -121,8 +129,8 @@ impl Progress {
             .filter(|i| !matches!(i.state.as_str(), "terminated" | "failed"))
             .partition(|i| i.desired == "terminated");
         Progress {
-            ready: count(status.nodes.iter().filter(|n| n.state == "ready").count()),
-            resting: count(status.nodes.iter().filter(|n| n.state != "ready" && rests(status, n)).count()),
+            ready: count(status.nodes.iter().filter(|n| is_ready(n)).count()),
+            resting: count(status.nodes.iter().filter(|n| !is_ready(n) && rests(status, n)).count()),
             machines: count(staying.len()),
             ending: count(ending.len()),
             voters: count(status.voters.len()),

@@ -13,7 +13,7 @@ use crate::{
         text::Paint,
     },
 };
-use disco_model::{project::Project, service::single_of};
+use disco_model::{problem::Problem, project::Project, service::single_of};
 use proto::v1::{self, project_write::Change, write_request::Op};
 
 const CANNOT: &str = "cannot apply";
@@ -39,7 +39,7 @@ pub async fn run_with(
 ) -> Result<Exit, Failure> {
     let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
     modules.warn(session.out);
-    let mut planned = plan::ask(&mut session.client, &project, &modules).await?;
+    let mut planned = plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
     let files = LocalFiles::pack(&session.context, session.out, std::mem::take(&mut planned.local_files), &mut modules).await?;
     if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned, yes).await? || !files.is_empty() {
         planned = plan::ask(&mut session.client, &project, &modules).await?;
@@ -81,7 +81,12 @@ pub async fn run_with(
     let index = version::send(&mut session.client, &project, &modules, &planned).await.map_err(not_stored)?;
     session.note_pushed(&modules);
     let document = serde_json::json!({ "index": index, "changes": shown.iter().map(json::planned).collect::<Vec<_>>() });
+    // Nobody reads the warnings of a commit, or answers its questions. Files that are held back are a problem in the status.
+    let is_commit = std::env::var_os(version::COMMIT_VARIABLE).is_some();
     if !wait {
+        if !is_commit && let Ok(status) = session.client.status(false).await {
+            retry_ports(&mut session, &project, &status).await?;
+        }
         provider::change_ports(&session.context, session.out, ports);
         provider::repair_or_warning(&session.context, session.out);
         return done(&session, &document, &format!("sent {} to the cluster", modules.summary()));
@@ -91,14 +96,15 @@ pub async fn run_with(
     session.remember(&status).await;
     progress.line(format!("loaded {}", modules.summary()));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
-    // Nobody reads the warnings of a commit, or answers its questions. Files that are held back are a problem in the status.
-    let is_commit = std::env::var_os(version::COMMIT_VARIABLE).is_some();
     let mut names = awaited(&project, &changes, &status);
     names.extend(unfinished(&project, &status).into_iter().filter(|name| is_commit && !names.contains(name)).collect::<Vec<_>>());
     for name in stalled(&project, &changes, &status).into_iter().filter(|_| retries) {
         progress.line(format!("trying the update of {name} again"));
         session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await.map_err(|e| e.failure(CANNOT))?;
         names.extend(Some(name).filter(|name| !names.contains(name)));
+    }
+    if !is_commit {
+        retry_ports(&mut session, &project, &status).await?;
     }
     let rolled = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await;
     // Repair the provider's resources after the rollout of the services. Do so even if the rollout has failed.
@@ -117,12 +123,27 @@ pub async fn run_with(
     }
     let status =
         if held.is_empty() { rolled? } else { held_files::settle(&mut session, &project, &mut modules, &planned, held, overwrite).await? };
+    ports_in_use(&project, &status).for_each(|problem| session.out.say(format!("warning: {problem}")));
     let names = unfinished(&project, &status);
     if !names.is_empty() {
         let names = names.join(", ");
         session.out.say(format!("warning: other services do not run as declared: {names}; see `disco status`"));
     }
     done(&session, &document, "applied")
+}
+
+fn ports_in_use(project: &Project, status: &v1::Status) -> impl Iterator<Item = Problem> {
+    let problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
+    problems.filter(|problem| matches!(problem, Problem::PortInUse { service, .. } if project.owns(service)))
+}
+
+/// A node that has found a public port in use tries it again only when a person asks.
+async fn retry_ports(session: &mut ClusterSession, project: &Project, status: &v1::Status) -> Result<(), Failure> {
+    if ports_in_use(project, status).next().is_some() {
+        session.out.say("trying the public ports again that were in use; `disco status` shows the result");
+        session.client.change(project, Change::PortsRetry(v1::Done {})).await.map_err(|e| e.failure(CANNOT))?;
+    }
+    Ok(())
 }
 
 fn not_stored(error: CallError) -> Failure {

@@ -72,6 +72,13 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
         }
         project.begin_restore()?;
         project.kind()?.revive(&mut project).await?;
+        // A healthy cluster's client.js does not get to `start_instance`.
+        if project.kind()?.launches_machines() && project.backup.is_none() && project.client()?.is_some() {
+            let wish = rehearsal::foresee(context).await.wish;
+            if !wish.is_null() {
+                project.kind()?.change_machines(&mut project, &options, &wish).await?;
+            }
+        }
         crate::project::steps::send_setup(&mut project).await?;
         if project.kind()?.checks_intent() && project.client()?.is_none() {
             project.intent = rehearsal::foresee(context).await;

@@ -115,6 +115,9 @@ impl Diagnosis {
         let usage = client.usage().await.map_err(|error| error.failure("cannot ask the nodes"))?;
         self.findings.extend(problems(&status));
         self.findings.extend(machines(&status, &usage, &(before..=now_ms())));
+        if context.socket.is_none() {
+            self.findings.extend(super::doctor_ports::check(&status, &usage, spawner).await);
+        }
         for node in status.nodes.iter().filter(|node| node.state != "left") {
             let used = usage.nodes.iter().find(|used| used.node == node.id && used.answered);
             let version = if used.is_some() { look(&mut client, node, "").await.ok().map(|seen| seen.version) } else { None };
@@ -202,7 +205,7 @@ fn problems(status: &v1::Status) -> Vec<Finding> {
 /// `asked_ms`: this machine's time before and after it asked for `usage`.
 fn machines(status: &v1::Status, usage: &v1::UsageReply, asked_ms: &RangeInclusive<u64>) -> Vec<Finding> {
     let mut found = Vec::new();
-    for node in status.nodes.iter().filter(|node| matches!(node.state.as_str(), "ready" | "draining")) {
+    for node in status.nodes.iter().filter(|node| super::backup::is_alive(node)) {
         let name = format!("node {}", node.name);
         let Some(used) = usage.nodes.iter().find(|used| used.node == node.id && used.answered) else {
             let remedy = format!("check that the managers reach {}, and read `journalctl -u disco -u disco-runner` there", node.address);

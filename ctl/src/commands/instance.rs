@@ -25,6 +25,7 @@ const CANNOT_LIST: &str = "cannot list the instances";
 pub async fn run(global: &Global, out: Out, spawner: &Spawner, command: InstanceCommand) -> Result<Exit, Failure> {
     match command {
         InstanceCommand::Ls { stale } => list(global, out, spawner, stale).await,
+        InstanceCommand::Replace { ids, yes } => super::instance_replace::run(ClusterSession::open(global, out, spawner)?, ids, yes).await,
         InstanceCommand::Set { id, desired, yes } => set(ClusterSession::open(global, out, spawner)?, id, desired, yes).await,
     }
 }

@@ -131,7 +131,7 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let what = format!("cannot remove node `{wanted}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let node = find(&status.nodes, wanted)?;
-    let is_there = |node: &v1::Node| ["ready", "draining"].contains(&node.state.as_str());
+    let is_there = super::backup::is_alive;
     let is_away = !is_there(node);
     if let Some((volume, copies)) = volumes::on(&status, &node.id).filter(|_| is_away).find_map(|v| Some((v, volumes::newest(v)?))) {
         let because = format!("volume {} can be restored from its copy on {}", volume.name, volumes::keeper_of(copies, &status));

@@ -3,7 +3,7 @@
 use super::session::ClusterSession;
 use crate::{
     args::Global,
-    cluster::{client::Client, local_files::LocalFiles, local_images},
+    cluster::{client::Client, docker_logins, local_files::LocalFiles, local_images},
     folder::{context::Context, modules::Modules},
     provider,
     render::{json, plan as difference},
@@ -11,11 +11,13 @@ use crate::{
     terminal::{
         message::{Exit, Failure},
         out::Out,
+        prompt,
         text::plain,
     },
 };
 use disco_model::{planned::PlannedChange, project::Project};
 use proto::{Spawner, v1};
+use std::{collections::BTreeSet, io::IsTerminal as _};
 
 /// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as a change of a service's Unix user.
 pub const LATER: &str = "!";
@@ -47,6 +49,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));
     changes.extend(provider::disk_change_or_warning(&session.context, session.out, disks));
     let drift = provider::drift_or_warning(&session.context, session.out);
+    provider::say_other_machines(&session.context, session.out).await;
     if session.out.json {
         let drift = drift.iter().map(|line| json::drift(line));
         session
@@ -78,11 +81,46 @@ pub async fn ask(client: &mut Client, project: &Project, modules: &Modules) -> R
     Ok(reply)
 }
 
+/// Like [`ask`]. If an image needs a login that Docker has on this machine, offers to store that in the cluster. `--yes` does not answer
+/// this: a script may have a personal login, or one that ends in an hour.
+pub async fn ask_with_logins(client: &mut Client, out: Out, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+    let mut offered = BTreeSet::from([String::new()]);
+    loop {
+        let mut reply = send(client, project, modules).await?;
+        let registry = reply.registry_without_login.clone();
+        let login = offered.insert(registry.clone()).then(|| docker_logins::find(&registry)).flatten();
+        if let Some((login, (user, _))) = login.as_ref().and_then(|login| Some((login, login.split_once(':')?))) {
+            if !std::io::stdin().is_terminal() {
+                out.say(plain(&format!("on a terminal, `disco` offers to give the cluster your `docker login` as {user} at {registry}")));
+            } else if prompt::ask(
+                out,
+                false,
+                &format!("An image of {registry} cannot be read. Give the cluster your `docker login` as {user}?"),
+            )
+            .await?
+            {
+                let set = v1::SecretSet { name: format!("registry/{registry}"), value: login.clone().into_bytes() };
+                client.change(project, v1::project_write::Change::SecretSet(set)).await.map_err(|e| e.failure("cannot store the login"))?;
+                continue;
+            }
+        }
+        reply.changes.retain(|change| change.sign != LATER);
+        return checked(reply, modules);
+    }
+}
+
 /// Like [`ask`], but also returns the changes that happen later ([`LATER`]).
 async fn ask_for_all(client: &mut Client, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+    checked(send(client, project, modules).await?, modules)
+}
+
+async fn send(client: &mut Client, project: &Project, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     client.must_know(project).await.map_err(|e| e.failure("cannot plan").into_no())?;
     // Exit code 2 means "there are changes", so a failed plan must exit with 1.
-    let reply = client.plan(modules.request(project)).await.map_err(|e| e.failure("cannot plan").into_no())?;
+    client.plan(modules.request(project)).await.map_err(|e| e.failure("cannot plan").into_no())
+}
+
+fn checked(reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Failure> {
     if reply.error.is_empty() {
         return Ok(reply);
     }

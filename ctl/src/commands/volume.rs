@@ -329,7 +329,14 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
     if to.id != volume.node && to.id != volume.moves_to && !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was moved"));
     }
-    let op = write_request::Op::VolumeMove(v1::VolumeMove { name: name.clone(), node: to.id.clone() });
+    let (reply, words) = move_to(&mut session, name, to).await?;
+    session.changed(&reply, words)
+}
+
+/// Waits until the volume with this full name is on the node. Returns what to print.
+pub(super) async fn move_to(session: &mut ClusterSession, name: &str, to: &v1::Node) -> Result<(v1::WriteReply, String), Failure> {
+    let what = format!("cannot move volume `{}`", session.project()?.short_name(name));
+    let op = write_request::Op::VolumeMove(v1::VolumeMove { name: name.into(), node: to.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), String::new());
     let meter = Meter::default().unless(session.out.json);
@@ -339,7 +346,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
             status.map_err(|e| e.failure("cannot follow the move").hint("the cluster continues it; `disco volume ls` shows it"))?;
         let volume = status.volumes.iter().find(|volume| volume.name == *name).ok_or_else(|| unknown(status, name))?;
         if volume.node == to.id && screen::is_usable(volume) {
-            return session.changed(&reply, format!("volume {name} is on {}", to.name));
+            return Ok((reply, format!("volume {name} is on {}", to.name)));
         }
         if volume.moves_to != to.id {
             let ends = status.events.iter().filter(|event| event.name == "volume.not_moved" && event.subject == *name);

@@ -33,6 +33,8 @@ pub enum SshError {
     Lost { machine: String },
     #[error("cannot {what} on {machine} within {seconds} s")]
     Slow { machine: String, what: String, seconds: u64 },
+    #[error("cannot install on {machine}: {why}")]
+    NoRoot { machine: String, why: &'static str },
     #[error("cannot {what} on {machine}: {why}")]
     Command { machine: String, what: String, why: String },
 }
@@ -73,6 +75,9 @@ impl SshError {
             }
             SshError::Closed { .. } => failure.hint(
                 "the machine may still be booting; if it limits the number of attempts, name one key with `cluster.set_key_pair`",
+            ),
+            SshError::NoRoot { .. } => failure.hint(
+                "on a terminal, `disco` asks for sudo's password; elsewhere, log in as root, or make `sudo -n true` work for this user",
             ),
             _ => failure,
         }

@@ -1,7 +1,13 @@
 //! A machine that `disco` reaches over SSH, and the steps that turn it into a node. Each step first checks what was done already, so
 //! it can be repeated.
 
-use super::{error::SshError, session::Session, socket_forward::SocketForward, target::Target};
+use super::{
+    error::SshError,
+    root::{self, Root},
+    session::Session,
+    socket_forward::SocketForward,
+    target::Target,
+};
 use crate::{
     folder::{context::Context, programs::Program, setup},
     terminal::message::Failure,
@@ -34,14 +40,6 @@ pub struct Machine {
     root: Root,
     /// The architecture, as `uname -m` prints it.
     pub arch: String,
-}
-
-/// How to run a command as root.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Root {
-    Already,
-    Sudo,
-    Doas,
 }
 
 /// What is already installed on the machine.
@@ -78,10 +76,6 @@ pub struct Installed {
     pub sent: Option<(PathBuf, usize)>,
     pub configured: bool,
 }
-
-const GREETING: &str = "uname -s; uname -m; id -u; \
-    if command -v sudo >/dev/null 2>&1 && sudo -n true 2>/dev/null; then echo sudo; \
-    elif command -v doas >/dev/null 2>&1 && doas -n true 2>/dev/null; then echo doas; else echo no; fi";
 
 /// The shell script that reports what is installed. It reads `identity.toml` as the node's user. Reading as root would be unsafe, because
 /// the node's user could replace the file with a link to a file that only root may read.
@@ -142,7 +136,8 @@ impl Machine {
 
     async fn greet(target: Target) -> Result<Machine, SshError> {
         let session = Session::connect(target).await?;
-        let output = session.run("find out the machine's type", GREETING, Vec::new(), QUICK).await?;
+        let output =
+            session.run("find out the machine's type", &format!("uname -s; uname -m; id -u; {}", root::PROBE), Vec::new(), QUICK).await?;
         let mut lines = output.stdout.lines();
         let mut line = || lines.next().unwrap_or_default().trim().to_owned();
         let (system, arch, uid, way) = (line(), line(), line(), line());
@@ -153,12 +148,7 @@ impl Machine {
                 if system.is_empty() { "an unknown system" } else { &system }
             )));
         }
-        let root = match (uid.as_str(), way.as_str()) {
-            ("0", _) => Root::Already,
-            (_, "sudo") => Root::Sudo,
-            (_, "doas") => Root::Doas,
-            _ => return Err(refuse("this user cannot become root without a password, neither with sudo nor with doas".into())),
-        };
+        let root = Root::find(&session, &uid, &way).await?;
         Ok(Machine { session, root, arch })
     }
 
@@ -319,7 +309,7 @@ impl Machine {
     /// The socket cannot be created.
     pub async fn forward_socket(&self, home: &Path) -> Result<SocketForward, Failure> {
         let command = self.wrapped(&format!("exec {} {} __door {}/control.sock", unit::AS_NODE, unit::PROGRAM, unit::DATA_DIR));
-        SocketForward::open(self.session.clone(), command, home).await
+        SocketForward::open(self.session.clone(), command, self.root.input().to_vec(), home).await
     }
 
     /// Runs a short script as the login user. Returns the script's standard output.
@@ -329,16 +319,12 @@ impl Machine {
 
     /// Runs a script that is too long for a command line.
     async fn as_root_by_stdin(&self, what: &str, script: String, limit: Duration) -> Result<String, SshError> {
-        let shell = match self.root {
-            Root::Already => "sh -s",
-            Root::Sudo => "sudo -n sh -s",
-            Root::Doas => "doas -n sh -s",
-        };
-        self.done(what, self.session.run(what, shell, script.into_bytes(), limit).await?)
+        let (shell, input) = (format!("{}sh -s", self.root.prefix()), [self.root.input(), script.as_bytes()].concat());
+        self.done(what, self.session.run(what, &shell, input, limit).await?)
     }
 
     pub(super) async fn as_root(&self, what: &str, command: &str, stdin: Vec<u8>, limit: Duration) -> Result<String, SshError> {
-        self.done(what, self.session.run(what, &self.wrapped(command), stdin, limit).await?)
+        self.done(what, self.session.run(what, &self.wrapped(command), [self.root.input(), &stdin].concat(), limit).await?)
     }
 
     /// Runs a command as the node's user rather than as root, because root could be tricked into following links in that user's folder (see
@@ -350,11 +336,7 @@ impl Machine {
 
     fn wrapped(&self, command: &str) -> String {
         let quoted = command.replace('\'', r"'\''");
-        match self.root {
-            Root::Already => format!("sh -c '{quoted}'"),
-            Root::Sudo => format!("sudo -n sh -c '{quoted}'"),
-            Root::Doas => format!("doas -n sh -c '{quoted}'"),
-        }
+        format!("{}sh -c '{quoted}'", self.root.prefix())
     }
 
     fn done(&self, what: &str, output: super::session::Output) -> Result<String, SshError> {

@@ -3,6 +3,7 @@
 use super::error::SshError;
 use super::login::log_in;
 use super::proxy::Proxy;
+use super::shell;
 use super::target::Target;
 use super::thread::on_tokio;
 use super::trust::{Expected, fingerprint};
@@ -83,7 +84,7 @@ impl Session {
 
     async fn run_here(&self, command: &str, stdin: Vec<u8>) -> Result<Output, russh::Error> {
         let channel = self.handle.channel_open_session().await?;
-        channel.exec(true, command).await?;
+        channel.exec(true, shell::command_line(command)).await?;
         let (mut read, write) = channel.split();
         let writing = async {
             // A command may end before it has read all of its input. In that case, its exit status is more informative than the write
@@ -114,7 +115,7 @@ impl Session {
             return Err(russh::Error::Disconnect);
         }
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-        Ok(Output { code, stdout: text(stdout), stderr: text(stderr) })
+        Ok(Output { code, stdout: shell::without_greeting(&text(stdout)).to_owned(), stderr: text(stderr) })
     }
 
     pub(super) fn handle(&self) -> &Handle<impl client::Handler + use<>> {

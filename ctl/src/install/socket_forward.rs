@@ -4,7 +4,7 @@
 //! login user, and the control socket refuses that user. So `disco` runs `discod __door` on the node's machine as the daemon's user,
 //! through sudo or doas.
 
-use super::{session::Session, thread::on_tokio};
+use super::{session::Session, shell, thread::on_tokio};
 use crate::terminal::message::Failure;
 use disco_pki::random_bytes;
 use std::{
@@ -13,12 +13,12 @@ use std::{
     path::{Path, PathBuf},
 };
 use tokio::{
-    io::copy_bidirectional,
+    io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional},
     net::{UnixListener, UnixStream},
 };
 
 /// The longest path of a socket, including its final NUL (unix(7), `sun_path`).
-const SOCKET_PATH_MAX: usize = 108;
+const SOCKET_PATH_MAX: usize = if cfg!(target_os = "macos") { 104 } else { 108 };
 /// The name prefix of the folders that hold forwarded sockets.
 const NAME: &str = "door-";
 
@@ -30,9 +30,9 @@ pub struct SocketForward {
 }
 
 impl SocketForward {
-    /// `command` connects its stdin and stdout to the node's socket. The new local socket is created below the folder `home`. If that path
+    /// `command` connects its stdin and stdout to the node's socket, after it has read `input`. The new local socket is created below the folder `home`. If that path
     /// would be too long for a socket, a temporary folder is used.
-    pub(super) async fn open(session: Session, command: String, home: &Path) -> Result<SocketForward, Failure> {
+    pub(super) async fn open(session: Session, command: String, input: Vec<u8>, home: &Path) -> Result<SocketForward, Failure> {
         let name = format!("{NAME}{:016x}", u64::from_be_bytes(random_bytes()));
         let fits = home.as_os_str().len() + name.len() + "//control.sock".len() < SOCKET_PATH_MAX;
         let folder = if fits { home.to_owned() } else { elsewhere() }.join(name);
@@ -47,7 +47,7 @@ impl SocketForward {
             tokio::spawn(async move {
                 let serve = async {
                     while let Ok((stream, _)) = listener.accept().await {
-                        tokio::spawn(copy(session.clone(), command.clone(), stream));
+                        tokio::spawn(copy(session.clone(), command.clone(), input.clone(), stream));
                     }
                 };
                 let shut = async {
@@ -89,9 +89,14 @@ impl Drop for SocketForward {
 }
 
 /// If the command cannot be started, the connection is closed, and the caller can connect again.
-async fn copy(session: Session, command: String, mut stream: UnixStream) {
-    let Ok(channel) = session.handle().channel_open_session().await else { return };
-    if channel.exec(false, command).await.is_ok() {
-        let _ = copy_bidirectional(&mut stream, &mut channel.into_stream()).await;
+async fn copy(session: Session, command: String, input: Vec<u8>, mut stream: UnixStream) -> Option<()> {
+    let channel = session.handle().channel_open_session().await.ok()?;
+    channel.exec(false, shell::command_line(&command)).await.ok()?;
+    let (mut remote, mut greeting) = (channel.into_stream(), Vec::new());
+    remote.write_all(&input).await.ok()?;
+    while !greeting.ends_with(shell::MARK.as_bytes()) {
+        greeting.drain(..greeting.len().saturating_sub(shell::MARK.len()));
+        greeting.push(remote.read_u8().await.ok()?);
     }
+    copy_bidirectional(&mut stream, &mut remote).await.ok().map(drop)
 }

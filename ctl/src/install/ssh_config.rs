@@ -98,6 +98,16 @@ fn parse(text: &str, address: &str, own_files: &[String]) -> Result<HostConfig, 
             _ => {}
         }
     }
+    // `ssh -G` leaves these tokens as they are.
+    let tokens = [
+        ("%r", config.user.clone()),
+        ("%h", config.host.clone()),
+        ("%p", config.port.to_string()),
+        ("%d", in_home("~/").display().to_string()),
+    ];
+    for file in &mut config.identity_files {
+        *file = tokens.iter().fold(file.display().to_string(), |path, (token, value)| path.replace(token, value)).into();
+    }
     config.through = match (jump, command) {
         (Some(jumps), _) => Some(jump_command(jumps, &config, own_files)),
         (None, Some(command)) => Some(vec!["sh".into(), "-c".into(), format!("exec {}", filled(command, address, &config)?)]),

@@ -228,6 +228,21 @@ pub trait Site: Sync {
         Vec::new()
     }
 
+    /// Whether client.js asks for other machines than the cluster launches. `wish`: see [`Intent::wish`]. Asks no cloud.
+    fn wants_other_machines(&self, _context: &Context, _options: &Options, _wish: &Value) -> bool {
+        false
+    }
+
+    /// Makes a running cluster launch what client.js asks for from now on.
+    async fn change_machines(&self, _project: &mut Project, _options: &Options, _wish: &Value) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Whether client.js chooses the kind of machines.
+    fn launches_machines(&self) -> bool {
+        false
+    }
+
     /// Whether the first bootstrap needs [`Project::intent`].
     fn checks_intent(&self) -> bool {
         false

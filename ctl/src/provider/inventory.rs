@@ -10,6 +10,7 @@ use crate::{
 use disco_model::node::PORT;
 use disco_provider::{Host, unit};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 const FILE: &str = "hosts.json";
 
@@ -26,6 +27,8 @@ pub struct HostOption {
     pub user: Option<String>,
     pub port: Option<u16>,
     pub host_key: Option<String>,
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
     /// The `HostName` of this host in the user's SSH configuration.
     #[serde(skip)]
     pub host_name: Option<String>,
@@ -54,6 +57,9 @@ pub struct Entry {
     pub port: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_key: Option<String>,
+    /// `None`: client.js no longer has the label, and the node may still have it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
     /// Whether client.js lists this machine now.
     pub listed: bool,
     /// Whether `disco` may have installed something on this machine.
@@ -78,7 +84,9 @@ impl Inventory {
         for host in listed {
             let known = self.hosts.iter().position(|entry| entry.address == host.address);
             let ordinal = self.hosts.iter().map(|entry| entry.ordinal).max().unwrap_or(0) + 1;
+            let former = known.into_iter().flat_map(|at| self.hosts[at].labels.keys()).map(|key| (key.clone(), None));
             let entry = Entry {
+                labels: former.chain(host.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone())))).collect(),
                 ordinal: known.map_or(ordinal, |at| self.hosts[at].ordinal),
                 address: host.address.clone(),
                 host_name: host.host_name.clone(),
@@ -165,7 +173,14 @@ mod tests {
     use super::*;
 
     fn listed(addresses: &[&str]) -> Vec<HostOption> {
-        let host = |address: &&str| HostOption { address: (*address).into(), user: None, port: None, host_key: None, host_name: None };
+        let host = |address: &&str| HostOption {
+            address: (*address).into(),
+            user: None,
+            port: None,
+            host_key: None,
+            labels: [].into(),
+            host_name: None,
+        };
         addresses.iter().map(host).collect()
     }
 

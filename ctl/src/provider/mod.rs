@@ -11,6 +11,10 @@ mod script;
 use crate::{
     folder::context::{ClusterFile, Context},
     project::{Site, bucket, disks, ports, price},
+    script::{
+        hooks::Script,
+        rehearsal::{SILENT_MAX, rehearse},
+    },
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::ids::ClusterId;
@@ -45,6 +49,20 @@ pub fn machines_of(context: &Context, id: ClusterId, cluster: &ClusterFile) -> R
 /// answer, this function only prints a warning, because the cluster's own plan does not depend on the provider's answer.
 pub fn drift_or_warning(context: &Context, out: Out) -> Vec<String> {
     of_folder(context).and_then(|site| site.drift(context)).unwrap_or_else(|failure| warned(out, &failure))
+}
+
+/// What `disco bootstrap` says after it has changed the kind of machines.
+const REPLACE: &str = "`disco instance replace` replaces the present ones";
+
+/// Says if client.js asks for other machines than the cluster launches.
+pub async fn say_other_machines(context: &Context, out: Out) {
+    let Some(site) = of_folder(context).ok().filter(|site| site.launches_machines() && Script::is_there(context)) else { return };
+    if let Some(Ok((options, intent))) = proto::with_timeout(SILENT_MAX, rehearse(context, None)).await
+        && !intent.wish.is_null()
+        && site.wants_other_machines(context, &options, &intent.wish)
+    {
+        out.say(format!("warning: client.js asks for other machines: `disco bootstrap` chooses them for new launches, and {REPLACE}"));
+    }
 }
 
 /// Repairs the cluster's provider resources that were changed outside of Disco, and prints each repair. A failure is only a warning,

@@ -82,7 +82,17 @@ mod tests {
 
     fn entry(address: &str) -> Entry {
         let address = address.to_owned();
-        Entry { ordinal: 4, address, host_name: None, user: None, port: None, host_key: None, listed: true, touched: false }
+        Entry {
+            labels: [].into(),
+            ordinal: 4,
+            address,
+            host_name: None,
+            user: None,
+            port: None,
+            host_key: None,
+            listed: true,
+            touched: false,
+        }
     }
 
     fn node(id: &str, address: &str, state: &str) -> v1::Node {

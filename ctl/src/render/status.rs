@@ -47,7 +47,9 @@ pub fn blocks(status: &v1::Status, now_ms: u64, paint: Paint) -> Vec<String> {
 
 /// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`
 fn headline(status: &v1::Status, paint: Paint) -> String {
-    let ready = status.nodes.iter().filter(|n| n.state == "ready").count();
+    // Without a problem, nothing is wrong with a node behind a router.
+    let ready =
+        status.nodes.iter().filter(|n| n.state == "ready" || status.problems.is_empty() && crate::cluster::ready::is_ready(n)).count();
     let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
     // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more nodes.
     let nodes = status.nodes.iter().filter(|n| n.state != "left").count().max(status.desired_nodes as usize);

@@ -22,7 +22,7 @@ const FILE: &str = "client.js";
 /// A placeholder address for the script, because there is no machine yet.
 const NOWHERE: &str = "0.0.0.0";
 /// A script may wait for something that never happens in a rehearsal.
-const SILENT_MAX: Duration = Duration::from_secs(5);
+pub const SILENT_MAX: Duration = Duration::from_secs(5);
 
 struct Stand {
     asked: RefCell<Intent>,

@@ -58,11 +58,18 @@ fn apply_names_a_refused_login_another_processor_and_the_output_of_a_crashed_tas
     project.ok(&["bootstrap", "--yes"]);
     let answer = Arc::new(AtomicU16::new(200));
     let registry = registry(answer.clone());
-    project.write("login", "me:password");
-    let login = std::fs::File::open(project.path().join("login")).expect("this test wrote it");
-    assert!(project.command(&["secret", "set", &format!("registry/{registry}")]).stdin(login).status().expect("disco starts").success());
-
     declare(&format!("{{ image: '{registry}/s390x', replicas: 0 }}"));
+    project.write("config.json", &json!({ "auths": { &registry: { "auth": "bWU6cGFzc3dvcmQ=" } } }).to_string());
+    let said = text(&project.command(&["apply", "--yes"]).env("DOCKER_CONFIG", project.path()).output().expect("disco starts").stderr);
+    assert!(said.contains("on a terminal, `disco` offers") && said.contains("login needed"), "{said}");
+    let apply = format!("{} apply", testkit::programs::disco().display());
+    let mut on_terminal = std::process::Command::new("sh");
+    on_terminal
+        .args(["-c", "echo yes | script -qc \"$0\" /dev/null", &apply])
+        .current_dir(project.path())
+        .env("DOCKER_CONFIG", project.path());
+    let said = text(&on_terminal.output().expect("util-linux has `script`").stdout);
+    assert!(said.contains("your `docker login` as me?") && said.contains("which the nodes need"), "{said}");
     fails(&["plan"], "which the nodes need; there are linux/s390x");
     let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     declare(&format!("{{ image: '{registry}/{own}', replicas: 0 }}"));

@@ -14,14 +14,16 @@ import shutil
 import signal
 import struct
 import subprocess
+import sys
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 from box import tar
-from scene import becomes
+from scene import becomes, outcome, play_all, same
 from witness import Witness, get
-from world import Failed, eventually, programs, run
+from world import Failed, enter_world, eventually, programs, run
 
 DAEMON_USER = 987
 # The ioctl EXT4_IOC_SHUTDOWN, and its flag that drops all that is not on the disk yet.
@@ -200,3 +202,20 @@ class Lan:
 
     def logs(self) -> str:
         return "".join(f"\n== {server.name}\n{(server.home / 'log').read_text()}" for server in self.servers)
+
+
+def play_on_servers(scenes: Sequence[Callable[[Lan], None]]) -> bool:
+    """Plays the scenes that the command line names, each on a network of its own."""
+    with ExitStack() as world:
+        work = enter_world(world)
+
+        def play(number: int, scene: Callable[[Lan], None]) -> None:
+            with ExitStack() as stack:
+                lan = Lan(stack, work / str(number), number)
+                try:
+                    scene(lan)
+                except Failed as failure:
+                    raise Failed(f"{failure}\n{outcome(lambda: lan.disco('status'))}{lan.logs()[-6000:]}") from None
+                same("a panic", "panicked" in lan.logs() and lan.logs(), False)
+
+        return play_all(play, sys.argv[1:] or [""], scenes, [])

@@ -335,3 +335,35 @@ fn a_machine_that_a_faulty_script_hides_is_ended_or_named() {
         }
     }
 }
+
+#[test]
+fn a_cluster_on_hetzner_leaves_a_sold_out_type_with_its_volume() {
+    let project = Project::new(&["--machines"]);
+    let (old, new) = if cfg!(target_arch = "aarch64") { ("cax11", "cax21") } else { ("cx23", "cpx22") };
+    project.order("/settings", json!({ "sold_out": [old] }));
+    let (code, said) = project.run(project.token(), &["plan"]);
+    assert!(code == Some(1) && said.contains(&format!("{old} is sold out")) && said.contains(&format!("{new} (4 GB, 7.72")), "{said}");
+    project.order("/settings", json!({ "sold_out": [] }));
+
+    let image = testkit::image::archive(project.folder.path(), "hello");
+    let image = image.strip_prefix(project.folder.path()).expect("it is in there").display();
+    let db = format!("cluster.service('db', {{ image: './{image}', volumes: ['data:/data'], stop: {{ timeout: 0 }} }});");
+    project.replace("cluster.js", "configure(cluster) {", &format!("configure(cluster) {{ {db}"));
+    project.replace("client.js", "scale(3)", "scale(2)");
+    project.ok(&["bootstrap", "--yes"]);
+    project.ok(&["exec", "db", "--", "/busybox", "sh", "-c", "echo kept >/data/file"]);
+    project.ok(&["volume", "backup", "data"]);
+    let before = project.servers();
+
+    project.replace("client.js", old, new);
+    assert!(project.run(project.token(), &["plan"]).1.contains("client.js asks for other machines"));
+    assert!(project.ok(&["bootstrap", "--yes"]).contains("`disco instance replace` replaces the present ones"));
+    assert_eq!(project.servers(), before);
+    project.ok(&["instance", "replace", "--yes"]);
+    project.until_whole(2);
+    assert!(project.servers().is_disjoint(&before));
+    assert!(project.things("servers").iter().all(|server| server["server_type"] == new || server["server_type"]["name"] == new));
+    assert!(project.ok(&["exec", "db", "--", "/busybox", "cat", "/data/file"]).contains("kept"));
+    project.ok(&["status"]);
+    project.ok(&["destroy", "--yes"]);
+}

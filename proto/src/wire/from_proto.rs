@@ -188,6 +188,10 @@ fn condition(bytes: &[u8]) -> Option<disco_model::condition::Condition> {
 /// The leader keeps it, so its texts are cut. `None`: only a later release knows this limit.
 fn network_limit(bytes: &[u8]) -> Option<NetworkLimit> {
     Some(match codec::decode(bytes).ok()? {
+        NetworkLimit::PortInUse(mut found) => {
+            (found.holder, found.port.target, found.port.at) = (cut(found.holder), cut(found.port.target), found.port.at.map(cut));
+            NetworkLimit::PortInUse(found)
+        }
         NetworkLimit::PortClosed(why) => NetworkLimit::PortClosed(cut(why)),
         NetworkLimit::Link { service, target, max } => NetworkLimit::Link { service: cut(service), target: cut(target), max },
         NetworkLimit::Drain(service, DrainTrouble::Fails { why }) => {

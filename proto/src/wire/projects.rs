@@ -34,6 +34,7 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         Wire::ServicesStop(services) => ProjectChange::ServicesStop(services.names),
         Wire::ServicesStart(services) => ProjectChange::ServicesStart(services.names),
         Wire::ServicesRemove(services) => ProjectChange::ServicesRemove(services.names),
+        Wire::PortsRetry(_) => ProjectChange::PortsRetry,
         Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
         Wire::SecretSet(set) => return Ok(Op::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
         Wire::SecretRemove(remove) => ProjectChange::SecretRemove(remove.name),

@@ -16,7 +16,7 @@ const ADVICE = {
   unauthorized: "the token is wrong or was revoked; run `disco bootstrap` with a valid one",
   token_readonly: 'the token needs the permission "Read & Write"',
   resource_limit_exceeded: "ask Hetzner to raise the limits of the account",
-  resource_unavailable: "choose another `instance_type`, or add a `location`",
+  resource_unavailable: "choose another `instance_type`, or add a `location`, in client.js; then run `disco bootstrap`",
   rate_limit_exceeded: "all tools of the project share 3600 requests an hour",
 };
 
@@ -149,6 +149,15 @@ export async function check(cloud, { instance_type, image }) {
   const is_sold = (place) => !place.deprecation || Date.parse(place.deprecation.unavailable_after) > Date.now();
   const locations = wanted.filter((name) => type.locations.some((place) => place.name === name && is_sold(place)));
   if (locations.length === 0) throw new Error(`Hetzner does not sell ${type_name} in ${wanted.join(", ")}`);
+  // A sold-out location stays in the settings, because it may have room again when a machine is needed.
+  const has_room = (kind, name) => kind.locations.some((place) => place.name === name && is_sold(place) && place.available !== false);
+  const full = locations.filter((name) => !has_room(type, name));
+  if (full.length === locations.length) {
+    const price = (kind) => Math.min(...kind.prices.map((one) => Number(one.price_monthly.gross)));
+    const others = (await all(cloud, "/server_types")).filter((kind) => wanted.some((name) => has_room(kind, name)));
+    const cheapest = others.sort((a, b) => price(a) - price(b)).slice(0, 6).map((kind) => `${kind.name} (${kind.memory} GB, ${price(kind).toFixed(2)} a month)`);
+    throw new Error(`${type_name} is sold out in ${full.join(", ")}; ${cheapest.length ? `available there: ${cheapest.join(", ")}` : "so are all other types"}`);
+  }
   const [found] = await all(cloud, "/images", { name: image_name, architecture: type.architecture });
   if (!found) throw new Error(`Hetzner has no image ${image_name} for ${type_name}`);
 
@@ -164,7 +173,10 @@ export async function check(cloud, { instance_type, image }) {
     ],
     currency: pricing.currency,
     note: "Hetzner's prices of today, with VAT; firewall, network and key are free",
-    warnings: others ? [`the Hetzner project has other servers (${others}), which the cluster's token can delete too; give the cluster a project of its own`] : [],
+    warnings: [
+      ...(full.length ? [`${type_name} is sold out in ${full.join(", ")}`] : []),
+      ...(others ? [`the Hetzner project has other servers (${others}), which the cluster's token can delete too; give the cluster a project of its own`] : []),
+    ],
   };
 }
 

@@ -90,3 +90,9 @@ pub(crate) const DROPPED_WRITES: u32 = 9;
 pub(crate) const WAITING_TIMES: u32 = 9;
 /// Nodes say what they have at a path, and a service with host paths remembers its last node.
 pub(crate) const HOST_PATHS: u32 = 9;
+/// A public port has one owner, is open for IPv6 too, and is left to a program that has it.
+pub const PORTS: u32 = 9;
+/// Volunteers' nodes get no new tasks with secrets or data, unless the service allows it.
+pub(crate) const VOLUNTEERS: u32 = 9;
+/// The nodes answer ACME challenges only for open orders. An earlier leader would not wait until they know of one.
+pub(crate) const OWN_CHALLENGES: u32 = 9;

@@ -107,7 +107,8 @@ fn declaration(text: &str) -> Declaration {
         let number = |word: &str| word.parse::<u64>().expect("it was written as a number");
         let replicas = copies.parse().map_or(Replicas::EveryNode, Replicas::Count);
         // Only the service `all` has a fixed port, because it never has two copies on one node.
-        let ports = if name == "all" { vec![PortSpec { port: 80, public: Some(80), udp: false, at: None }] } else { Vec::new() };
+        let ports =
+            if name == "all" { vec![PortSpec { port: 80, public: Some(80), udp: false, at: None, scope: None }] } else { Vec::new() };
         let update = Update {
             start_first: order == "1",
             parallel: number(parallel) as u32,

@@ -29,7 +29,7 @@ pub struct Sleepers {
 pub fn declare(declaration: &mut Declaration) {
     for spec in declaration.services.values_mut().filter(|spec| spec.schedule.is_none() && !spec.has_public_port()) {
         if spec.ports.is_empty() {
-            spec.ports.push(PortSpec { port: 80, public: None, udp: false, at: None });
+            spec.ports.push(PortSpec { port: 80, public: None, udp: false, at: None, scope: None });
         }
         // The checks of placement count the limits.
         (spec.reserve, spec.sleep_ms) = (Some(spec.reserved()), Some(1_000));

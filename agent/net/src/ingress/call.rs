@@ -48,6 +48,7 @@ pub(super) enum Failure {
     BadRequest,
     /// The visitor has stopped sending the body.
     UploadStuck,
+    UploadTooLarge,
     VisitorGone,
 }
 
@@ -97,12 +98,14 @@ impl Call {
                 Err(Failure::Closed) => continue,
                 sent => sent?,
             };
-            let mut upload = Upload { pump: Pump::new(sink, request.has_body()), moved_ms: now_ms(), timeout_ms: goal.timeout_ms };
+            let mut upload = Upload { pump: Pump::new(sink, request.has_body()), moved_ms: now_ms(), timeout_ms: goal.quiet_ms };
+            upload.pump.bytes_max = goal.upload_bytes_max.unwrap_or(u64::MAX);
             let mut alarm = Alarm::default();
             let head = poll_fn(|cx| {
                 // If the task stops reading, it may still have said why.
                 if upload.poll(cx, visitor) == Poll::Ready(Stage::SourceBroke) {
-                    return Poll::Ready(Err(Failure::BadRequest));
+                    let is_too_large = upload.pump.sent_bytes > upload.pump.bytes_max;
+                    return Poll::Ready(Err(if is_too_large { Failure::UploadTooLarge } else { Failure::BadRequest }));
                 }
                 if let Poll::Ready(head) = awaited.poll(cx, request.method == Method::HEAD) {
                     return Poll::Ready(head);
@@ -125,7 +128,7 @@ impl Call {
         Err(Failure::Closed)
     }
 
-    /// Passes on the rest of both bodies. After status 101, that goes on until either side closes.
+    /// Passes on the rest of both bodies. After status 101, that goes on until the task closes.
     pub(super) async fn finish(&mut self, visitor: &mut Responder, download: &mut Pump) {
         let is_tunnel = self.status == StatusCode::SWITCHING_PROTOCOLS;
         if is_tunnel && let Line::Http1(wire) = self.lease.line() {
@@ -133,11 +136,18 @@ impl Call {
         }
         // Some servers accept an upload before they have read it.
         let awaits_upload = self.status.is_success() && matches!(self.lease.line(), Line::Http1(_));
-        let mut alarm = Alarm::default();
+        let (mut alarm, mut half_closed) = (Alarm::default(), None::<(u64, u64)>);
         poll_fn(|cx| match (self.upload.poll(cx, visitor), download.poll(cx, &mut self.body)) {
             (Poll::Pending, Poll::Ready(Stage::Done)) if awaits_upload => alarm.poll(cx, self.upload.deadline_ms()),
             (_, Poll::Ready(_)) | (Poll::Ready(Stage::SourceBroke), _) => Poll::Ready(()),
-            (Poll::Ready(Stage::Done), _) if is_tunnel => Poll::Ready(()),
+            // The visitor may have closed only its own direction, as `docker exec` does at the end of its input.
+            (Poll::Ready(Stage::Done), _) if is_tunnel => {
+                if half_closed.is_none_or(|(sent_bytes, _)| sent_bytes < download.sent_bytes) {
+                    self.upload.pump.close_sink(cx);
+                    half_closed = Some((download.sent_bytes, now_ms().saturating_add(self.upload.timeout_ms)));
+                }
+                alarm.poll(cx, half_closed.map_or(0, |(_, deadline_ms)| deadline_ms))
+            }
             (upload, _) => download.poll_gone(cx, upload.is_ready()),
         })
         .await;

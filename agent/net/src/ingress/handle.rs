@@ -213,6 +213,7 @@ mod tests {
             tasks: Vec::new(),
             options: Some(RouteOptions { allow: AddressRange::parse(allowed).into_iter().collect(), ..RouteOptions::default() }.into()),
             auth_tasks: None,
+            has_default_timeout: false,
         };
         let table = |logins| IngressTable { routes: vec![route(""), Route { logins, ..route("::1") }], ..IngressTable::default() };
         smol::block_on(async {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// Only this process may set these headers, so any values sent by a visitor are removed.
 const OURS: [&str; 7] = ["host", "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-port", "x-real-ip", "forwarded"];
+const FORWARDED: &str = "x-forwarded-";
 /// A name of DNS, and a port.
 const HOST_BYTES_MAX: usize = 260;
 
@@ -54,19 +55,22 @@ pub(super) fn visitor(fields: &Fields, peer: IpAddr, is_trusted: impl Fn(IpAddr)
     found.unwrap_or(peer)
 }
 
-/// Replaces the headers that tell the task about the visitor.
-pub(super) fn for_task(fields: &mut Fields, host: &Host, visitor: &str, is_secure: bool) {
+/// Replaces the headers that tell the task about the visitor. A trusted proxy may send further ones.
+pub(super) fn for_task(fields: &mut Fields, host: &Host, visitor: &str, is_secure: bool, is_from_proxy: bool) {
     fields.leave_connection();
     // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them (RFC 9113, 8.2.3).
     if fields.all("cookie").nth(1).is_some() {
         let whole = fields.all("cookie").collect::<Vec<_>>().join(&b"; "[..]);
         fields.set("cookie", whole);
     }
-    fields.retain(|name| !OURS.iter().any(|ours| is_alike(name, ours)));
+    let is_forwarded = |name: &[u8]| name.get(..FORWARDED.len()).is_some_and(|start| is_alike(start, FORWARDED));
+    fields.retain(|name| !OURS.iter().any(|ours| is_alike(name, ours)) && (is_from_proxy || !is_forwarded(name)));
     fields.add("host", &host.with_port);
     fields.add("x-forwarded-host", &host.with_port);
     fields.add("x-forwarded-for", visitor);
     fields.add("x-forwarded-proto", if is_secure { "https" } else { "http" });
+    fields.add("x-forwarded-port", host.port().strip_prefix(':').unwrap_or(if is_secure { "443" } else { "80" }));
+    fields.add("x-real-ip", visitor);
 }
 
 #[cfg(test)]
@@ -117,12 +121,12 @@ mod tests {
 
     #[test]
     fn a_task_hears_about_the_visitor_only_from_this_process() {
-        let lies = "x-forwarded-for: 6.6.6.6\nx_real_ip: 6.6.6.6\nforwarded: for=6.6.6.6\nconnection: host, X-Own, cookie\nx-own: 1";
+        let lies = "x-forwarded-for: 6.6.6.6\nx_real_ip: 6.6.6.6\nforwarded: for=6.6.6.6\nconnection: host, X-Own, cookie\nx-own: 1\nX_Forwarded_Prefix: /a";
         let mut fields = fields("/", &format!("host: a.org\n{lies}\ncookie: a=1\ncookie: b=2\nte: trailers\naccept: */*"));
         let host = Host::of(&fields).expect("it has one");
-        for_task(&mut fields, &host, "10.0.0.1", true);
+        for_task(&mut fields, &host, "10.0.0.1", true, false);
         let lines: Vec<_> = fields.iter().map(|(name, value)| format!("{}: {}", name.escape_ascii(), value.escape_ascii())).collect();
-        let ours = "host: a.org|x-forwarded-host: a.org|x-forwarded-for: 10.0.0.1|x-forwarded-proto: https";
+        let ours = "host: a.org|x-forwarded-host: a.org|x-forwarded-for: 10.0.0.1|x-forwarded-proto: https|x-forwarded-port: 443|x-real-ip: 10.0.0.1";
         assert_eq!(lines.join("|"), format!("accept: */*|cookie: a=1; b=2|{ours}"));
     }
 }

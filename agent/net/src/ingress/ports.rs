@@ -62,7 +62,7 @@ pub(crate) async fn listen(
             Ok(socket) => return Ok(socket),
             // Ask the runner, which may have the right to open ports below 1024 even though the daemon does not.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && place.is_service => {
-                match runner::ask(&place.runner, LinkRequest::Listen { address: address.to_string() }).await {
+                match runner::ask(&place.runner, LinkRequest::Listen { address: address.to_string(), only_ipv6: false }).await {
                     Ok((_, Some(socket))) => return Ok(socket.into()),
                     Ok((_, None)) => error,
                     Err(refused) => refused,

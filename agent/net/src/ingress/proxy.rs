@@ -91,7 +91,9 @@ impl Passage<'_> {
         self.admit(request)?;
         self.check_password(&request.fields)?;
         // After an upgrade this process only copies bytes. So with `h2c`, later requests would reach the service unchecked.
-        let may_change = |_: &&[u8]| request.version == Version::HTTP_11 && !request.has_body() && !request.fields.lists("upgrade", "h2c");
+        let may_change = |_: &&[u8]| {
+            request.version == Version::HTTP_11 && request.length != Length::Streamed && !request.fields.lists("upgrade", "h2c")
+        };
         let upgrade = request.fields.get("upgrade").filter(may_change).map(<[u8]>::to_vec);
         let forwarded = (self.routed.visitor != self.front.peer.address).then(|| self.routed.visitor.to_string());
         headers::for_task(
@@ -99,6 +101,7 @@ impl Passage<'_> {
             &self.routed.host,
             forwarded.as_deref().unwrap_or(&self.front.address),
             self.routed.is_secure,
+            self.front.peer.is_proxy,
         );
         let route = self.routed.route.clone();
         if let Some(auth) = route.options.as_ref().and_then(|options| options.auth.as_ref())
@@ -113,7 +116,17 @@ impl Passage<'_> {
             request.fields.add("upgrade", protocol);
         }
         let (door, host) = (self.routed.door(&request.fields, upgrade.is_some()), self.routed.host.name());
-        let goal = Goal { service: &route.service, door, tasks: &route.tasks, wanted, host, timeout_ms: route.timeout_ms };
+        let (quiet_ms, upload_bytes_max) = (self.routed.quiet_ms(&request.fields, door), self.routed.options().upload_bytes_max);
+        let goal = Goal {
+            service: &route.service,
+            door,
+            tasks: &route.tasks,
+            wanted,
+            host,
+            timeout_ms: route.timeout_ms,
+            quiet_ms,
+            upload_bytes_max,
+        };
         let begun = Call::begin(&self.front.shared, &goal, request, self.visitor, &mut self.record.task).await;
         let (answer, call) = begun.map_err(|failure| self.explain(failure, "the service"))?;
         if answer.status == StatusCode::SWITCHING_PROTOCOLS && upgrade.is_none() {
@@ -179,7 +192,16 @@ impl Passage<'_> {
         question.fields.set("x-forwarded-uri", &request.target);
         let (route, door) = (&self.routed.route, Door { port: auth.port, is_secure: false, is_http2: false });
         let tasks = route.auth_tasks.as_deref().unwrap_or_default();
-        let goal = Goal { service: &auth.service, door, tasks, wanted: None, host: "", timeout_ms: route.timeout_ms };
+        let goal = Goal {
+            service: &auth.service,
+            door,
+            tasks,
+            wanted: None,
+            host: "",
+            timeout_ms: route.timeout_ms,
+            quiet_ms: route.timeout_ms,
+            upload_bytes_max: None,
+        };
         let begun = Call::begin(&self.front.shared, &goal, &question, self.visitor, &mut None).await;
         let (mut answer, mut call) = begun.map_err(|failure| self.explain(failure, "the service for logins"))?;
         if answer.status.is_informational() {

@@ -70,8 +70,13 @@ impl Reply {
             Failure::BadRequest | Failure::VisitorGone => {
                 Reply::text(StatusCode::BAD_REQUEST, "this request is malformed, or was broken off")
             }
+            Failure::UploadTooLarge => Reply::too_large(),
             Failure::UploadStuck => Reply::text(StatusCode::REQUEST_TIMEOUT, "the rest of this request did not arrive in time"),
         }
+    }
+
+    pub(super) fn too_large() -> Box<Reply> {
+        Reply::text(StatusCode::PAYLOAD_TOO_LARGE, "this upload is larger than the site allows")
     }
 
     fn busy(why: &str) -> Box<Reply> {

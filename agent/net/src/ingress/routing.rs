@@ -2,7 +2,10 @@
 
 use super::{
     headers::{self, Host},
-    protocol::{fields::Fields, head::Request},
+    protocol::{
+        fields::Fields,
+        head::{Length, Request},
+    },
     reply::Reply,
     table::{Called, Table},
     tasks::Door,
@@ -24,6 +27,8 @@ use std::{
 /// The path at which an ACME certificate authority fetches the response to its HTTP challenge (RFC 8555, 8.3).
 const CHALLENGE: &str = "/.well-known/acme-challenge/";
 const TOKEN_BYTES_MAX: usize = 128;
+/// A year, which stands for no limit.
+const GRPC_QUIET_MS: u64 = 365 * 86_400_000;
 
 /// The other end of a connection.
 pub(super) struct Peer {
@@ -58,7 +63,7 @@ impl Routed {
         let host = Host::of(&request.fields).ok_or_else(|| Reply::text(StatusCode::BAD_REQUEST, "the request must name one host"))?;
         let path = request.path();
         // Any node can answer, not only the one that ordered the certificate. A CDN may have sent the authority on to HTTPS.
-        if let Some(token) = path.strip_prefix(CHALLENGE).filter(|_| !table.thumbprint.is_empty()) {
+        if let Some(token) = path.strip_prefix(CHALLENGE).filter(|token| table.answers_challenge(host.name(), path, token)) {
             let is_plain = token.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
             return Err(match token.len() {
                 1..=TOKEN_BYTES_MAX if is_plain => Reply::new(StatusCode::OK, "plain", &format!("{token}.{}", table.thumbprint)),
@@ -96,9 +101,12 @@ impl Routed {
         }
         let RouteOptions { allow, deny, .. } = self.options();
         if deny.iter().any(|range| range.contains(self.visitor))
-            || !allow.is_empty() && !allow.iter().any(|range| range.contains(self.visitor))
+            || !allow.is_empty() && !allow.iter().any(|range| range.means(self.visitor, table.network))
         {
             return Err(Reply::text(StatusCode::FORBIDDEN, &format!("this page is not open to the address {}", self.visitor)));
+        }
+        if matches!(request.length, Length::Bytes(bytes) if self.options().upload_bytes_max.is_some_and(|max| bytes > max)) {
+            return Err(Reply::too_large());
         }
         self.elsewhere(table, request, secure_port)
             .map_or(Ok(()), |to| Err(Reply::text(StatusCode::PERMANENT_REDIRECT, "").with("location", &to)))
@@ -149,13 +157,17 @@ impl Routed {
 
     /// HTTP/2 has no upgrades. Over TLS, only gRPC needs it.
     pub(super) fn door(&self, fields: &Fields, is_upgrade: bool) -> Door {
-        let is_grpc = |kind: &[u8]| kind.starts_with(b"application/grpc") && !kind.starts_with(b"application/grpc-web");
         let (is_secure, is_http2) = match self.options().protocol {
             TaskProtocol::Http => (false, false),
             TaskProtocol::H2c => (false, true),
-            TaskProtocol::Https => (true, fields.get("content-type").is_some_and(is_grpc)),
+            TaskProtocol::Https => (true, is_grpc(fields)),
         };
         Door { port: self.route.port, is_secure, is_http2: is_http2 && !is_upgrade }
+    }
+
+    /// How long the task and an upload may be silent. A gRPC server sends its head with its first message, and calls have own deadlines.
+    pub(super) fn quiet_ms(&self, fields: &Fields, door: Door) -> u64 {
+        if door.is_http2 && self.route.has_default_timeout && is_grpc(fields) { GRPC_QUIET_MS } else { self.route.timeout_ms }
     }
 
     /// The task that the cookie of a sticky route names.
@@ -176,6 +188,10 @@ impl Routed {
     pub(super) fn cookie(&self, name: &str, value: impl std::fmt::Display) -> String {
         format!("{name}={value}; Path={}; HttpOnly; SameSite=Lax{}", self.route.name.path, if self.is_secure { "; Secure" } else { "" })
     }
+}
+
+fn is_grpc(fields: &Fields) -> bool {
+    fields.get("content-type").is_some_and(|kind| kind.starts_with(b"application/grpc") && !kind.starts_with(b"application/grpc-web"))
 }
 
 /// The segments of a path as the most lenient server reads them. Servers decode first, ignore case or what follows `;`, and take `\` for `/`.
@@ -204,7 +220,36 @@ fn may_lead_to(path: &str, prefix: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::may_lead_to;
+    use super::*;
+    use disco_model::public::PublicName;
+
+    #[test]
+    fn only_a_declared_timeout_ends_a_quiet_grpc_call() {
+        let quiet_ms = |kind: &str, has_default_timeout| {
+            let options = Some(RouteOptions { protocol: TaskProtocol::H2c, ..RouteOptions::default() }.into());
+            let (name, service, tasks) = (PublicName::of_nodes(), "api".into(), Vec::new());
+            let route = Route {
+                name,
+                service,
+                port: 80,
+                redirect: None,
+                logins: None,
+                timeout_ms: 60_000,
+                tasks,
+                options,
+                auth_tasks: None,
+                has_default_timeout,
+            };
+            let mut fields = Fields::default();
+            fields.add("host", "a.org");
+            fields.add("content-type", kind);
+            let host = Host::of(&fields).expect("it has one");
+            let routed = Routed { route: route.into(), host, visitor: [0; 4].into(), is_secure: false, called: Called::Name };
+            routed.quiet_ms(&fields, routed.door(&fields, false))
+        };
+        let all = [quiet_ms("application/grpc+proto", true), quiet_ms("application/grpc", false), quiet_ms("text/plain", true)];
+        assert_eq!(all, [GRPC_QUIET_MS, 60_000, 60_000]);
+    }
 
     #[test]
     fn a_path_is_recognized_in_all_its_spellings() {

@@ -4,7 +4,7 @@
 use disco_model::{
     address_range::AddressRange,
     deploy::is_webhook_path,
-    ingress::{IngressTable, Route, ServedCertificate},
+    ingress::{IngressTable, Route, ServedCertificate, TEST_TOKEN},
     public::PublicName,
 };
 use rustls::{
@@ -34,6 +34,8 @@ pub(super) struct Table {
     certificates: BTreeMap<String, Arc<CertifiedKey>>,
     pub thumbprint: String,
     pub trusted_proxies: Option<Vec<AddressRange>>,
+    pub network: Option<AddressRange>,
+    ordered: Option<Vec<String>>,
     /// For each service, its routes that protect only a part of a host.
     guards: BTreeMap<String, Vec<Arc<Route>>>,
 }
@@ -51,7 +53,8 @@ pub(super) enum Called {
 
 impl Table {
     pub(super) fn new(told: IngressTable) -> Table {
-        let mut table = Table { thumbprint: told.thumbprint, trusted_proxies: told.trusted_proxies, ..Table::default() };
+        let (network, ordered) = (told.network, told.ordered);
+        let mut table = Table { thumbprint: told.thumbprint, trusted_proxies: told.trusted_proxies, network, ordered, ..Table::default() };
         let sites = || told.routes.iter().filter(|route| !route.name.is_webhook());
         let services: BTreeSet<&str> = sites().map(|route| route.service.as_str()).collect();
         let first = sites().find(|route| route.redirect.is_none());
@@ -90,7 +93,14 @@ impl Table {
     }
 
     pub(super) fn trusts(&self, address: IpAddr) -> bool {
-        self.trusted_proxies.iter().flatten().any(|range| range.contains(address))
+        self.trusted_proxies.iter().flatten().any(|range| range.means(address, self.network))
+    }
+
+    /// Whether the cluster answers this ACME challenge itself. A mail server, for example, orders a certificate of its own.
+    pub(super) fn answers_challenge(&self, host: &str, path: &str, token: &str) -> bool {
+        let is_ordered = self.ordered.as_ref().is_none_or(|hosts| hosts.iter().any(|ordered| ordered == host));
+        let has_service = || self.find(host, path, false).is_some_and(|(_, called)| called == Called::Name);
+        !self.thumbprint.is_empty() && (is_ordered || token.starts_with(TEST_TOKEN) || !has_service())
     }
 
     /// The address, if the limits for one address apply to it.
@@ -181,6 +191,7 @@ mod tests {
             tasks: Vec::new(),
             options: None,
             auth_tasks: None,
+            has_default_timeout: false,
         };
         Table::new(IngressTable { routes: names.iter().map(route).collect(), ..IngressTable::default() })
     }

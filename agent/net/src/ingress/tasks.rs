@@ -47,7 +47,11 @@ pub(super) struct Goal<'a> {
     pub wanted: Option<TaskNumber>,
     /// For the handshake of TLS.
     pub host: &'a str,
+    /// For the connection.
     pub timeout_ms: u64,
+    /// For the beginning of the answer, and for each pause of the upload.
+    pub quiet_ms: u64,
+    pub upload_bytes_max: Option<u64>,
 }
 
 /// A port, and what is spoken there.

@@ -335,13 +335,8 @@ fn handle(message: &[u8], take: &mut impl FnMut(Kind, &[u8]) -> io::Result<bool>
 /// # Errors
 /// As connect(2), for the last address.
 pub(super) async fn dial(address: &str) -> io::Result<Async<TcpStream>> {
-    let addresses: Vec<SocketAddr> = match address.parse() {
-        Ok(address) => vec![address],
-        Err(_) => {
-            let name = address.to_owned();
-            disco_os::helpers::unblock(move || name.to_socket_addrs().map(Iterator::collect)).await?
-        }
-    };
+    let (host, port) = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?))).ok_or(ErrorKind::InvalidInput)?;
+    let addresses = resolve(host, port).await?;
     let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
     for address in addresses {
         match within(CONNECT, Async::<TcpStream>::connect(address)).await {
@@ -350,6 +345,16 @@ pub(super) async fn dial(address: &str) -> io::Result<Async<TcpStream>> {
         }
     }
     Err(last)
+}
+
+/// # Errors
+/// The host is a name that cannot be looked up.
+pub(super) async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(ip) = host.trim_matches(['[', ']']).parse() {
+        return Ok(vec![SocketAddr::new(ip, port)]);
+    }
+    let name = host.to_owned();
+    disco_os::helpers::unblock(move || (name, port).to_socket_addrs().map(Iterator::collect)).await
 }
 
 /// Lets a socket send each piece at once. With Nagle's algorithm, the second piece of a request would wait 40 ms for the acknowledgement of

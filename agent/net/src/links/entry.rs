@@ -151,7 +151,14 @@ pub(super) async fn connect_upstream<'a>(
         let mut left = in_order(open, shared.turn.get());
         while let Some(endpoint) = take_next(&mut left, wanted, |node| shared.is_avoided(node)) {
             shared.turn.set(shared.turn.get().wrapping_add(1));
-            let open = Open { service: service.to_owned(), target: target.to_owned(), task: endpoint.task, port, for_ingress };
+            let open = Open {
+                service: service.to_owned(),
+                target: target.to_owned(),
+                task: endpoint.task,
+                port,
+                for_ingress,
+                is_request: for_ingress,
+            };
             let has_choice = left.iter().any(|other| other.node != endpoint.node && !shared.is_avoided(other.node));
             let upstream = if endpoint.node == setting.node {
                 Box::pin(to_this_node(shared, open)).await
@@ -237,7 +244,7 @@ async fn to_other_node<'a>(
 
 async fn over_lanes(shared: &Rc<Shared>, node: NodeId, address: Address, open: &Open) -> io::Result<Async<TcpStream>> {
     within(CONNECT, routing::reach(shared, node)).await?;
-    let socket = exit::dial_in_switch(shared, address, open.port, open.for_ingress).await?;
+    let socket = exit::dial_in_switch(shared, address, open.port, open).await?;
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_keepidle(&socket, PROBED)?;
     sockopt::set_tcp_keepintvl(&socket, PROBED)?;

@@ -2,7 +2,7 @@
 //! caller. A caller on another node arrives over a carrier, which is a reusable TLS connection between two nodes.
 
 use super::{
-    carrier::{CONNECT, Carrier, OPENED, dial, within, without_delay},
+    carrier::{CONNECT, Carrier, OPENED, resolve, within, without_delay},
     demand::Purpose,
     join,
     messages::{Kind, ONLY_WAKE, Open},
@@ -18,9 +18,10 @@ use disco_model::{
     link::LinkTable,
     network::{Address, NetworkTable},
     runner::{LinkAnswer, LinkRequest},
+    switch::INGRESS_HOPS,
     task::TaskNumber,
 };
-use disco_os::syscall;
+use disco_os::{own_address::nearest_own, syscall};
 use futures_lite::FutureExt;
 use rustix::{
     io::Errno,
@@ -134,7 +135,7 @@ pub(super) async fn wake(shared: &Shared, task: TaskNumber, purpose: Purpose) ->
             Some(port) if sleeper.is_container => used.until_awake(Some(port)).await.map(drop),
             // Only a connection shows whether a program in the node's network listens.
             Some(port) => {
-                let open = Open { service: target.clone(), target, task, port, for_ingress: false };
+                let open = Open { service: target.clone(), target, task, port, for_ingress: false, is_request: false };
                 used.connect(port, async || connect_now(shared, &open).await).await.map(drop)
             }
             None => Ok(()),
@@ -187,7 +188,7 @@ async fn connect_now(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
     let unseen = (endpoint.own_network && is_sleeper(shared, open)).then_some(open.port);
     let port = endpoint.ports.get(&open.port).copied().or(unseen).ok_or_else(missing)?;
     if let Some(address) = endpoint.routed {
-        return dial_in_switch(shared, address, port, open.for_ingress).await;
+        return dial_in_switch(shared, address, port, open).await;
     }
     let port = if let Some(name) = setting.table.targets.get(&open.target).and_then(|target| target.container.as_ref()) {
         match setting.table.containers.get(name).and_then(Option::as_ref) {
@@ -204,21 +205,26 @@ async fn connect_now(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
                 let address: IpAddr = address.parse().map_err(io::Error::other)?;
                 return within(CONNECT, dial_container(SocketAddr::new(address, port))).await;
             }
-            (LinkAnswer::InSwitch(address), _) => return dial_in_switch(shared, address, port, open.for_ingress).await,
+            (LinkAnswer::InSwitch(address), _) => return dial_in_switch(shared, address, port, open).await,
             (LinkAnswer::Ports(ports), _) => *ports.get(&port).ok_or_else(missing)?,
             _ => return Err(missing()),
         }
     } else {
         shared.sleepers.port_on_node(open.task, open.port).unwrap_or(port)
     };
-    match setting.host.parse() {
-        Ok(host) if IpAddr::is_loopback(&host) => within(CONNECT, dial_from_own_address(SocketAddr::new(host, port))).await,
-        _ => dial(&format!("{}:{port}", setting.host)).await,
+    let mut last = missing();
+    // Behind NAT, the node's address is on none of its interfaces, and the router's firewall would drop the call.
+    for own in resolve(&setting.host, port).await?.iter().filter_map(|address| nearest_own(address.ip())) {
+        match within(CONNECT, dial_from_own_address(SocketAddr::new(own, port))).await {
+            Ok(socket) => return Ok(socket),
+            Err(error) => last = error,
+        }
     }
+    Err(last)
 }
 
-/// Connects to a loopback address, and uses the same address as the source. Otherwise the kernel would choose 127.0.0.1. This is needed for
-/// nodes of the provider `local`, each of which has its own loopback address.
+/// Connects to an address of this machine, and uses the same address as the source. For a loopback address, which each node of the provider
+/// `local` has, the kernel would otherwise choose 127.0.0.1.
 async fn dial_from_own_address(address: SocketAddr) -> io::Result<Async<TcpStream>> {
     dial_with(address, |socket| Ok(net::bind(socket, &SocketAddr::new(address.ip(), 0))?)).await
 }
@@ -238,14 +244,17 @@ async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Re
     connect_socket(socket, address).await
 }
 
-/// Connects from inside the switch. A socket `for_visitors` reaches public ports only, so the ingress may have it.
+/// Connects from inside the switch. A socket `for_ingress` reaches public ports only, so the ingress may have it.
 ///
 /// # Errors
 /// The runner gives no socket, or the task does not answer.
-pub(super) async fn dial_in_switch(shared: &Shared, address: Address, port: u16, for_visitors: bool) -> io::Result<Async<TcpStream>> {
-    let socket = || shared.switch.socket(&shared.runner, for_visitors);
+pub(super) async fn dial_in_switch(shared: &Shared, address: Address, port: u16, open: &Open) -> io::Result<Async<TcpStream>> {
+    let socket = || shared.switch.socket(&shared.runner, open.for_ingress);
     // It is not the called node's fault if the runner is slow, so this error must not be `TimedOut`.
     let socket = within(OPENED, once_more_if_dropped(socket)).await.map_err(io::Error::other)?;
+    if open.is_request {
+        sockopt::set_ip_ttl(&socket, INGRESS_HOPS.into())?;
+    }
     within(CONNECT, connect_socket(socket, (address.ip(), port).into())).await
 }
 
@@ -272,7 +281,7 @@ async fn connect_socket(socket: OwnedFd, address: SocketAddr) -> io::Result<Asyn
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::carrier::dial, *};
     use disco_model::{
         link::{Caller, Target},
         network::{Member, Seat},
@@ -328,7 +337,8 @@ mod tests {
             ..LinkTable::default()
         };
         let may = |node, service: &str, target: &str, port| {
-            let open = Open { service: service.into(), target: target.into(), task: TaskNumber(1), port, for_ingress: false };
+            let open =
+                Open { service: service.into(), target: target.into(), task: TaskNumber(1), port, for_ingress: false, is_request: false };
             may_connect(&table, NodeId(node), &open)
         };
         assert!(may(2, "web", "db", 5432) && may(3, "web", "db", 1));

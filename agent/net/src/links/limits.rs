@@ -1,6 +1,6 @@
 //! Tells the daemon which limits of the network this node has reached.
 
-use super::{listeners::is_foreign_address, shared::Shared};
+use super::{public_ports::is_foreign_address, shared::Shared};
 use disco_model::network::NetworkLimit;
 use disco_os::frame;
 use smol::Async;
@@ -23,6 +23,7 @@ pub(super) async fn serve(shared: &Shared, stream: &Async<UnixStream>) -> io::Re
         limits.extend(shared.switch.refusal.borrow().clone().map(|why| NetworkLimit::NoSwitch { why }));
         let closed = shared.closed_ports.borrow().clone().into_iter().filter(|(_, since)| since.elapsed() >= CLOSED_AFTER);
         limits.extend(closed.map(|(why, _)| NetworkLimit::PortClosed(why)));
+        limits.extend(shared.ports_in_use.borrow().iter().cloned().map(NetworkLimit::PortInUse));
         limits.extend(shared.switch.tracked.borrow().as_ref().and_then(full_table));
         limits.extend(
             shared.setting().table.port_addresses.iter().filter(|at| is_missing(at)).map(|at| NetworkLimit::NoAddress { at: at.clone() }),

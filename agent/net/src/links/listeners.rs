@@ -1,32 +1,32 @@
-//! The listening sockets for links and public ports. (A link lets the tasks of one service connect to another service, its target.) This
+//! The listening sockets for links. (A link lets the tasks of one service connect to another service, its target.) This
 //! module opens and closes the sockets to match the daemon's table of links. A link listens on a port only if a task of its target can be
 //! reached at that port.
 
-use super::{entry, shared::Shared};
+use super::{entry, public_ports::PublicPorts, shared::Shared};
 use crate::life::runner;
 use disco_model::{
-    link::{PublishedPort, link_address_on_node},
+    link::link_address_on_node,
     runner::{LinkAnswer, LinkRequest},
     task::TaskNumber,
 };
-use disco_os::syscall::{self, ProcessHandle};
-use futures_lite::FutureExt;
-use rustix::{
-    io::Errno,
-    net::{SocketType, sockopt},
+use disco_os::{
+    own_address::unbound,
+    syscall::{self, ProcessHandle},
 };
+use futures_lite::FutureExt;
+use rustix::net::{self, SocketType, sockopt};
 use smol::{Async, Task};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, ErrorKind},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    net::{SocketAddr, TcpListener, TcpStream},
     os::fd::{AsFd, OwnedFd},
     rc::Rc,
     time::Duration,
 };
 
 /// How long to wait after accept(2) has failed, for example because there are no free file descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// The index of a link, and a port.
 type LinkPort = (u8, u16);
@@ -34,6 +34,7 @@ type LinkPort = (u8, u16);
 #[derive(Default)]
 pub(super) struct Listeners {
     tasks: BTreeMap<TaskNumber, Opened>,
+    public: PublicPorts,
 }
 
 /// The open ports of one task's links.
@@ -59,7 +60,7 @@ impl Listeners {
             let (Opened::OwnNetwork { accepting: ending, .. } | Opened::NodeNetwork(_, ending)) = opened;
             wanted.contains_key(task) && !ending.is_finished()
         });
-        let mut again = publish_all(shared).await;
+        let mut again = self.public.follow(shared).await;
         wanted.retain(|task, _| !shared.sleepers.book.borrow().is_asleep(*task));
         for (task, ports) in wanted {
             if let Err(error) = self.open(shared, task, ports).await {
@@ -139,103 +140,43 @@ async fn open_on_node(
         let setting = shared.setting();
         let link = setting.table.links.iter().find(|link| link.task == task && link.index == *index).ok_or(ErrorKind::NotFound)?;
         let address = SocketAddr::new(link_address_on_node(task, *index).into(), *port);
-        let socket = bind(shared, address, SocketType::STREAM).await?;
+        let socket = bind(shared, address, SocketType::STREAM, false).await?;
         let accepting = accept_all(shared.clone(), socket, link.service.clone(), link.target.clone(), *port);
         open.insert((*index, *port), shared.executor.spawn(accepting));
     }
     Ok(())
 }
 
-/// Opens the public ports that are missing. Returns whether one has failed.
-async fn publish_all(shared: &Rc<Shared>) -> bool {
-    let (setting, mut closed) = (shared.setting(), BTreeMap::new());
-    for port in setting.table.all_published().filter(|port| !shared.published.borrow().contains_key(port)) {
-        match Box::pin(publish(shared, port, &setting.host)).await {
-            // Keep the socket only if the port is still wanted, because a newer table may have arrived during `publish`.
-            Ok(Some(open)) if shared.setting().table.all_published().any(|wanted| wanted == port) => {
-                shared.published.borrow_mut().insert(port.clone(), open);
-                shared.switch.has_changed();
-            }
-            Ok(_) => {}
-            Err(error) if port.at.is_some() && is_foreign_address(&error) => {}
-            Err(error) => {
-                let why = format!("cannot open the public port {}: {error}", port.public);
-                shared.facts.borrow_mut().failed("", &port.target, &why, true);
-                let since = shared.closed_ports.borrow().get(&why).copied().unwrap_or_else(std::time::Instant::now);
-                closed.insert(why, since);
-            }
-        }
-    }
-    shared.closed_ports.replace(closed);
-    !shared.closed_ports.borrow().is_empty()
-}
-
-/// Whether bind(2) has failed because the address is that of another machine.
-pub(super) fn is_foreign_address(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::ADDRNOTAVAIL | Errno::AFNOSUPPORT))
-}
-
-/// `None`: the port is not for this node.
-async fn publish(shared: &Rc<Shared>, port: &PublishedPort, host: &str) -> io::Result<Option<(IpAddr, Task<()>)>> {
-    let at = match (&port.at, public_address(host)) {
-        (None, at) => at,
-        // Such nodes share a machine, and the one with the task needs the port.
-        (Some(_), own) if own.is_loopback() => return Ok(None),
-        (Some(at), _) => at.trim_matches(['[', ']']).parse().map_err(io::Error::other)?,
-    };
-    let address = SocketAddr::new(at, port.public);
-    let holding = if port.udp {
-        shared.executor.spawn(report_datagrams(shared.clone(), bind(shared, address, SocketType::DGRAM).await?, port.clone()))
-    } else {
-        let socket = bind(shared, address, SocketType::STREAM).await?;
-        shared.executor.spawn(accept_all(shared.clone(), socket, String::new(), port.target.clone(), port.port))
-    };
-    Ok(Some((at, holding)))
-}
-
-/// Holds a UDP port. The kernel forwards its datagrams before they reach this socket, so those that arrive here are lost.
-async fn report_datagrams(shared: Rc<Shared>, socket: Rc<Async<UdpSocket>>, port: PublishedPort) {
-    let _ = sockopt::set_socket_recv_buffer_size(&socket, 0);
-    loop {
-        if socket.recv_from(&mut [0]).await.is_ok() {
-            let why =
-                format!("a datagram to port {} was lost: only IPv4 is passed on, between nodes with root and a TUN device", port.public);
-            shared.facts.borrow_mut().failed("", &port.target, &why, false);
-        }
-        async_io::Timer::after(ACCEPT_AGAIN).await;
-    }
-}
-
-/// A public port is open at all IPv4 addresses of the machine, and also at its IPv6 addresses if `host` is an IPv6 address. A node with a
-/// loopback address listens only at that address, because several such nodes share a machine.
-fn public_address(host: &str) -> IpAddr {
-    match host.trim_matches(['[', ']']).parse() {
-        Ok(host) if IpAddr::is_loopback(&host) => host,
-        Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-        _ => Ipv4Addr::UNSPECIFIED.into(),
-    }
-}
-
 /// Opens a port, or takes it over from the predecessor. If this process lacks the permission, as it may for ports below 1024, it asks the
 /// runner to open the port.
-async fn bind<S: From<OwnedFd> + AsFd + 'static>(shared: &Shared, address: SocketAddr, kind: SocketType) -> io::Result<Rc<Async<S>>> {
+pub(super) async fn bind<S: From<OwnedFd> + AsFd + 'static>(
+    shared: &Shared,
+    address: SocketAddr,
+    kind: SocketType,
+    only_ipv6: bool,
+) -> io::Result<Rc<Async<S>>> {
     let is_udp = kind == SocketType::DGRAM;
-    let bound = match shared.succession.take_inherited(address, kind) {
-        Some(inherited) => Ok(inherited),
-        None if is_udp => UdpSocket::bind(address).map(OwnedFd::from),
-        None => TcpListener::bind(address).map(OwnedFd::from),
-    };
+    let bound = shared.succession.take_inherited(address, kind).map(Ok).unwrap_or_else(|| {
+        let socket = unbound(address, kind, only_ipv6)?;
+        sockopt::set_socket_reuseaddr(&socket, !is_udp)?;
+        net::bind(&socket, &address)?;
+        io::Result::Ok(socket)
+    });
     let socket = match bound {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let address = address.to_string();
-            let request = if is_udp { LinkRequest::BindUdp { address } } else { LinkRequest::Listen { address } };
+            let request = if is_udp { LinkRequest::BindUdp { address, only_ipv6 } } else { LinkRequest::Listen { address, only_ipv6 } };
             runner::ask(&shared.runner, request).await?.1.ok_or(error)?
         }
         bound => bound?,
     };
+    // An earlier runner has bound IPv4 too, which the task needs.
+    if only_ipv6 && !sockopt::ipv6_v6only(&socket)? {
+        return Err(io::Error::other("the runner is too old to open it for IPv6: run `disco upgrade`"));
+    }
     if !is_udp {
         // A pool may open all its connections at once. The kernel lowers this backlog to its own limit.
-        rustix::net::listen(&socket, i32::MAX)?;
+        net::listen(&socket, i32::MAX)?;
     }
     Ok(shared.succession.keep(Async::new(socket.into())?))
 }
@@ -261,7 +202,7 @@ async fn accept_redirected(shared: Rc<Shared>, socket: OwnedFd, task: TaskNumber
     accept.or(until_ended(shared.clone(), process)).await;
 }
 
-async fn accept_all(shared: Rc<Shared>, listener: Rc<Async<TcpListener>>, service: String, target: String, port: u16) {
+pub(super) async fn accept_all(shared: Rc<Shared>, listener: Rc<Async<TcpListener>>, service: String, target: String, port: u16) {
     loop {
         let caller = accept_one(&listener).await;
         let (serving, service, target) = (shared.clone(), service.clone(), target.clone());

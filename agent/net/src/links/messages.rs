@@ -180,4 +180,8 @@ pub(super) struct Open {
     /// The ingress may be handed the socket. Never true for another node's request.
     #[cbor(skip)]
     pub for_ingress: bool,
+    /// The caller is the ingress, of whatever node.
+    #[n(4)]
+    #[cbor(default)]
+    pub is_request: bool,
 }

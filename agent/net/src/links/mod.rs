@@ -34,6 +34,7 @@ mod offers;
 mod packets;
 mod places;
 pub mod process;
+mod public_ports;
 mod relay;
 mod resolver;
 mod routing;

@@ -73,7 +73,7 @@ async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() 
         if rested.elapsed() >= LOOK {
             rested = Instant::now();
             routing::rest(shared);
-            let _ = shared.look_at_limits.borrow().as_ref().map(|look| look.try_send(()));
+            shared.tell_limits();
             // Let that run now, so that the pages of its code are given back below.
             yield_now().await;
         }

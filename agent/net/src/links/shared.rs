@@ -5,7 +5,10 @@ use super::{
     sleepers::Sleepers, succession::Succession, switch::Switch,
 };
 use async_channel::Sender;
-use disco_model::{ids::NodeId, link::PublishedPort};
+use disco_model::{
+    ids::NodeId,
+    link::{PortInUse, PublishedPort},
+};
 use smol::{LocalExecutor, Task};
 use std::{
     cell::{Cell, RefCell},
@@ -47,6 +50,9 @@ pub(super) struct Shared {
     pub facts: RefCell<Facts>,
     /// The public ports that are open, each with its address and the async task that holds its socket.
     pub published: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
+    /// The same for `LinkTable::published_6`.
+    pub published_6: RefCell<BTreeMap<PublishedPort, (IpAddr, Task<()>)>>,
+    pub ports_in_use: RefCell<Vec<PortInUse>>,
     pub places: Places,
     pub switch: Switch,
     pub sleepers: Rc<Sleepers>,
@@ -78,6 +84,8 @@ impl Shared {
             executor: LocalExecutor::new(),
             facts: RefCell::default(),
             published: RefCell::default(),
+            published_6: RefCell::default(),
+            ports_in_use: RefCell::default(),
             places: Places::of_this_machine(),
             switch: Switch::new(setting),
             sleepers: Sleepers::new(),
@@ -102,7 +110,6 @@ impl Shared {
     /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
     /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
     pub(super) fn follow(&self, setting: Setting) {
-        self.published.borrow_mut().retain(|port, _| setting.table.all_published().any(|wanted| wanted == port));
         if setting.table.is_empty() {
             // A node whose offered carrier is closed offers a new one, which a successor gets.
             self.kept.take();
@@ -110,8 +117,20 @@ impl Shared {
         }
         self.sleepers.handle_table(&setting.table.sleepers);
         *self.setting.borrow_mut() = Rc::new(setting);
+        self.close_unwanted_ports();
         self.has_changed();
         self.switch.has_changed();
+    }
+
+    pub(super) fn close_unwanted_ports(&self) {
+        let table = &self.setting().table;
+        self.published.borrow_mut().retain(|port, _| table.all_published().any(|wanted| wanted == port));
+        self.published_6.borrow_mut().retain(|port, _| table.published_6.contains(port));
+    }
+
+    pub(super) fn tell_limits(&self) {
+        // If the channel is full, a wake-up is already pending.
+        let _ = self.look_at_limits.borrow().as_ref().map(|look| look.try_send(()));
     }
 
     pub(super) fn setting(&self) -> Rc<Setting> {

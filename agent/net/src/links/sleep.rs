@@ -70,6 +70,7 @@ fn keep_needed_awake(shared: &Rc<Shared>, keepers: &mut BTreeMap<(TaskNumber, Ta
                         task: endpoint.task,
                         port: ONLY_WAKE,
                         for_ingress: false,
+                        is_request: false,
                     };
                     let (has_tried, every) = (Rc::<Cell<bool>>::default(), Duration::from_millis(after_ms / 3));
                     let waking = keep_awake(shared.clone(), endpoint.clone(), open, every, has_tried.clone());

@@ -10,6 +10,7 @@ use super::{
 use crate::life::runner;
 use async_channel::{Receiver, Sender};
 use disco_model::{
+    address_range::AddressRange,
     ids::NodeId,
     runner::{LinkAnswer, LinkRequest},
     switch::Traffic,
@@ -45,6 +46,8 @@ pub(super) struct Switch {
     pub tracked: RefCell<Option<File>>,
     pub lanes: RefCell<BTreeMap<NodeId, Lanes>>,
     pub held: RefCell<Vec<Held>>,
+    /// See `SwitchOrder::nodes`.
+    pub nodes: RefCell<Vec<AddressRange>>,
     /// The buffer of all lanes. Empty at rest.
     pub buffer: RefCell<Vec<u8>>,
     /// Unused sockets in the switch: for services, and for visitors.
@@ -72,6 +75,7 @@ impl Switch {
             tracked: RefCell::default(),
             lanes: RefCell::default(),
             held: RefCell::default(),
+            nodes: RefCell::default(),
             buffer: RefCell::default(),
             sockets: RefCell::default(),
             asks_for_sockets: Mutex::new(()),

@@ -2,12 +2,14 @@
 //!
 //! The switch outlives the runner. So while the runner is away, packets and names go on with the descriptors that it has given before.
 
-use super::{entry, listeners::accept_one, names, routing, shared::Shared, switch::AWAY, switch_order};
+use super::{carrier::resolve, entry, listeners::accept_one, names, routing, shared::Shared, switch::AWAY, switch_order};
 use crate::life::runner;
 use async_io::Timer;
 use disco_model::{
+    address_range::AddressRange,
     network::Address,
     runner::{LinkAnswer, LinkRequest},
+    switch::SwitchOrder,
 };
 use disco_os::{descriptor, frame};
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
@@ -27,17 +29,22 @@ use std::{
 const AGAIN_FIRST: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_secs(5);
 
+/// The name of a node at home may get another address each day.
+const NAMES_AGAIN: Duration = Duration::from_secs(60);
+
 struct Client {
     shared: Rc<Shared>,
     /// The async tasks that serve the descriptors.
     serving: Vec<Task<()>>,
     /// `None`: until the next change.
     pause: Option<Duration>,
+    /// `LinkTable::node_hosts`, and the async task that looks them up.
+    hosts: Option<(Vec<String>, Task<()>)>,
 }
 
 /// Runs for ever.
 pub(super) async fn run(shared: Rc<Shared>) {
-    let (switch, mut client) = (&shared.switch, Client { shared: shared.clone(), serving: Vec::new(), pause: None });
+    let (switch, mut client) = (&shared.switch, Client { shared: shared.clone(), serving: Vec::new(), pause: None, hosts: None });
     loop {
         until_changed(&shared, client.pause).await;
         client.slow_down();
@@ -133,11 +140,15 @@ impl Client {
         let (switch, mut applied) = (&shared.switch, None::<Digest>);
         while own_address(&shared) == Some(own) {
             let setting = shared.setting();
+            if self.hosts.as_ref().is_none_or(|(hosts, _)| *hosts != setting.table.node_hosts) {
+                let hosts = setting.table.node_hosts.clone();
+                self.hosts = Some((hosts.clone(), shared.executor.spawn(look_up_nodes(shared.clone(), hosts))));
+            }
             let order = {
                 let published = shared.published.borrow();
                 let bound = published.iter().map(|(port, (at, _))| (port, *at));
                 let order = switch_order::order(&setting, switch.has_tun(), bound, |node| switch.failure_of(node).is_some());
-                frame::framed(&order.ok_or(ErrorKind::NotFound)?)?
+                frame::framed(&SwitchOrder { nodes: switch.nodes.borrow().clone(), ..order.ok_or(ErrorKind::NotFound)? })?
             };
             let wanted = digest(&SHA256, &order);
             if applied.is_none_or(|applied| applied.as_ref() != wanted.as_ref()) {
@@ -165,6 +176,25 @@ impl Client {
             changed.or(async { stream.read_exact(&mut [0]).await }).await?;
         }
         Ok(())
+    }
+}
+
+/// Keeps `Switch::nodes` up to date. No order waits for a name server.
+async fn look_up_nodes(shared: Rc<Shared>, hosts: Vec<String>) {
+    loop {
+        let mut nodes = Vec::new();
+        for host in &hosts {
+            nodes.extend(resolve(host, 0).await.into_iter().flatten().map(|address| AddressRange::of(address.ip(), u8::MAX)));
+        }
+        // Name servers change the order of their answers.
+        nodes.sort_by_key(AddressRange::first);
+        if shared.switch.nodes.replace(nodes) != *shared.switch.nodes.borrow() {
+            shared.switch.has_changed();
+        }
+        if hosts.iter().all(|host| host.parse::<std::net::IpAddr>().is_ok()) {
+            return;
+        }
+        Timer::after(NAMES_AGAIN).await;
     }
 }
 

@@ -41,7 +41,8 @@ pub(super) fn order<'a>(
         };
         Some(ForwardedPort { at, public: Port { number: port.public, udp: port.udp }, target: port.target.clone(), port: port.port })
     });
-    Some(SwitchOrder { node: setting.node, proxied, forwarded: forwarded.collect(), table })
+    let closed_ports = setting.table.closed_ports.clone();
+    Some(SwitchOrder { node: setting.node, proxied, forwarded: forwarded.collect(), table, closed_ports, nodes: Vec::new() })
 }
 
 #[cfg(test)]

@@ -101,6 +101,8 @@ pub(super) struct RelayPort {
     pub udp: bool,
     #[n(2)]
     pub inside: u16,
+    #[n(3)]
+    pub callers: super::tables::Callers,
 }
 
 pub(super) fn send(mut to: &UnixStream, errand: &Errand) -> io::Result<()> {

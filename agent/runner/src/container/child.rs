@@ -4,6 +4,7 @@
 //! thread. For `Errand::Relay`, `Errand::Terminal` and `Errand::Try`, it does the work itself and executes no other program.
 
 use super::{
+    apparmor,
     channel::{self, Errand},
     confine::become_process,
     link_rules,
@@ -50,6 +51,10 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
     let _ = set_name(c"disco-container");
     // If no errand arrives, the runner has died.
     let Ok(errand) = channel::receive(&control) else { return ExitCode::FAILURE };
+    let is_root = matches!(&errand, Errand::Build(plan) if !plan.root.is_rootless) || matches!(errand, Errand::Enter { .. });
+    if is_root && let Err(error) = apparmor::leave_profiles() {
+        eprintln!("disco: the AppArmor profiles of this node also apply to programs of this image: {error}");
+    }
     let done = match errand {
         Errand::Build(plan) => build(&plan, &control),
         Errand::Enter { first, process } => enter(first, ALL).and_then(|()| Err(become_process(&process))),

@@ -4,6 +4,7 @@
 //! comparison that fails ends the rule.
 
 use super::netlink::{Attributes, CREATE, Message, ask_together, list};
+use disco_model::address_range::AddressRange;
 use rustix::net::netlink::NETFILTER;
 use std::{
     io,
@@ -114,6 +115,11 @@ pub(crate) fn all_chains() -> io::Result<Vec<Vec<u8>>> {
 /// As netlink(7).
 pub(crate) fn all_rules(family: u8, table: &str, chain: &str) -> io::Result<Vec<Vec<u8>>> {
     list(NETFILTER, message(GET_RULE, 0, family, |all| all.text(1, table).text(2, chain)))
+}
+
+/// Like [`all_rules`], for all chains of a table.
+pub(super) fn rules_of_table(family: u8, table: &str) -> io::Result<Vec<Vec<u8>>> {
+    list(NETFILTER, message(GET_RULE, 0, family, |all| all.text(1, table)))
 }
 
 /// A chain with its rules. `device` is the interface to attach the chain to, and is used only with the family `DEVICES`.
@@ -229,6 +235,20 @@ impl Rule {
         let zero = Attributes::default().with(1, &[0; N]);
         let data = Attributes::default().number(1, register).number(2, register).number(3, N as u32);
         self.add("bitwise", data.nest(4, Attributes::default().with(1, &mask)).nest(5, zero))
+    }
+
+    /// The range must be of the rule's family.
+    pub(super) fn source_is_in(self, range: AddressRange) -> Rule {
+        let mask = range.mask();
+        match range.first() {
+            IpAddr::V4(first) => self.source().masked([mask[12], mask[13], mask[14], mask[15]]).is(&first.octets()),
+            IpAddr::V6(first) => self.source().masked(mask).is(&first.octets()),
+        }
+    }
+
+    /// For IPv4.
+    pub(super) fn hops_left(self) -> Rule {
+        self.bytes(1, 8, 1)
     }
 
     pub(super) fn differs_from(self, value: &[u8]) -> Rule {

@@ -8,6 +8,7 @@
 //!
 //! The kernel removes mounts, namespaces and interfaces together with the container's last process. `end` removes the rest.
 
+mod apparmor;
 mod capabilities;
 mod channel;
 mod child;

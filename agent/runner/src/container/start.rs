@@ -30,7 +30,9 @@ use disco_model::{
     units,
 };
 use disco_os::{
-    helpers, syscall,
+    helpers,
+    own_address::own_address,
+    syscall,
     syscall::{ProcessHandle, SIGKILL, wait_for},
     user_namespace,
     user_namespace::NEW_USER,
@@ -204,7 +206,7 @@ pub(crate) fn start(
         // Clean up after the last run, in case the runner was killed before it could do so.
         end::clean(before);
     }
-    let host = ports::own_address(&node.host);
+    let host = own_address(&node.host);
     let address = |port: &PortSpec| if container.host_network { host } else { address_of(port, host) };
     let earlier = before.map(|task| task.ports).unwrap_or_default();
     if let Some(port) = order.spec.ports.iter().find(|port| container.host_network && port.public.is_some_and(|public| public != port.port))
@@ -213,7 +215,12 @@ pub(crate) fn start(
     }
     let ports = match container.host_network && order.spec.deploy.is_none() {
         // The program binds the declared port itself, so the node cannot assign a different port.
-        true => order.spec.ports.iter().map(|port| (port.port, port.port)).collect(),
+        true => {
+            // Otherwise it would crash until another program lets go of a public port, and take it then.
+            let public: Vec<PortSpec> = order.spec.ports.iter().filter(|port| port.public.is_some()).cloned().collect();
+            ports::assign(&public, address, &earlier, taken)?;
+            order.spec.ports.iter().map(|port| (port.port, port.port)).collect()
+        }
         false => ports::assign(&order.spec.ports, address, &earlier, taken)?,
     };
     let machine = rustix::system::uname();
@@ -275,7 +282,7 @@ pub(crate) fn start(
     namespaces |= if container.host_pids { 0 } else { libc::CLONE_NEWPID };
     namespaces |= if container.host_network || shared.is_some() { 0 } else { libc::CLONE_NEWNET };
     namespaces |= if plan.root.is_rootless { NEW_USER } else { 0 };
-    let doors = doors_of(&order.spec.ports, &ports, host);
+    let doors = doors_of(&order.spec, &ports, host);
     let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors, order, shared).and_then(|(child, control, link)| {
         if let Some(address) = request.order.address.filter(|_| !plan.root.is_rootless) {
             let plug = Plug { pid: child.0.unwrap_or_default(), address, doors };

@@ -10,8 +10,10 @@
 use super::{
     expressions::{self as nft, Rule},
     netlink::{Attributes, Message, ask},
-    veth::{Link, METADATA, METADATA_6, NAMES, name_of},
+    veth::{Link, METADATA, METADATA_6, NAMES, PREFIX, name_of},
 };
+use disco_model::address_range::{AddressRange, private_callers};
+use minicbor::{Decode, Encode};
 use rustix::net::netlink::NETFILTER;
 use std::{io, net::IpAddr};
 
@@ -24,6 +26,21 @@ pub(super) struct Door {
     pub udp: bool,
     /// The port inside the container.
     pub inside: u16,
+    pub callers: Callers,
+}
+
+/// Who may use a port of the node. The node's own programs always may.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub(super) enum Callers {
+    #[default]
+    #[n(0)]
+    Everybody,
+    /// Other nodes and private addresses, but no container.
+    #[n(1)]
+    Private,
+    #[n(2)]
+    Nobody,
 }
 
 /// Marks the connections that come in through a container's ports, so that they can be ended when the container ends.
@@ -32,10 +49,11 @@ fn mark_of(number: u16) -> u32 {
 }
 
 /// Makes the tables, or replaces them. `hidden`: a /16 that means something else inside, so that callers from there need another address.
+/// `nodes`: the addresses of other nodes.
 ///
 /// # Errors
 /// As netlink(7). In that case, nothing has changed.
-pub(super) fn make(name: &str, link: Link, doors: &[Door], hidden: Option<[u8; 4]>) -> io::Result<()> {
+pub(super) fn make(name: &str, link: Link, doors: &[Door], hidden: Option<[u8; 4]>, nodes: &[AddressRange]) -> io::Result<()> {
     let outside = name_of(link.number);
     let mut changes = nft::fresh_table(nft::DEVICES, name);
     let destination = |family| Rule::new(family).of_family().destination();
@@ -57,11 +75,22 @@ pub(super) fn make(name: &str, link: Link, doors: &[Door], hidden: Option<[u8; 4
             IpAddr::V6(own) => (nft::IPV6, own.octets().to_vec()),
         };
         let rule = || Rule::new(family);
-        let to_doors = |from_node: bool| -> Vec<Rule> {
-            // A neighbour can send packets to our loopback addresses, and the kernel drops them only after these rules.
-            let doors = doors.iter().filter(|door| door.address.is_ipv4() == own.is_ipv4() && (from_node || !door.address.is_loopback()));
+        let to_doors = |is_for: &dyn Fn(&Door) -> bool| -> Vec<Rule> {
+            let doors = doors.iter().filter(|door| door.address.is_ipv4() == own.is_ipv4() && is_for(door));
             doors.map(|door| to_container(door, rule(), link.number, own)).collect()
         };
+        // A neighbour can send packets to our loopback addresses, and the kernel drops them only after these rules.
+        let open_to = |callers| to_doors(&|door| door.callers == callers && !door.address.is_loopback());
+        let (mut from_outside, private) = (open_to(Callers::Everybody), open_to(Callers::Private));
+        if !private.is_empty() {
+            // Containers have private addresses too. Here `accept` only means that the packet is not redirected.
+            from_outside.push(rule().interface_in().is(PREFIX.as_bytes()).accept());
+            let network = hidden.filter(|_| own.is_ipv4()).map(|range| AddressRange::of(range.into(), 16));
+            from_outside.extend(network.map(|range| rule().source_is_in(range).accept()));
+            let callers = private_callers().chain(nodes.iter().copied()).filter(|range| range.first().is_ipv4() == own.is_ipv4());
+            from_outside
+                .extend(callers.filter(|range| !range.first().is_loopback()).map(|range| rule().source_is_in(range).go_to("private")));
+        }
         let mut addresses = vec![
             // For a container that connects to one of its own ports at the node's address.
             rule().interface_out().equals_name(&outside).source().is(&own_bytes).masquerade(),
@@ -80,8 +109,9 @@ pub(super) fn make(name: &str, link: Link, doors: &[Door], hidden: Option<[u8; 4
         let clamp = |rule: Rule| rule.equals_name(&outside).tcp_flags(nft::SYN | nft::RESET).is(&[nft::SYN]).clamp_segments();
         closed.extend([clamp(rule().interface_in()), clamp(rule().interface_out())]);
         changes.extend(nft::fresh_table(family, name));
-        changes.extend(nft::chain(family, name, "from-outside", "nat", nft::PREROUTING, -100, None, to_doors(false)));
-        changes.extend(nft::chain(family, name, "from-node", "nat", nft::OUTPUT, -100, None, to_doors(true)));
+        changes.extend(nft::branch(family, name, "private", private));
+        changes.extend(nft::chain(family, name, "from-outside", "nat", nft::PREROUTING, -100, None, from_outside));
+        changes.extend(nft::chain(family, name, "from-node", "nat", nft::OUTPUT, -100, None, to_doors(&|_| true)));
         changes.extend(nft::chain(family, name, "addresses", "nat", nft::POSTROUTING, 100, None, addresses));
         changes.extend(nft::chain(family, name, "closed", "filter", nft::FORWARD, 0, None, closed));
         changes.extend(nft::chain(family, name, "lost", "filter", nft::POSTROUTING, 0, None, lost));

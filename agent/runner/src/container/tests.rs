@@ -70,7 +70,7 @@ fn a_variable_of_the_declaration_replaces_that_of_the_image() {
     image.env = ["PATH=/opt/bin", "PORT=3000", "MODE=a=b", "LEVEL=1", "DISCO_TASK=forged"].map(str::to_owned).to_vec();
     let made = plan(&image, |spec, _| {
         spec.env = [("LEVEL".to_owned(), "2".to_owned())].into();
-        spec.ports = [8080, 53].map(|port| PortSpec { port, public: Some(80), udp: port == 53, at: None }).to_vec();
+        spec.ports = [8080, 53].map(|port| PortSpec { port, public: Some(80), udp: port == 53, at: None, scope: None }).to_vec();
     });
     let environment = made.expect("it is complete").process.environment;
     let expected =

@@ -33,6 +33,8 @@ pub(crate) const NAMES: u16 = 53;
 /// As `GATEWAY`, for IPv6.
 pub(super) const GATEWAY_6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const TRIES: u16 = 256;
+/// How the names of the node's ends begin.
+pub(super) const PREFIX: &str = "disco";
 
 /// A routing table.
 const FOR_NAMES: u8 = 53;
@@ -49,7 +51,7 @@ pub(super) struct Link {
 
 /// The name of the node's end.
 pub(super) fn name_of(number: u16) -> String {
-    format!("disco{number:04x}")
+    format!("{PREFIX}{number:04x}")
 }
 
 impl Link {
@@ -89,9 +91,16 @@ impl Link {
         // Let the node's own programs reach the container from loopback addresses. The rules in `tables` block the other direction.
         fs::write(format!("/proc/sys/net/ipv4/conf/{name}/route_localnet"), "1")?;
         ask(None, &[address(index, GATEWAY.into()), route(index, self.address.into(), None)])?;
-        turn_on("/proc/sys/net/ipv4/ip_forward")?;
         if let Some(own) = self.address_6 {
             ask(None, &[address(index, GATEWAY_6.into()), route(index, own.into(), None)])?;
+        }
+        self.forward()
+    }
+
+    /// Makes the machine forward packets. Its sysctl files may turn that off again at any update of a package.
+    pub(super) fn forward(self) -> io::Result<()> {
+        turn_on("/proc/sys/net/ipv4/ip_forward")?;
+        if self.address_6.is_some() {
             keep_routes()?;
             turn_on("/proc/sys/net/ipv6/conf/all/forwarding")?;
         }

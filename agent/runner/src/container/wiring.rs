@@ -5,7 +5,7 @@ use super::{
     namespace::network_of,
     plan::{Network, Plan},
     switch::{Plug, SharedSwitch, Switch},
-    tables::{self, Door},
+    tables::{self, Callers, Door},
     trouble::cannot,
     veth::{Link, name_of},
 };
@@ -18,14 +18,15 @@ use disco_model::{
     ids::NodeId,
     network::Attachment,
     network_options::NetworkOptions,
-    service::PortSpec,
+    service::{PortSpec, ServiceSpec},
     task::{TaskNumber, TaskOrder},
 };
+use disco_os::own_address::is_own;
 use std::{
     collections::BTreeMap,
     fs::File,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
 };
 
@@ -72,21 +73,22 @@ pub(super) fn join(plan: &mut Plan, tasks: &Tasks, owner: TaskNumber) -> Result<
 pub(super) fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), String> {
     let Some(link) = link else { return Ok(()) };
     let name = end::table_of(task);
-    tables::make(&name, link, &doors(task), None).map_err(cannot("connect its network (nftables)"))?;
+    tables::make(&name, link, &doors(task), None, &[]).map_err(cannot("connect its network (nftables)"))?;
     firewall::let_through(&name_of(link.number), &name).into_iter().for_each(|hint| stage.note(&hint));
     Ok(())
 }
 
-/// Does `connect` again where a firewall's reload has undone it. `folder`: the runner's.
-pub(crate) fn reconnect(folder: &Path) -> io::Result<()> {
+/// Does `connect` again where a firewall's reload has undone it, or everywhere if it `renews`. `folder`: the runner's.
+pub(crate) fn reconnect(folder: &Path, renews: bool) -> io::Result<()> {
     for mut task in all_in(folder)? {
         let lives = || task.process().alive().unwrap_or(false);
         let link = task.network.as_ref().and_then(|it| Some(Link::to(it.own.as_ref()?.parse().ok()?, it.address.parse().ok()?)));
         let Some(link) = link.filter(|_| lives()) else { continue };
         let name = end::table_of(&task);
-        if !tables::exist(&name, link) {
-            tables::make(&name, link, &doors(&task), None)?;
+        if renews || !tables::exist(&name, link) {
+            tables::make(&name, link, &doors(&task), None, &[])?;
         }
+        link.forward()?;
         firewall::let_through(&name_of(link.number), &name);
         // It may have ended meanwhile, and been cleaned up before these rules were made.
         if !lives() {
@@ -107,7 +109,7 @@ pub(super) fn spread(task: u64, node: NodeId) -> u16 {
 }
 
 /// Returns the address at which a port is opened. A public port is opened at all of the machine's addresses of the same family as `host`
-/// (IPv4 or IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host` is a loopback address, all ports
+/// (for IPv6, `doors_of` adds IPv4; for IPv4, `discod links` adds IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host` is a loopback address, all ports
 /// are opened only at `host`, because several such nodes share one machine.
 pub(super) fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
     if let Some(at) = port.at.as_ref().filter(|_| port.public.is_some()) {
@@ -124,15 +126,26 @@ pub(super) fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
 fn doors(task: &TaskFile) -> Vec<Door> {
     let host = task.network.as_ref().map(|network| &network.address).or(task.switched.as_ref().map(|switched| &switched.host));
     let host = host.and_then(|host| host.parse().ok());
-    host.map_or_else(Vec::new, |host| doors_of(&task.order.spec.ports, &task.ports, host))
+    host.map_or_else(Vec::new, |host| doors_of(&task.order.spec, &task.ports, host))
 }
 
 /// `ports`: the node's port for each declared one.
-pub(super) fn doors_of(declared: &[PortSpec], ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<Door> {
-    let outside = |port: &PortSpec| port.public.or_else(|| ports.get(&port.port).copied());
-    let door = |port: &PortSpec| Some(Door { address: address_of(port, host), port: outside(port)?, udp: port.udp, inside: port.port });
+pub(super) fn doors_of(spec: &ServiceSpec, ports: &BTreeMap<u16, u16>, host: IpAddr) -> Vec<Door> {
+    let closed = spec.closed_ports();
+    let door = |port: &PortSpec| {
+        let (outside, callers) = match port.public {
+            Some(public) => (public, Callers::Everybody),
+            None => (*ports.get(&port.port)?, if closed.contains(&port.port) { Callers::Nobody } else { Callers::Private }),
+        };
+        Some(Door { address: address_of(port, host), port: outside, udp: port.udp, inside: port.port, callers })
+    };
+    let with_ipv4 = |(port, door): (&PortSpec, Door)| {
+        let has_both = port.at.is_none() && door.address == Ipv6Addr::UNSPECIFIED;
+        [door].into_iter().chain(has_both.then_some(Door { address: Ipv4Addr::UNSPECIFIED.into(), ..door }))
+    };
+    let doors = spec.ports.iter().filter_map(|port| Some((port, door(port)?))).flat_map(with_ipv4);
     // A port at the address of another machine must not catch the packets for that machine.
-    declared.iter().filter_map(door).filter(|door| door.address == host || UdpSocket::bind((door.address, 0)).is_ok()).collect()
+    doors.filter(|door| door.address == host || is_own(door.address)).collect()
 }
 
 /// Reserves the node's ports that lead to a container, so that no other program gets them.
@@ -147,7 +160,7 @@ mod tests {
 
     #[test]
     fn public_ports_are_at_all_addresses_of_a_machine_of_its_own() {
-        let port = |public| PortSpec { port: 80, public, udp: false, at: None };
+        let port = |public| PortSpec { port: 80, public, udp: false, at: None, scope: None };
         let host = |text: &str| text.parse::<IpAddr>().expect("an address");
         for (address, public, expected) in [
             ("10.0.0.5", Some(80), "0.0.0.0"),

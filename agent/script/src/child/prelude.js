@@ -379,11 +379,15 @@
   function hosts_of(given) {
     if (!Array.isArray(given) || given.length === 0) throw new TypeError(`the hosts provider's \`hosts\` must be a list like [{ address: "10.0.0.5" }], not ${show(given)}`);
     const hosts = given.map((entry) => {
-      const o = known("a host", entry, ["address", "user", "port", "host_key"]);
+      const o = known("a host", entry, ["address", "user", "port", "host_key", "labels"]);
       const host = { address: text("a host's `address`", o.address) };
       if (o.user !== undefined) host.user = text("a host's `user`", o.user);
       if (o.port !== undefined) host.port = integer("a host's `port`", o.port, 1, 65535);
       if (o.host_key !== undefined) host.host_key = text("a host's `host_key`", o.host_key);
+      if (o.labels !== undefined) {
+        if (typeof o.labels !== "object" || o.labels === null || Array.isArray(o.labels)) throw new TypeError(`a host's \`labels\` must be like { place: "home" }, not ${show(o.labels)}`);
+        host.labels = Object.fromEntries(Object.entries(o.labels).map(([key, value]) => [key, text(`a host's label \`${key}\``, typeof value === "object" ? value : String(value))]));
+      }
       return host;
     });
     if (hosts.length > native.nodes_max) throw new RangeError(`a cluster has at most ${native.nodes_max} hosts`);

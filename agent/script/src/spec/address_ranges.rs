@@ -1,11 +1,12 @@
 //! Reads a list of addresses: `allow` and `deny` of a route, and the cluster's `trusted_proxies`.
 
 use super::fields::{cut, texts};
-use disco_model::{address_range::AddressRange, limits::ADDRESS_RANGES_MAX};
+use disco_model::{
+    address_range::{AddressRange, PRIVATE},
+    limits::ADDRESS_RANGES_MAX,
+};
 use serde_json::Value;
 
-/// RFC 1918, RFC 4193, and loopback.
-const PRIVATE: &str = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16 127.0.0.0/8 fc00::/7 ::1";
 /// Cloudflare publishes the current list at <https://www.cloudflare.com/ips/>.
 const CLOUDFLARE: &str = "103.21.244.0/22 103.22.200.0/22 103.31.4.0/22 104.16.0.0/13 104.24.0.0/14 108.162.192.0/18 131.0.72.0/22 \
     141.101.64.0/18 162.158.0.0/15 172.64.0.0/13 173.245.48.0/20 188.114.96.0/20 190.93.240.0/20 197.234.240.0/22 198.41.128.0/17 \

@@ -44,7 +44,7 @@ fn service(project: &str, options: &Value) -> Result<(String, ServiceSpec), Stri
     variables.extend(fields.read("login", secret)?.map(|login| (LOGIN_VARIABLE.into(), login)));
     if let Some(webhook) = fields.read("webhook", secret)? {
         variables.push((WEBHOOK_VARIABLE.into(), webhook));
-        spec.ports.push(PortSpec { port: 80, public: None, udp: false, at: None });
+        spec.ports.push(PortSpec { port: 80, public: None, udp: false, at: None, scope: None });
         spec.public = Some(Box::new(Public { names: vec![PublicName::webhook(&project)], ..Public::default() }));
     }
     for (variable, value) in variables {

@@ -9,7 +9,7 @@ use ureq::{
 };
 
 use super::{
-    fields::{Fields, cut, one_of, shown, text},
+    fields::{Fields, boolean, cut, one_of, shown, text},
     secrets::{content, words},
 };
 use disco_model::{
@@ -19,7 +19,7 @@ use disco_model::{
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    let Some(logs) = fields.inner("logs", &["to", "headers", "tag", "facility", "root"], &[])? else { return Ok(()) };
+    let Some(logs) = fields.inner("logs", &["to", "headers", "tag", "facility", "root", "requests"], &[])? else { return Ok(()) };
     if fields.get("external").is_some() {
         return Err("an `external` service has no output: remove `logs`".into());
     }
@@ -29,7 +29,11 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         tag: logs.read("tag", text)?,
         facility: logs.read("facility", |at, value| one_of(at, value, &FACILITIES))?.map(String::from),
         root: logs.read("root", text)?,
+        requests: logs.read("requests", boolean)?.filter(|is_on| *is_on),
     };
+    if drain.requests.is_some() && fields.get("public").is_none() {
+        return Err("`logs.requests` needs `public`: only the requests to a public name are known".into());
+    }
     if drain.tag.as_deref().is_some_and(|tag| !is_tag(tag)) {
         return Err(format!("`logs.tag` must have 1 to {TAG_BYTES_MAX} ASCII characters, without spaces"));
     }

@@ -168,8 +168,8 @@ mod tests {
             env: BTreeMap::from([map("A", "1"), map("B", "")]),
             replicas: Replicas::Count(3),
             ports: vec![
-                PortSpec { port: 80, public: None, udp: false, at: None },
-                PortSpec { port: 53, public: Some(5353), udp: true, at: None },
+                PortSpec { port: 80, public: None, udp: false, at: None, scope: None },
+                PortSpec { port: 53, public: Some(5353), udp: true, at: None, scope: None },
             ],
             memory: Some(64 << 20),
             cpus_milli: Some(250),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::fields::{Fields, duration, integer, map, one_of, shown, texts};
+use super::fields::{Fields, boolean, duration, integer, map, one_of, shown, texts};
 use disco_model::{
     limits::{LABELS_MAX, TASKS_MAX},
     load::ReplicaRange,
@@ -13,9 +13,10 @@ use disco_model::{
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.replicas = fields.read("replicas", replicas)?.unwrap_or(spec.replicas);
-    let Some(place) = fields.inner("place", &["labels", "spread", "avoid"], &[])? else { return Ok(()) };
+    let Some(place) = fields.inner("place", &["labels", "spread", "avoid", "volunteers"], &[])? else { return Ok(()) };
     spec.labels = place.read("labels", labels)?.unwrap_or_default();
     spec.avoid = place.read("avoid", texts)?.unwrap_or_default();
+    spec.on_volunteers = place.read("volunteers", boolean)?.filter(|is_on| *is_on);
     // The value `node` needs no code: Disco always spreads copies over nodes.
     spec.spread_zones = (place.read("spread", |at, value| one_of(at, value, &["node", "zone"]))? == Some("zone")).then_some(true);
     Ok(())

@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use super::{
-    fields::{Fields, integer, one_of, shown, text},
+    fields::{Fields, boolean, integer, one_of, shown, text},
     network::address,
 };
 use disco_model::limits::PORTS_PER_SERVICE_MAX;
-use disco_model::service::{PortSpec, ServiceSpec};
+use disco_model::service::{PortScope, PortSpec, ServiceSpec};
 
 /// Call this after `env` has been read, because this function also checks `env.PORT`. A service with ports must not set `PORT`, because the
 /// node sets it to the port that it assigns. The exception is a service with an image: it may set `PORT`, because inside a container the
@@ -18,6 +18,9 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
     let is_on_host = !has_image || fields.get("network").is_some_and(|network| network == "host");
     if is_on_host && spec.ports.iter().any(|port| port.at.is_some()) {
         return Err("`at` in `ports` needs a container with a network of its own: let the program listen at that address".into());
+    }
+    if is_on_host && spec.ports.iter().any(|port| port.scope == Some(PortScope::Closed)) {
+        return Err("`private: false` in `ports` needs a container with a network of its own: close the port in the node's firewall".into());
     }
     let sets_port = spec.env.contains_key("PORT") || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));
     if sets_port && !spec.ports.is_empty() && !has_image {
@@ -60,14 +63,22 @@ fn check_addresses(at: &str, one: &PortSpec, other: &PortSpec) -> Result<(), Str
 
 fn port(at: &str, value: &Value) -> Result<PortSpec, String> {
     if !value.is_object() {
-        return Ok(PortSpec { port: integer(at, value, 1, u16::MAX)?, public: None, udp: false, at: None });
+        return Ok(PortSpec { port: integer(at, value, 1, u16::MAX)?, public: None, udp: false, at: None, scope: None });
     }
-    let fields = Fields::of(value, &format!("{at}."), &["port", "public", "protocol", "at"], &[])?;
+    let fields = Fields::of(value, &format!("{at}."), &["port", "public", "protocol", "at", "private", "mode"], &[])?;
     if fields.get("at").is_some() && fields.get("public").is_none() {
         return Err(format!("`{at}.at` needs `public`, the port to open at that address"));
     }
+    let is_closed = fields.read("private", boolean)? == Some(false);
+    let is_host_mode = fields.read("mode", |at, value| one_of(at, value, &["ingress", "host"]))? == Some("host");
+    let scope = match fields.get("public") {
+        Some(_) if is_closed => return Err(format!("`{at}` cannot have both `public` and `private: false`: `at` narrows a public port")),
+        None if is_host_mode => return Err(format!("`{at}.mode` needs `public`, the port to open on the service's nodes")),
+        _ => is_closed.then_some(PortScope::Closed).or(is_host_mode.then_some(PortScope::Host)),
+    };
     let number = |at: &str, value: &Value| integer(at, value, 1, u16::MAX);
     Ok(PortSpec {
+        scope,
         at: fields.read("at", |at, value| address(at, text(at, value)?))?,
         port: fields.read("port", number)?.ok_or_else(|| format!("`{at}.port` is missing"))?,
         public: fields.read("public", number)?,

@@ -4,6 +4,7 @@ use super::{
     address_ranges,
     fields::{Fields, boolean, cut, duration, integer, one_of, shown, text, texts},
     links::is_in_project,
+    resources::size,
 };
 use disco_model::{
     public::PublicRoute,
@@ -15,7 +16,8 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// The options that mean nothing to a redirect.
-pub(super) const OF_ANSWERS: &[&str] = &["password", "timeout", "port", "strip", "protocol", "sticky", "compress", "auth", "down"];
+pub(super) const OF_ANSWERS: &[&str] =
+    &["password", "timeout", "port", "strip", "protocol", "sticky", "compress", "auth", "down", "max_upload"];
 pub(super) const OF_ALL: &[&str] = &["headers", "allow", "deny"];
 
 /// These describe one connection, or where a message ends (RFC 9110, 7.6.1).
@@ -59,6 +61,7 @@ pub(super) fn read(service: &str, fields: &Fields, mut route: PublicRoute) -> Re
     })?;
     set(fields, "deny", &mut options.deny, address_ranges::read)?;
     set(fields, "auth", &mut options.auth, auth)?;
+    set(fields, "max_upload", &mut options.upload_bytes_max, size)?;
     set(fields, "down", &mut options.down_page, page)?;
     if fields.get("headers").is_some_and(Value::is_null) {
         (options.request_headers, options.response_headers) = Default::default();

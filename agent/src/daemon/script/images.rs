@@ -34,6 +34,8 @@ pub(super) struct Registries<'a> {
     /// Whether this is `disco plan`, which uploads nothing. In that case, it is not an error if the cluster lacks images and files that
     /// `disco apply` would upload.
     pub is_plan: bool,
+    /// The registry whose image has just failed without a login.
+    pub without_login: std::sync::OnceLock<String>,
 }
 
 impl Registries<'_> {
@@ -102,12 +104,14 @@ pub(super) async fn resolve<'a>(
                     warnings.push(format!("service `{service}` keeps its image, because the registry names none for {name}: {why}"));
                     before
                 }
-                // A name without a registry may refer to an image that exists only on the user's machine. Tell the user how to push it.
-                (Err(Unresolved::Other(why)), None) if image.registry() == HUB => {
-                    let push = format!("docker save {name} | disco image push {name}");
-                    return Err(format!("service `{service}`: {why}; if the image is only on your machine: {push}"));
+                (Err(Unresolved::Other(why)), None) => {
+                    if registries.login(image).await.is_none() {
+                        let _ = registries.without_login.set(image.registry().to_owned());
+                    }
+                    // A name without a registry may refer to an image that exists only on the user's machine. Tell the user how to push it.
+                    let push = format!("; if the image is only on your machine: docker save {name} | disco image push {name}");
+                    return Err(format!("service `{service}`: {why}{}", if image.registry() == HUB { &push } else { "" }));
                 }
-                (Err(Unresolved::Other(why)), None) => return Err(format!("service `{service}`: {why}")),
             },
         };
         found.insert(name.clone(), now);

@@ -316,12 +316,23 @@ impl Runner {
                 {
                     return Ok(Err(why));
                 }
-                let registries = Registries { images: &self.node_facts.images, replica: &self.replica, project: &call.project, is_plan };
+                let registries = Registries {
+                    images: &self.node_facts.images,
+                    replica: &self.replica,
+                    project: &call.project,
+                    is_plan,
+                    without_login: Default::default(),
+                };
                 match images::resolve(&registries, &call.images, &files, declaration.backups.as_deref(), declaration.services.iter_mut())
                     .await
                 {
                     Ok(warnings) => report.warnings.extend(warnings),
-                    Err(why) => return Ok(Err(why)),
+                    Err(why) => {
+                        return Ok(match registries.without_login.into_inner().filter(|_| is_plan) {
+                            Some(registry) => Ok(ScriptReport { unresolved: Some((registry, why)), ..ScriptReport::default() }),
+                            None => Err(why),
+                        });
+                    }
                 }
                 report.declared = Some(declaration);
             }

@@ -4,6 +4,7 @@
 //! We check this ourselves before we order a certificate, because an authority allows only a few failed validations per hour. Our check
 //! also reports which address is wrong. Often the cause is a forgotten AAAA record.
 
+use disco_model::ingress::TEST_TOKEN;
 use std::{
     collections::BTreeSet,
     io::{self, Read, Write},
@@ -42,7 +43,7 @@ fn check(name: &str, addresses: BTreeSet<IpAddr>, port: u16, thumbprint: &str) -
         return Err(Trouble { why, has_address: false });
     }
     for address in addresses.into_iter().take(ADDRESSES_MAX) {
-        let token = hex::encode(disco_pki::random_bytes::<16>());
+        let token = format!("{TEST_TOKEN}{}", hex::encode(disco_pki::random_bytes::<16>()));
         let record = if address.is_ipv4() { "A" } else { "AAAA" };
         let what = match ask((address, port).into(), name, &token) {
             Ok(answer) if answer.trim_end().ends_with(&format!("{token}.{thumbprint}")) => continue,

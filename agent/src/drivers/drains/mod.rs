@@ -4,6 +4,7 @@
 //! does not hold up other services either. A node without such a service has none.
 
 mod queue;
+mod requests;
 mod roots;
 mod sending;
 mod syslog;
@@ -15,7 +16,9 @@ use disco_model::{
     io::Input,
     log_drain::DrainTrouble,
 };
+use disco_net::ingress::Ingress;
 use disco_runner::task_logs::Logs;
+use requests::Requests;
 use sending::Sending;
 use std::{
     collections::BTreeMap,
@@ -31,13 +34,14 @@ type Mail = BTreeMap<String, Vec<Option<DrainOrder>>>;
 #[derive(Clone)]
 pub(crate) struct Drains {
     logs: Arc<Logs>,
+    ingress: Ingress,
     replica: ReplicaHandle,
     mail: Arc<Mutex<Mail>>,
 }
 
 impl Drains {
-    pub(crate) fn new(logs: Arc<Logs>, replica: ReplicaHandle) -> Drains {
-        Drains { logs, replica, mail: Arc::default() }
+    pub(crate) fn new(logs: Arc<Logs>, ingress: Ingress, replica: ReplicaHandle) -> Drains {
+        Drains { logs, ingress, replica, mail: Arc::default() }
     }
 
     /// `node` is this node's name.
@@ -57,7 +61,7 @@ impl Drains {
 
     fn run(&self, service: &str, node: String, order: DrainOrder) {
         self.report(service, Vec::new());
-        let mut sending = Sending::new(self.logs.clone(), service.to_owned(), node, order);
+        let mut sending = Sending::new(self.logs.clone(), Requests::new(self.ingress.clone(), service), service.to_owned(), node, order);
         loop {
             let pause = sending.send_some();
             if let Some(troubles) = sending.poll_troubles() {

@@ -2,6 +2,7 @@
 
 use super::{
     queue::Queue,
+    requests::Requests,
     syslog::Syslog,
     web::{Posted, Web},
 };
@@ -37,6 +38,7 @@ enum Connection {
 
 pub(super) struct Sending {
     logs: Arc<Logs>,
+    requests: Requests,
     service: String,
     node: String,
     order: DrainOrder,
@@ -53,9 +55,22 @@ pub(super) struct Sending {
 }
 
 impl Sending {
-    pub(super) fn new(logs: Arc<Logs>, service: String, node: String, order: DrainOrder) -> Sending {
+    pub(super) fn new(logs: Arc<Logs>, requests: Requests, service: String, node: String, order: DrainOrder) -> Sending {
         let (ordered_at, queues, reported) = (Instant::now(), BTreeMap::new(), (Instant::now(), Vec::new()));
-        Sending { logs, service, node, order, ordered_at, awaited: None, queues, connection: None, failure: None, dropped: None, reported }
+        Sending {
+            logs,
+            requests,
+            service,
+            node,
+            order,
+            ordered_at,
+            awaited: None,
+            queues,
+            connection: None,
+            failure: None,
+            dropped: None,
+            reported,
+        }
     }
 
     /// `None`: the service has no task here any more.
@@ -65,19 +80,27 @@ impl Sending {
                 self.awaited.iter_mut().for_each(|awaited| awaited.extend(&order.tasks));
                 (self.order, self.connection) = (order, None);
             }
-            None if !self.order.tasks.is_empty() => self.order.tasks.clear(),
+            None if self.is_ordered() => (self.order.tasks, self.order.has_requests) = Default::default(),
             _ => return,
         }
         self.ordered_at = Instant::now();
     }
 
+    fn is_ordered(&self) -> bool {
+        !self.order.tasks.is_empty() || self.order.has_requests
+    }
+
     /// Sends one batch of each task. Returns how long to pause.
     pub(super) fn send_some(&mut self) -> Duration {
-        if let Err(error) = self.look().and_then(|()| self.send_batches()) {
-            self.connection = None;
-            return self.note_failure(error.to_string()).clamp(LOOK_EVERY, RETRY_MAX);
+        match self.look().and_then(|()| self.send_batches()).and_then(|()| self.send_requests()) {
+            Err(error) => {
+                self.connection = None;
+                self.note_failure(error.to_string()).clamp(LOOK_EVERY, RETRY_MAX)
+            }
+            Ok(_) if self.queues.values().any(|queue| queue.waiting_bytes() > BEHIND_BYTES) => Duration::ZERO,
+            // The busier the site, the sooner the ingress forgets a request.
+            Ok(requests) => LOOK_EVERY / (1 + requests as u32 / 8),
         }
-        if self.queues.values().any(|queue| queue.waiting_bytes() > BEHIND_BYTES) { Duration::ZERO } else { LOOK_EVERY }
     }
 
     /// Returns the troubles if they have changed.
@@ -97,7 +120,7 @@ impl Sending {
     }
 
     pub(super) fn is_over(&self) -> bool {
-        let has_work = !self.order.tasks.is_empty() || !self.queues.is_empty() || self.ordered_at.elapsed() <= LAST_OUTPUT;
+        let has_work = self.is_ordered() || !self.queues.is_empty() || self.ordered_at.elapsed() <= LAST_OUTPUT;
         !has_work && self.dropped.is_none() && self.reported.1.is_empty()
     }
 
@@ -117,7 +140,7 @@ impl Sending {
             self.queues.retain(|number, queue| self.order.tasks.contains(number) || queue.waiting_bytes() > 0);
         }
         // After a refusal, nothing waits, but the reason stays beside the count.
-        if self.dropped.is_none() && self.queues.values().all(|queue| queue.waiting_bytes() == 0) {
+        if self.dropped.is_none() && !self.order.has_requests && self.queues.values().all(|queue| queue.waiting_bytes() == 0) {
             self.failure = None;
         }
         Ok(())
@@ -160,6 +183,22 @@ impl Sending {
             }
         }
         Ok(())
+    }
+
+    /// Returns how many were sent.
+    fn send_requests(&mut self) -> io::Result<usize> {
+        let lines = if self.order.has_requests { self.requests.batch() } else { Vec::new() };
+        let Some(last) = lines.last() else { return Ok(0) };
+        match self.send(TaskNumber(0), &lines)? {
+            Posted::Taken => self.failure = None,
+            Posted::Refused(why) => {
+                self.note_failure(why);
+                self.count_dropped(lines.iter().map(|line| line.text.len() as u64).sum());
+            }
+        }
+        self.count_dropped(lines.iter().map(|line| line.deleted).sum());
+        self.requests.advance(last.end);
+        Ok(lines.len())
     }
 
     fn send(&mut self, task: TaskNumber, lines: &[Line]) -> io::Result<Posted> {

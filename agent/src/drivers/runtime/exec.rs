@@ -125,6 +125,12 @@ impl RunnerHandle {
         ask(&stream, &Request::Disks).await.inspect_err(|_| self.skipped.store(SKIPPED_TESTS, Relaxed)).unwrap_or_default()
     }
 
+    /// `None` also if the runner rests, or is too old.
+    pub(crate) async fn network_trouble(&self) -> Option<String> {
+        let stream = resident::connect(&self.runner).await.ok().filter(|_| self.skipped.load(Relaxed) == 0)?;
+        ask(&stream, &Request::NetworkTrouble).await.ok()?
+    }
+
     pub(crate) async fn disk_use(&self) -> io::Result<Vec<DiskUse>> {
         ask(&connect(&self.place, self.node.node).await?, &Request::DiskUse).await
     }

@@ -160,6 +160,7 @@ impl Rig {
         let route = |text: &str, logins: Option<&str>| Route {
             options: None,
             auth_tasks: None,
+            has_default_timeout: false,
             name: name(text),
             service: "web".into(),
             port: 80,
@@ -177,6 +178,9 @@ impl Rig {
         change(&mut routes);
         self.tell(&Message::Table(IngressTable {
             routes,
+            network: None,
+            ordered: None,
+            request_logs: [].into(),
             certificates: vec![self.certificate.clone()],
             thumbprint: THUMBPRINT.into(),
             trusted_proxies: None,

@@ -80,9 +80,11 @@ pub fn status(places: &[(NodeId, String)]) -> StatusView {
         unmigrated: None,
         deploy: None,
         last_node: None,
+        ports_in_use: None,
     };
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {
+        finishing_opens: Vec::new(),
         seeds: None,
         bucket_lacks_images: false,
         ending_tasks: 0,

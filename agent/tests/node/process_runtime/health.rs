@@ -123,7 +123,7 @@ fn a_check_connects_to_the_port_that_the_node_chose() {
         ];
         for (number, (check, answer, expected)) in (1..).zip(checks) {
             let mut order = checked(number, check);
-            order.spec.ports = vec![PortSpec { port: 80, public: None, udp: false, at: None }];
+            order.spec.ports = vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }];
             let (_, ports) = rig.start(order).await;
             let refused = result(&rig).await;
             assert_eq!(refused, Some(format!("cannot connect to 127.0.0.1:{}: Connection refused (os error 111)", ports[&80])));

@@ -47,7 +47,7 @@ fn a_task_has_exactly_the_documented_environment() {
         let mut wanted = shell(3, "pwd; env; ls /proc/self/fd; cat; grep Sig /proc/self/status; ps -o sid= -p $$ 2>/dev/null; echo end");
         wanted.spec.cwd = Some(folder.path().display().to_string());
         wanted.spec.env = [("GREETING", "hello"), ("DISCO_TASK", "forged")].map(|(name, value)| (name.into(), value.into())).into();
-        wanted.spec.ports = [80, 443].map(|port| PortSpec { port, public: None, udp: port == 443, at: None }).into();
+        wanted.spec.ports = [80, 443].map(|port| PortSpec { port, public: None, udp: port == 443, at: None, scope: None }).into();
         let (_, ports) = rig.start(wanted).await;
         assert_eq!(rig.ended().await, Exit::Code(0));
         let text: Vec<String> = rig
@@ -82,7 +82,7 @@ fn a_command_that_cannot_start_is_named_with_the_reason() {
         let busy = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
         let port = busy.local_addr().expect("the socket is bound").port();
         let mut taken = shell(6, "true");
-        taken.spec.ports = vec![PortSpec { port: 80, public: Some(port), udp: false, at: None }];
+        taken.spec.ports = vec![PortSpec { port: 80, public: Some(port), udp: false, at: None, scope: None }];
         let cases = [
             (order(1, &["/no/such/program"]), vec!["/no/such/program", "No such file"]),
             (order(2, &[&plain]), vec![plain.as_str(), "Permission denied"]),
@@ -109,7 +109,7 @@ fn a_task_keeps_its_port_over_restarts() {
     on_a_node(async |rig, _| {
         let with_port = |number| {
             let mut order = shell(number, "sleep 1000");
-            order.spec.ports = vec![PortSpec { port: 80, public: None, udp: false, at: None }];
+            order.spec.ports = vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }];
             order
         };
         let (_, first) = rig.start(with_port(1)).await;
@@ -140,7 +140,7 @@ fn a_program_waits_for_a_port_that_a_closed_connection_keeps() {
         drop((old.accept().expect("a connection waits"), old));
         let bind = r#"use Socket; socket(S, PF_INET, SOCK_STREAM, 0); bind(S, sockaddr_in($ENV{PORT}, INADDR_LOOPBACK)) or exit 1"#;
         let mut new = order(1, &["perl", "-e", bind]);
-        new.spec.ports = vec![PortSpec { port: 80, public: Some(address.port()), udp: false, at: None }];
+        new.spec.ports = vec![PortSpec { port: 80, public: Some(address.port()), udp: false, at: None, scope: None }];
         rig.call_start(new);
         let log = rig.logs.join("1.web/log");
         let says_why = move || fs::read_to_string(&log).ok().filter(|text| text.contains("SO_REUSEADDR"));

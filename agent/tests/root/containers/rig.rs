@@ -483,7 +483,7 @@ pub fn shell(number: u64, script: &str) -> TaskOrder {
 }
 
 pub fn port(port: u16, public: Option<u16>, udp: bool) -> PortSpec {
-    PortSpec { port, public, udp, at: None }
+    PortSpec { port, public, udp, at: None, scope: None }
 }
 
 pub fn lives(pid: u32) -> bool {

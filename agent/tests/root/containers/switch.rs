@@ -45,7 +45,11 @@ async fn hold(ground: &Ground, host: &str) -> io::Result<UnixStream> {
         (task.to_string(), Member { blocks: vec![seat.address.block()], seats: vec![seat], ..Member::default() })
     };
     let table = NetworkTable { own, members: (1..=3).map(member).collect(), ..NetworkTable::default() };
-    frame::send(&mut stream, &SwitchOrder { node: ground.node, table, proxied: [].into(), forwarded: vec![] }).await?;
+    frame::send(
+        &mut stream,
+        &SwitchOrder { node: ground.node, table, proxied: [].into(), closed_ports: [].into(), nodes: Vec::new(), forwarded: vec![] },
+    )
+    .await?;
     assert_eq!(frame::receive(&mut stream).await?, Some(LinkAnswer::Done));
     stream.into_inner()
 }

@@ -49,6 +49,11 @@ pub enum InstanceCommand {
     Ls {
         stale: bool,
     },
+    /// Without `ids`: all.
+    Replace {
+        ids: Vec<String>,
+        yes: bool,
+    },
     /// `yes`: terminate the instance without asking.
     Set {
         id: String,
@@ -319,6 +324,15 @@ features yet. --finish skips the rest of that hour.",
         parse: |w| instance(w, InstanceDesired::Stopped),
     },
     Spec {
+        words: &["instance", "replace"],
+        operands: &[super::may_have("INSTANCE...")],
+        flags: &[YES],
+        summary: "replace instances one by one, with their volumes",
+        about: "Without a name, it replaces all. For each, the cluster has one machine more for a while.\n\
+                To change the type, the location, the image or the disk, edit client.js and run `disco bootstrap` first.",
+        parse: |w| Ok(Command::Instance(InstanceCommand::Replace { ids: w.rest(0), yes: w.switch("yes") })),
+    },
+    Spec {
         words: &["instance", "terminate"],
         operands: &[needs("INSTANCE")],
         flags: &[YES],
@@ -474,6 +488,7 @@ mod tests {
                 "instance start i-2",
                 Command::Instance(InstanceCommand::Set { id: "i-2".into(), desired: InstanceDesired::Running, yes: false }),
             ),
+            ("instance replace i-2", Command::Instance(InstanceCommand::Replace { ids: vec!["i-2".into()], yes: false })),
             (
                 "instance terminate i-2",
                 Command::Instance(InstanceCommand::Set { id: "i-2".into(), desired: InstanceDesired::Terminated, yes: false }),

@@ -104,7 +104,8 @@ impl Remedy {
             }
             Remedy::Certificate => {
                 "a folder needs a new certificate after `disco ca rotate` or `disco ca revoke`, or after a year without use: run \
-                 `disco ca issue DIR` in a folder that still has access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager"
+                 `disco ca issue DIR` in a folder that still has access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager. \
+                 A wrong clock has the same effect: `disco doctor` compares them"
             }
             Remedy::Managers => {
                 "if all managers were replaced since this folder was last used, `disco ca issue DIR` writes the new ones into DIR: run it \

@@ -146,12 +146,23 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
             format!("{count} nodes run the new program; until the upgrade is finished, you can return with `disco upgrade --back`")
         }
     };
+    if !wish.back {
+        name_opened_ports(&mut session).await;
+    }
     session.changed(&v1::WriteReply::default(), words)
+}
+
+async fn name_opened_ports(session: &mut ClusterSession) {
+    for port in session.client.status(false).await.iter().flat_map(|status| &status.finishing_opens) {
+        let port = crate::terminal::text::plain(port);
+        session.out.say(format!("warning: with this upgrade, {port} becomes reachable at all addresses of the nodes, over IPv4 and IPv6"));
+    }
 }
 
 /// `disco upgrade --finish`: lets the cluster use features that only the new release understands.
 pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Failure> {
     let what = "cannot finish the upgrade";
+    name_opened_ports(&mut session).await;
     if !ask(session.out, yes, "After this, no node can return to the previous release. Finish the upgrade?").await? {
         return Err(Failure::negative("nothing was changed"));
     }

@@ -26,6 +26,7 @@ struct Published<'a> {
     outside: Option<RangeInclusive<u16>>,
     address: Option<String>,
     is_udp: bool,
+    is_host_mode: bool,
 }
 
 /// One port of a declaration.
@@ -35,6 +36,7 @@ struct Port {
     public: Option<u16>,
     is_udp: bool,
     at: Option<IpAddr>,
+    is_host_mode: bool,
 }
 
 pub fn read(service: &mut Service) -> Result<(), String> {
@@ -68,7 +70,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         }
         service.spend(inside.len() * PORT_BYTES)?;
         let public = |inside: u16| outside.as_ref().map(|range| range.start() + (inside - entry.inside.start()));
-        let all = inside.map(|inside| Port { inside, public: public(inside), is_udp: entry.is_udp, at });
+        let all = inside.map(|inside| Port { inside, public: public(inside), is_udp: entry.is_udp, at, is_host_mode: entry.is_host_mode });
         ports.extend(all.filter(|port| seen.insert(*port)));
     }
     // A port that is not published says only that the service has it, so it counts once.
@@ -98,13 +100,14 @@ fn is_kept(service: &Service, entry: &Published, at: Option<IpAddr>) -> bool {
     true
 }
 
-fn option(Port { inside, public, is_udp, at }: Port) -> Json {
+fn option(Port { inside, public, is_udp, at, is_host_mode }: Port) -> Json {
     if public.is_none() && !is_udp {
         return json!(inside);
     }
     let at = at.map(|at| at.to_string());
     let fields = [("port", json!(inside)), ("public", json!(public)), ("protocol", json!(is_udp.then_some("udp"))), ("at", json!(at))];
-    fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
+    let mode = ("mode", json!(public.filter(|_| is_host_mode).map(|_| "host")));
+    fields.into_iter().chain([mode]).filter(|(_, value)| !value.is_null()).collect()
 }
 
 /// The TCP port in the container, if `expose` and `ports` name exactly one.
@@ -135,11 +138,12 @@ fn short<'a>(place: &'a Place, text: &str) -> Result<Published<'a>, String> {
         outside: outside.map(|port| range(port).ok_or_else(wrong)).transpose()?,
         address: address.filter(|address| !address.is_empty()),
         is_udp: is_udp(place, protocol)?,
+        is_host_mode: false,
     })
 }
 
 fn long(node: &Node) -> Result<Published<'_>, String> {
-    let mut port = Published { place: &node.place, inside: 0..=0, outside: None, address: None, is_udp: false };
+    let mut port = Published { place: &node.place, inside: 0..=0, outside: None, address: None, is_udp: false, is_host_mode: false };
     for (field, value) in node.fields(&["target", "published", "host_ip", "protocol", "mode", "name", "app_protocol"])? {
         let ports = || range(&value.string()?).ok_or_else(|| value.place.error("this is not a valid port"));
         match field {
@@ -148,7 +152,8 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
             "published" if !ANY.contains(&value.string()?.as_str()) => port.outside = Some(ports()?),
             "host_ip" => port.address = Some(value.string()?).filter(|address| !address.is_empty()),
             "protocol" => port.is_udp = is_udp(&value.place, &value.string()?)?,
-            // `mode` is for Docker Swarm; `name` and `app_protocol` are only descriptions.
+            "mode" => port.is_host_mode = value.string()? == "host",
+            // `name` and `app_protocol` are only descriptions.
             _ => {}
         }
     }

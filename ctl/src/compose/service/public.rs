@@ -63,11 +63,12 @@ pub fn prepare(public: &mut Json, full: &dyn Fn(&str) -> String) {
     public.get_mut("routes").and_then(Json::as_array_mut).into_iter().flatten().for_each(|route| prepare(route, full));
 }
 
-/// Visitors reach the first of `ports`.
+/// Visitors reach the first of `ports`. A port that only routes need is closed to other machines, as it is with Docker.
 pub fn put_first(service: &mut Service, port: u16) {
     let mut all = service.options.get("ports").and_then(Json::as_array).cloned().unwrap_or_default();
     let is_it = |known: &Json| *known == port || known["port"] == port && known.get("protocol").is_none();
-    let first = all.iter().position(is_it).map_or(json!(port), |at| all.remove(at));
+    let added = if service.is_on_host() { json!(port) } else { json!({ "port": port, "private": false }) };
+    let first = all.iter().position(is_it).map_or(added, |at| all.remove(at));
     all.insert(0, first);
     service.set("ports", all);
 }

@@ -32,7 +32,7 @@ pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
 }
 
 /// Whether this folder decides on the rights of the nodes' role.
-fn sets_role(notes: &Notes) -> bool {
+pub(super) fn sets_role(notes: &Notes) -> bool {
     notes.role.is_none() && !notes.keeps_role && notes.parameters.contains_key(parameter::INSTANCE_PROFILE)
 }
 

@@ -17,6 +17,7 @@ mod end;
 mod first;
 mod login;
 mod notes;
+mod other_machines;
 pub(super) mod preconditions;
 mod prices;
 mod runner;
@@ -251,6 +252,18 @@ impl Site for Aws {
 
     async fn examine(&self, context: &Context, options: &Options, intent: &Intent) -> Examination {
         account::examine(context, options, intent).await
+    }
+
+    fn launches_machines(&self) -> bool {
+        true
+    }
+
+    fn wants_other_machines(&self, context: &Context, _: &Options, wish: &Value) -> bool {
+        Notes::read(context).is_ok_and(|notes| other_machines::differs(&notes.parameters, wish))
+    }
+
+    async fn change_machines(&self, project: &mut Project, _: &Options, wish: &Value) -> Result<(), Failure> {
+        other_machines::choose(project, wish).await
     }
 
     fn checks_intent(&self) -> bool {

@@ -7,6 +7,7 @@
 mod examine;
 mod existing;
 mod host;
+mod labels;
 mod moved;
 mod scale;
 

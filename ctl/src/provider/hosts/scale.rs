@@ -19,7 +19,7 @@ use crate::{
     },
     terminal::message::Failure,
 };
-use disco_model::node::{TaskUsers, UNREACHABLE};
+use disco_model::node::{PORT, TaskUsers, UNREACHABLE};
 use disco_provider::unit::{Beginning, NodeConfig, Table};
 use proto::v1::{self, write_reply, write_request};
 use std::time::Instant;
@@ -42,12 +42,13 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
     let client = project.cluster_client()?;
     if let Some(options) = options {
         let configured = client.write(write_request::Op::Configure(options.configure())).await;
-        configured.map_err(|e| e.failure("the cluster does not accept its options"))?;
+        configured.map_err(|e| first_call_failure(e, "the cluster does not accept its options"))?;
     }
     let refused = format!("cannot scale to {nodes}");
-    let reply = ready::set(client, nodes).await.map_err(|e| e.failure(refused))?;
+    let reply = ready::set(client, nodes).await.map_err(|e| first_call_failure(e, &refused))?;
     let (wanted, surplus) = listed.split_at(nodes as usize);
     ensure(project, wanted).await?;
+    super::labels::give(project, wanted).await?;
     let known = Inventory::read(&project.context)?;
     let unlisted = known.hosts.iter().filter(|entry| !entry.listed && entry.touched);
     for entry in surplus.iter().chain(unlisted) {
@@ -57,6 +58,17 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
     let reached = ready::until_ready(project.cluster_client()?, nodes, |words| progress.line(words)).await;
     project.remember(&reached.map_err(|e| e.failure(nodes))?)?;
     Ok(reply)
+}
+
+/// Until now, `disco` has reached the nodes over SSH only.
+fn first_call_failure(error: CallError, what: &str) -> Failure {
+    if !error.is_unanswered() {
+        return error.failure(what);
+    }
+    let hint = format!(
+        "open TCP port {PORT} in the firewalls of the host and its provider, as with `ufw allow {PORT}/tcp`; `disco doctor` tests it"
+    );
+    error.failure("this machine does not reach the cluster").hint(hint)
 }
 
 /// Installs or repairs the node on each of these hosts. The hosts are handled in parallel, and a failure on one does not stop the others.
@@ -207,7 +219,10 @@ async fn joined(project: &mut Project, entry: &Entry, machine: &Machine) -> Resu
             let failure = Failure::error(format!("the node on host {} did not join the cluster", entry.address));
             let last = machine.last_words().await;
             let failure = if last.is_empty() { failure } else { failure.because(format!("the last lines of its log:\n{last}")) };
-            return Err(failure.hint(format!("check that the host can reach {}", seeds(project).await?.join(", "))));
+            return Err(failure.hint(format!(
+                "check that the host can reach {}; a name must be in DNS or in its /etc/hosts, and `.local` is in neither",
+                seeds(project).await?.join(", ")
+            )));
         }
     }
     Ok(())

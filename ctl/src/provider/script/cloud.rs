@@ -61,6 +61,9 @@ pub struct Notes {
     pub ports: Vec<(u16, bool)>,
     /// `disco destroy` has ended every machine.
     pub ended: bool,
+    /// The provider's options and the arguments of `start_instance` from which the settings were made. An earlier release did not note them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asked: Option<Value>,
 }
 
 impl Notes {

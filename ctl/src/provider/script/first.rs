@@ -61,7 +61,8 @@ pub async fn start(project: &mut Project, wish: &Value) -> Result<InstanceSeen, 
 fn launch(project: &mut Project, cloud: &Cloud, mut notes: Notes, wish: &Value) -> Result<String, Failure> {
     // Until there is a machine, client.js may choose another kind. The list also shows that `list` works before anything depends on it.
     if project.seen()?.is_empty() {
-        notes = set_up(project, cloud, &notes, wish)?;
+        notes.key.as_ref().ok_or_else(no_key)?;
+        notes = set_up(project, cloud, &notes, wish, Offer::ask(cloud, wish)?)?;
     }
     let user_data = notes.host_key.map(|(private, public)| HostKey { private, public }.user_data()).unwrap_or_default();
     Notes::change(&project.context, |notes| notes.is_launching = true)?;
@@ -76,9 +77,39 @@ fn launch(project: &mut Project, cloud: &Cloud, mut notes: Notes, wish: &Value) 
     Ok(id)
 }
 
-fn set_up(project: &Project, cloud: &Cloud, notes: &Notes, wish: &Value) -> Result<Notes, Failure> {
+/// What decides about the kind of machines.
+pub fn asked(notes: &Notes, wish: &Value) -> Value {
+    json!({ "options": notes.given.options, "instance_type": wish["instance_type"], "image": wish["image"] })
+}
+
+/// Chooses the machines of a running cluster anew. Returns whether they are others now.
+pub fn choose_again(project: &Project, wish: &Value) -> Result<bool, Failure> {
+    let (cloud, notes) = cloud(project)?;
+    let asked = Some(asked(&notes, wish));
+    if notes.asked == asked || notes.key.is_none() {
+        return Ok(false);
+    }
+    let offer = match Offer::ask(&cloud, wish) {
+        // Perhaps nothing has changed, and the cluster's type is only sold out.
+        Err(failure) if notes.asked.is_none() => {
+            project.progress.line(format!("warning: {}", failure.in_one_line()));
+            return Ok(false);
+        }
+        offer => offer?,
+    };
+    let stored: Value = notes.parameters.get(SETTINGS).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+    if offer.settings.as_object().is_some_and(|fields| fields.iter().all(|(name, value)| stored[name] == *value)) {
+        return Notes::change(&project.context, |notes| notes.asked = asked).map(|_| false);
+    }
+    if !notes.parameters.contains_key(&super::program_parameter(offer.architecture())) {
+        let failure = Failure::negative(format!("the cluster cannot launch machines for {}", offer.architecture()));
+        return Err(failure.because("new machines fetch their program from a manager").hint("choose a type with the present processor"));
+    }
+    set_up(project, &cloud, &notes, wish, offer).map(|_| true)
+}
+
+fn set_up(project: &Project, cloud: &Cloud, notes: &Notes, wish: &Value, offer: Offer) -> Result<Notes, Failure> {
     let (_, public_key) = notes.key.as_ref().ok_or_else(no_key)?;
-    let offer = Offer::ask(cloud, wish)?;
     let price = offer.price();
     offer.check_program(&project.context)?;
     offer.warnings.iter().for_each(|warning| project.progress.line(format!("warning: {}", plain(warning))));
@@ -91,7 +122,7 @@ fn set_up(project: &Project, cloud: &Cloud, notes: &Notes, wish: &Value) -> Resu
     }
     let notes = Notes::change(&project.context, |notes| {
         notes.parameters.insert(SETTINGS.into(), settings);
-        notes.price = price;
+        (notes.price, notes.asked) = (price, Some(asked(notes, wish)));
         (notes.user, notes.callers) = (offer.user.unwrap_or_else(|| "root".into()), callers);
         if notes.pinned.is_empty() {
             let HostKey { private, public } = HostKey::new();

@@ -163,6 +163,24 @@ impl Site for Script {
         if project.client()?.is_some() { hand_over(project, None).await } else { Ok(()) }
     }
 
+    fn launches_machines(&self) -> bool {
+        true
+    }
+
+    fn wants_other_machines(&self, context: &Context, options: &Options, wish: &Value) -> bool {
+        let notes = Notes::read(context).and_then(|notes| notes.with(context, options));
+        notes.is_ok_and(|notes| notes.asked.as_ref().is_some_and(|before| *before != first::asked(&notes, wish)))
+    }
+
+    async fn change_machines(&self, project: &mut Project, _: &Options, wish: &Value) -> Result<(), Failure> {
+        if first::choose_again(project, wish)? {
+            hand_over(project, None).await?;
+            let price = self.price(&project.context, 1).map(|price| format!(", each for {price}")).unwrap_or_default();
+            project.progress.line(format!("new machines are as client.js asks{price}; {}", super::REPLACE));
+        }
+        Ok(())
+    }
+
     async fn check_is_visible(&self, project: &mut Project) -> Result<(), Failure> {
         take_mended_script(project)?;
         let (cloud, notes) = cloud(project)?;
@@ -181,7 +199,7 @@ impl Site for Script {
 
     /// Only returns advice, because `disco` knows only the first machine's host key.
     async fn renew_runner(&self, _: &Context, _: &v1::Node, _: &Digest, _: Option<&Program>) -> Result<Option<String>, Failure> {
-        Ok(Some("`disco instance terminate ID` replaces a machine".into()))
+        Ok(Some("`disco instance replace ID` replaces a machine".into()))
     }
 
     fn drift(&self, context: &Context) -> Result<Vec<String>, Failure> {
@@ -245,7 +263,7 @@ impl Site for Script {
 
     fn price(&self, context: &Context, nodes: u32) -> Option<String> {
         let (monthly, currency) = Notes::read(context).ok()?.price?;
-        Some(format!("about {:.2} {currency} a month (prices of the first bootstrap)", monthly * f64::from(nodes)))
+        Some(format!("about {:.2} {currency} a month (prices of the day when the type was chosen)", monthly * f64::from(nodes)))
     }
 
     fn billed(&self, project: &mut Project) -> Vec<String> {

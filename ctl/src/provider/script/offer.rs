@@ -45,9 +45,13 @@ impl Offer {
         Ok(offer.unwrap_or(Offer { settings: wish, ..Offer::default() }))
     }
 
+    pub fn architecture(&self) -> &str {
+        self.architecture.as_deref().unwrap_or("x86_64")
+    }
+
     /// Checks that there is a `discod` for the machines.
     pub fn check_program(&self, context: &Context) -> Result<(), Failure> {
-        context.places().locate(self.architecture.as_deref().unwrap_or("x86_64")).map(drop).map_err(|failure| {
+        context.places().locate(self.architecture()).map(drop).map_err(|failure| {
             failure.inside("cannot install a node on such a machine").hint(
                 "choose another `instance_type` in client.js, or put the discod for this architecture beside disco (docs/installing.md)",
             )

@@ -4,6 +4,7 @@
 mod lab;
 mod logins;
 mod lost;
+mod set_ups;
 mod shutdown;
 
 use disco_os::digest::Digest;

@@ -1,4 +1,4 @@
-//! Measures how much memory the leader takes while it launches three machines in the test cloud. The leader runs the release build.
+//! Tests the leader's launches in the test cloud: their kind, and how much memory they take. For that, the leader runs the release build.
 //! `memprof/budgets.toml` has the limit. DISCO_BIN must name the folder of the release build: `scripts/test machines` sets it.
 
 use crate::on_aws::cloud::{Cloud, Project};
@@ -47,4 +47,19 @@ fn daemon(cloud: &Cloud) -> u32 {
     let found: Vec<u32> = all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(installed).collect();
     assert_eq!(found.len(), 1, "a machine must run one daemon: {found:?}");
     found[0]
+}
+
+#[test]
+fn the_only_machine_is_replaced_by_one_of_another_type() {
+    let cloud = Cloud::start();
+    let project = Project::new(&cloud);
+    project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(1)"));
+    project.ok(&["bootstrap", "--yes"]);
+    project.write("client.js", &project.read("client.js").replace(".micro\"", ".small\", disk: \"12GiB\""));
+    project.ok(&["bootstrap", "--yes"]);
+    project.ok(&["instance", "replace", "--yes"]);
+    let types: Vec<String> = cloud.instances().into_iter().map(|instance| instance.instance_type).collect();
+    assert!(matches!(&types[..], [kind] if kind.ends_with(".small")), "{types:?}");
+    assert_eq!(project.ready(), 1);
+    project.ok(&["destroy", "--yes"]);
 }

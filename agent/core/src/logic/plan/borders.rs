@@ -3,6 +3,7 @@
 use crate::logic::state::{SecretChanges, SetBy, State};
 use disco_model::{
     deploy::Source,
+    node_image::is_volunteer,
     open_port::OpenPort,
     planned::PlannedChange,
     project::Project,
@@ -24,12 +25,15 @@ fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<Stri
         names.map(|name| if name.host.is_empty() && !name.is_webhook() { "the nodes' addresses".to_owned() } else { name.to_string() });
     let foreign = spec.links.iter().flatten().filter(|(_, target)| !project.owns(target));
     let local = spec.ports.iter().filter(|port| port.is_local()).filter_map(|port| Some(OpenPort { port: port.public?, udp: port.udp }));
+    let closed = spec.closed_ports();
+    let private = spec.ports.iter().filter(|port| spec.has_own_network() && port.public.is_none() && !closed.contains(&port.port));
     let networks = spec.network_names().filter(|network| !project.owns(network));
     let secrets = spec.secrets().filter(|name| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
     let auths: BTreeSet<&str> = spec.auth_services().filter(|auth| !project.owns(auth)).collect();
     let lists = [
         ("opens", ranges(ports)),
         ("opens, for its nodes only,", ranges(local)),
+        ("opens, for nodes and private addresses only,", ranges(private.map(|port| OpenPort { port: port.port, udp: port.udp }))),
         ("is public at", names.collect()),
         ("links to another project's", foreign.map(|(_, target)| project.short_name(target).into_owned()).collect()),
         ("has its visitors checked by another project's", auths.iter().map(|auth| project.short_name(auth).into_owned()).collect()),
@@ -117,6 +121,22 @@ pub(crate) fn dead_links(state: &State, project: &Project, declaration: &Declara
         warnings.extend(targets.into_iter().map(warning));
     }
     warnings
+}
+
+/// Names the services that stay on a volunteer's node only because their volume is there.
+pub(crate) fn on_volunteers(state: &State, project: &Project, declaration: &Declaration) -> Vec<String> {
+    let note = |(name, spec): (&String, &ServiceSpec)| {
+        let node = |volume| state.nodes.get(&state.volume(volume)?.node).filter(|node| is_volunteer(node));
+        let (volume, node) = spec.data().find_map(|volume| Some((volume, node(volume)?)))?;
+        Some(format!(
+            "service `{}` stays on the volunteer's node {}, which has its volume {}: `disco volume move` takes it elsewhere, and `place: {{ \
+             volunteers: true }}` accepts it",
+            project.short_name(name),
+            node.name,
+            project.short_name(volume)
+        ))
+    };
+    declaration.services.iter().filter(|(_, spec)| spec.on_volunteers != Some(true)).filter_map(note).collect()
 }
 
 /// Warns of the parts of a stored version that a rollback does not bring back.

@@ -170,8 +170,11 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     // The copies on a machine are lost with it.
     let keepers = || input.state.repositories().filter(|(_, copies)| !copies.is_over).filter_map(|(_, copies)| copies.node());
     let has_copies = |i: &InstanceRecord| keepers().any(|node| Some(node) == i.node);
-    victims.sort_by_key(|i| (is_present(i), has_given_up(i), has_copies(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal));
-    let mut ending = Vec::new();
+    victims.sort_by_key(|i| {
+        (is_present(i), !is_drained(input, i), has_given_up(i), has_copies(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal)
+    });
+    // This leader's machine ends when another node leads.
+    let (too_many, mut ending) = (too_many.saturating_sub(usize::from(must_end(input) == Some(input.me))), Vec::new());
     for victim in victims {
         if ending.len() < too_many && !disks::is_last_in_zone(input.state, victim, &ending) {
             ending.push(victim);
@@ -180,11 +183,17 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     decisions.extend(ending.into_iter().map(|victim| end(input, victim, EndReason::TooMany)));
 }
 
-/// If there are too many machines and all but one have volumes, that one machine must end. Returns its node. If that node is the leader,
-/// another node must become the leader first.
+fn is_drained(input: &PlanInput, machine: &InstanceRecord) -> bool {
+    machine.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| node.state == NodeState::Draining)
+}
+
+/// If there are too many machines, and one is drained or all others have volumes, that machine must end. Returns its node. If that node is
+/// the leader, another node must become the leader first.
 pub(super) fn must_end(input: &PlanInput) -> Option<NodeId> {
-    let mut may_end = input.state.machines().filter(|i| !has_data(input, i) && !disks::is_last_in_zone(input.state, i, &[]));
-    let only = may_end.next().filter(|_| may_end.next().is_none())?;
+    let may_end = || input.state.machines().filter(|i| !has_data(input, i) && !disks::is_last_in_zone(input.state, i, &[]));
+    let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
+    let drained = may_end().find(|i| is_drained(input, i)).filter(|_| input.state.machines().all(is_present));
+    let only = drained.or_else(|| may_end().next().filter(|_| may_end().nth(1).is_none()))?;
     only.node.filter(|_| input.has_provider && too_many(input) > 0)
 }
 

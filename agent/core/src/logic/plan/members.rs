@@ -80,7 +80,7 @@ fn expects_worker(input: &PlanInput) -> bool {
     is_new && workers.any(|n| input.can_take_part(n) && !input.observed.reach().is_reached(n.id))
 }
 
-fn may_vote(input: &PlanInput, node: &NodeRecord, preference: Option<Role>) -> bool {
+pub(super) fn may_vote(input: &PlanInput, node: &NodeRecord, preference: Option<Role>) -> bool {
     let admitted = node.admitted == Role::Manager || preference == Some(Role::Manager);
     admitted && !upgrade::is_outdated(input.state, node) && !input.state.is_leaving(node)
 }

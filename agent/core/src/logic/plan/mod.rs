@@ -60,7 +60,7 @@ mod volumes;
 
 pub(crate) use address::provider_view;
 pub(crate) use backups::period_begin;
-pub(crate) use borders::{dead_links, not_restored};
+pub(crate) use borders::{dead_links, not_restored, on_volunteers};
 pub(crate) use certificates::order_failed;
 pub use certificates::{CertificateStep, renewal_ms};
 pub use changes::changes;

@@ -622,6 +622,10 @@ impl Observed {
         tries.not_before = now + wait_ms.unwrap_or(own_ms);
     }
 
+    pub(crate) fn order_pauses(&mut self, name: &str, until: u64) {
+        self.orders.entry(name.to_owned()).or_default().not_before = until;
+    }
+
     pub(crate) fn order_moved(&mut self, name: &str) {
         self.orders.remove(name);
     }

@@ -105,10 +105,12 @@ impl<'a> FreeCapacity<'a> {
 
     /// Whether a task of the service may well fail on this node.
     pub(super) fn is_doubtful(&self, service: &str, node: NodeId) -> bool {
-        self.observed.is_some_and(|observed| {
-            observed.failed_starts.avoids(service, node, observed.now)
-                || observed.conditions.of(node).iter().any(Condition::is_system_disk_full)
-        })
+        let lacks_port = self.state.ports_in_use(service, node).next().is_some();
+        lacks_port
+            || self.observed.is_some_and(|observed| {
+                observed.failed_starts.avoids(service, node, observed.now)
+                    || observed.conditions.of(node).iter().any(Condition::is_system_disk_full)
+            })
     }
 
     /// A task uses its resources until its node reports that it ended, whether the task is wanted or not.
@@ -321,6 +323,12 @@ impl<'a> FreeCapacity<'a> {
         fit.retain(|s| spec.deploy.is_none() || !disco_model::node_image::is_volunteer(s.node));
         if fit.is_empty() {
             return Err("it gets a deploy certificate, and all suitable nodes are volunteers".into());
+        }
+        fit.retain(|s| self.state.trusts(s.node, spec));
+        if fit.is_empty() {
+            return Err(
+                "it has secrets or volumes, and all suitable nodes are volunteers: `place: { volunteers: true }` allows them".into()
+            );
         }
         fit.retain(|s| self.state.is_eligible(s.node, spec));
         if fit.is_empty() {

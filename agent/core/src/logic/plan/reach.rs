@@ -9,8 +9,14 @@
 //! it reaches that address.
 
 use super::{Call, CallKey, Decision, PlanInput, members, reached::ALIVE_WITHIN_MS};
-use disco_model::{ids::NodeId, io::Obstacle, node::NodeRecord, problem::Problem};
-use std::collections::BTreeMap;
+use disco_model::{
+    address_range::is_private_caller,
+    ids::NodeId,
+    io::Obstacle,
+    node::{NodeRecord, Role},
+    problem::Problem,
+};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let now = input.now.mono;
@@ -24,10 +30,20 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// Adds a problem for each node that the leader cannot call, and for each node that cannot connect to the leader's advertised address.
+/// Adds a problem for each node that the leader cannot call although it should vote, and for each node that cannot connect to the leader's advertised address.
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let alive = || input.state.nodes.values().filter(|node| input.is_alive(node));
-    problems.extend(alive().filter_map(|node| input.why_unreachable(node)));
+    let odd = |count: usize| count.min(input.state.settings.managers as usize).saturating_sub(1) / 2;
+    let candidates = || alive().filter(|node| node.preference != Some(Role::Worker) && members::may_vote(input, node, node.preference));
+    let lacks_voters = odd(candidates().filter(|node| input.can_take_part(node)).count()) < odd(candidates().count());
+    let is_private = |node: &NodeRecord| node.address.parse().is_ok_and(|address: SocketAddr| is_private_caller(address.ip()));
+    // A machine behind a router does all that a worker does.
+    let is_harmless = |node: &NodeRecord, problem: &Problem| {
+        let is_at_home = is_private(node) && input.state.nodes.get(&input.me).is_some_and(|me| !is_private(me));
+        let is_needed = node.member.is_some() || lacks_voters && !is_at_home && candidates().any(|other| other.id == node.id);
+        matches!(problem, Problem::NodeUnreachable { .. }) && !is_needed
+    };
+    problems.extend(alive().filter_map(|node| input.why_unreachable(node).filter(|problem| !is_harmless(node, problem))));
     problems.extend(alive().filter_map(|node| input.why_no_way_back(node)));
 }
 

@@ -17,6 +17,7 @@ use disco_model::{
 
 /// The services that do not run as declared.
 pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Vec<Problem>) {
+    problems.extend(input.state.port_problems());
     // Skip the services that `disco run` creates, because that command reports their problems itself.
     for service in input.state.services.values().filter(|service| single_of(&service.name).is_none()) {
         let name = &service.name;

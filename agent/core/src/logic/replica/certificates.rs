@@ -3,7 +3,7 @@
 
 use super::{Config, Replica, config::authority, dns::dns_access, sealed::open_named, time::Time};
 use crate::logic::{
-    plan,
+    kinds, plan,
     plan::{CallKey, CertificateStep, Decision},
     seal::Sealer,
     state::{State, bounded},
@@ -34,6 +34,9 @@ const LOOKS_BEFORE_REPORT: u32 = 4;
 
 /// A user-supplied certificate that the cluster's clock shows as expired is read again after this long, in case the clock was wrong.
 const EXPIRED_AGAIN_MS: u64 = 3_600_000;
+
+/// The nodes answer a challenge only when they know of its order, and a worker asks for news once a second.
+const ORDER_SPREADS_MS: u64 = 3_000;
 
 impl Replica {
     /// Performs the next step in obtaining a certificate.
@@ -73,6 +76,10 @@ impl Replica {
                 let is_due = renew_from_ms.is_some_and(|from_ms| from_ms <= self.time.reading(now));
                 let issued = self.state.certificate(name).and_then(|record| record.issued.as_ref());
                 leading.observed.advice.record(name, issued.filter(|_| is_due), now);
+            }
+            Certified::Ordered { .. } if self.state.nodes.len() > 1 => {
+                leading.observed.order_moved(name);
+                leading.observed.order_pauses(name, now + ORDER_SPREADS_MS);
             }
             _ => leading.observed.order_moved(name),
         }
@@ -210,6 +217,8 @@ pub(super) fn add_certificates(table: &mut IngressTable, state: &State, config: 
         Some(ServedCertificate { names: vec![host.to_owned()], chain: issued.chain.clone(), key })
     };
     let hosts: BTreeSet<&str> = table.routes.iter().map(|route| route.name.host.as_str()).collect();
+    let is_ordered = |host: &&&str| state.certificate(host).is_some_and(|record| record.order.is_some());
+    table.ordered = state.allows(kinds::OWN_CHALLENGES).then(|| hosts.iter().filter(is_ordered).map(|host| (*host).to_owned()).collect());
     table.certificates = hosts.into_iter().filter_map(certificate).collect();
 }
 

@@ -286,6 +286,7 @@ impl Replica {
         if let Some(correction) = self.time.correct_clock(&self.state, &self.config, &self.seat, self.now, &mut self.outbox) {
             return self.set_clock_back(correction);
         }
+        self.record_ports_in_use();
         let departs = self.departs();
         let Some(leading) = &mut self.leading else { return false };
         leading.observed.hear_departure(self.config.node, departs, self.now.mono);

@@ -38,6 +38,9 @@ impl Replica {
         let kind = |trouble: &VisitorTrouble| if let VisitorTrouble::Limit(limit) = trouble { Some(discriminant(limit)) } else { None };
         let before = leading.network_limits.insert(node, limits.clone()).unwrap_or_default();
         leading.network_limits.retain(|node, list| !list.is_empty() && self.state.nodes.contains_key(node));
+        if limits.iter().any(|limit| matches!(limit, NetworkLimit::PortInUse(_)) && !before.contains(limit)) {
+            self.plan_soon();
+        }
         let mut known: Vec<_> = of_visitors(&before).map(kind).collect();
         for trouble in of_visitors(&limits) {
             if !known.contains(&kind(trouble)) && self.state.allows(kinds::VISITOR_EVENTS) {
@@ -45,6 +48,20 @@ impl Replica {
                 self.propose_soon(Command::NodeVisitors { node, trouble: trouble.clone() });
             }
         }
+    }
+
+    /// Queues each port that a node reports as in use, until the state has it.
+    pub(super) fn record_ports_in_use(&mut self) {
+        let reported = self.leading.iter().flat_map(|leading| &leading.network_limits).filter(|(node, _)| **node != self.config.node);
+        let reported = reported.map(|(node, limits)| (*node, &limits[..])).chain([(self.config.node, self.contact.network_limits.list())]);
+        let found =
+            reported.flat_map(|(node, limits)| limits.iter().map(move |limit| (node, limit))).filter_map(|(node, limit)| match limit {
+                NetworkLimit::PortInUse(found) if self.state.is_new_port_in_use(node, found) => {
+                    Some(Command::NodePortInUse { node, found: found.clone() })
+                }
+                _ => None,
+            });
+        found.collect::<Vec<_>>().into_iter().for_each(|command| self.propose_soon(command));
     }
 
     pub(super) fn network_problems(&self) -> impl Iterator<Item = Problem> {
@@ -87,6 +104,6 @@ fn problem(node: String, limit: NetworkLimit) -> Option<Problem> {
         NetworkLimit::PortClosed(why) => Problem::NodePortClosed { node, why },
         NetworkLimit::NoSwitch { why } => Problem::NodeNetworkFails { node, why },
         NetworkLimit::Visitors(VisitorTrouble::Limit(limit)) => limit.problem(node),
-        NetworkLimit::Visitors(VisitorTrouble::Restart) | NetworkLimit::NoAddress { .. } => return None,
+        NetworkLimit::Visitors(VisitorTrouble::Restart) | NetworkLimit::NoAddress { .. } | NetworkLimit::PortInUse(_) => return None,
     })
 }

@@ -54,6 +54,7 @@ impl Allowances {
             | Command::NodeDescribe { node, .. }
             | Command::NodeOffer { node, .. }
             | Command::NodeRoom { node, .. }
+            | Command::NodePortInUse { node, .. }
             | Command::NodeDocker { node, .. }
             | Command::NodeArchitecture { node, .. } => (*node, false),
             Command::Volume(VolumeChange::Zone { node, .. }) | Command::NodeDiffered { node, .. } | Command::NodeVisitors { node, .. } => {

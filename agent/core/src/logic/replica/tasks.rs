@@ -161,6 +161,7 @@ impl Tasks {
             let mut links = links.clone();
             links.published.retain(|port| !is_needed(port));
             links.published_too.retain(|port| !is_needed(port));
+            links.published_6.retain(|port| !is_needed(port) || order.spec.has_own_network());
             self.set_links(links, outbox);
         }
     }
@@ -180,7 +181,8 @@ impl Tasks {
         }
     }
 
-    fn set_ingress(&mut self, ingress: IngressTable, outbox: &mut Outbox) {
+    fn set_ingress(&mut self, mut ingress: IngressTable, outbox: &mut Outbox) {
+        ingress.request_logs.clear();
         if self.ingress.as_ref() != Some(&ingress) {
             self.ingress = Some(ingress.clone());
             outbox.push(Effect::Ingress(ingress));

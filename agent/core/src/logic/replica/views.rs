@@ -109,6 +109,7 @@ impl Replica {
         let group = self.seat.group();
         let events = &self.state.events;
         StatusView {
+            finishing_opens: self.state.ports_without_ipv6(),
             cluster: self.state.cluster,
             seeds: self.state.settings.seeds.as_ref().map(|seeds| seeds.at.clone()),
             cluster_name: self.state.name.clone(),
@@ -167,7 +168,7 @@ impl Replica {
         let hosts: Vec<&str> = own.flat_map(|service| service.spec().public_hosts()).collect();
         status.certificates.retain(|certificate| hosts.contains(&certificate.name.as_str()));
         status.provider.launch.retain(|name, _| name == parameter::ADDRESS);
-        StatusView { instances: Vec::new(), ..status }
+        StatusView { instances: Vec::new(), finishing_opens: Vec::new(), ..status }
     }
 }
 

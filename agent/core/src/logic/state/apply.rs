@@ -173,6 +173,7 @@ impl State {
             Command::DnsName { name, is_set } => self.dns_names_change(name, is_set),
             Command::ImageSet { name, digest, bytes, architectures } => self.image_set(name, digest, bytes, architectures),
             Command::BuildStart(order) => self.build_start(index, &order),
+            Command::NodePortInUse { node, found } => self.node_port_in_use(node, found),
             Command::NodeRoom { node, step } => self.node_room(node, step),
             Command::NodeOffer { node, offer } => self.node_offer(node, offer),
             Command::NodeArchitecture { node, architecture } => self.node_architecture(node, architecture),

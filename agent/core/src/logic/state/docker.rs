@@ -104,7 +104,9 @@ impl State {
     /// labels alone decide, as in the releases without the setting.
     pub(crate) fn is_eligible(&self, node: &NodeRecord, spec: &ServiceSpec) -> bool {
         let is_better = |other: &NodeRecord| other.docker.is_some() && has_labels(other, spec);
-        has_labels(node, spec) && (node.docker.is_some() || !spec.mounts_docker_socket() || !self.nodes.values().any(is_better))
+        has_labels(node, spec)
+            && self.trusts(node, spec)
+            && (node.docker.is_some() || !spec.mounts_docker_socket() || !self.nodes.values().any(is_better))
     }
 
     pub fn docker_problems(&self) -> impl Iterator<Item = Problem> {

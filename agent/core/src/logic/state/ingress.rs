@@ -2,6 +2,7 @@
 
 use super::{State, apply::Outcome};
 use disco_model::{
+    address_range::AddressRange,
     dns::DnsProvider,
     docker::NO_TASK,
     ids::NodeId,
@@ -29,9 +30,13 @@ impl State {
         if !self.serves_public_names(node) {
             return IngressTable::default();
         }
-        let mut routes = Vec::new();
+        let (mut routes, mut request_logs) = (Vec::new(), BTreeMap::new());
         for (service, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
             let Some(public) = &spec.public else { continue };
+            if let Some(logs) = spec.logs.as_deref().filter(|logs| logs.requests == Some(true)) {
+                let secrets = logs.secrets().filter_map(|name| Some((name.clone(), open(&SecretName::new(Project::of(service), name))?)));
+                request_logs.insert(service.clone(), (logs.clone(), secrets.collect()));
+            }
             for route in public.all_routes().iter() {
                 // If the password's secret is not set, use an empty list of logins. An empty list refuses every visitor, whereas no list
                 // would admit everybody.
@@ -56,11 +61,13 @@ impl State {
                     options: options.clone(),
                     auth_tasks: auth_tasks.clone(),
                     timeout_ms: route.timeout_ms.unwrap_or(ANSWER_TIMEOUT_MS),
+                    has_default_timeout: route.timeout_ms.is_none(),
                 }));
             }
         }
         let trusted_proxies = self.settings.trusted_proxies.clone().filter(|_| !routes.is_empty());
-        IngressTable { routes, trusted_proxies, ..IngressTable::default() }
+        let network = self.addresses.as_ref().filter(|_| !routes.is_empty()).map(|book| AddressRange::of(book.range.ip().into(), 16));
+        IngressTable { routes, trusted_proxies, network, request_logs, ..IngressTable::default() }
     }
 
     /// The healthy tasks that take connections at this port.

@@ -48,7 +48,7 @@ impl State {
                 }
             }
         }
-        // Skip the ports that this node's own tasks occupy. If several services want a port, the first one gets it.
+        // Skip the ports that this node's own tasks occupy. Of services that share a port since an earlier release, the first gets it.
         let mut used: BTreeMap<Option<u16>, Vec<&PortSpec>> = BTreeMap::new();
         for port in serving().filter(|task| task.wanted).filter_map(|task| self.spec_of(task)).flat_map(|spec| &spec.ports) {
             used.entry(port.public).or_default().push(port);
@@ -71,14 +71,18 @@ impl State {
             }
             // The proxy carries no UDP.
             for port in spec.ports.iter().filter(|port| !port.udp || self.tasks_of(name).any(TaskRecord::is_routed)) {
-                let Some(public) = port.public else { continue };
+                let Some(published) = PublishedPort::of(name, port).filter(|_| !port.is_host_mode()) else { continue };
+                if self.ports_in_use(name, node).any(|found| found.port == published && !found.only_ipv6) {
+                    continue;
+                }
                 let rivals = used.entry(port.public).or_default();
                 if !rivals.iter().any(|rival| rival.collides_with(port)) {
                     rivals.push(port);
-                    table.publish(PublishedPort { public, target: name.clone(), port: port.port, udp: port.udp, at: port.at.clone() });
+                    table.publish(published);
                 }
             }
         }
+        self.add_ports(node, &mut table);
         let addresses = self.services.values().flat_map(|service| &service.spec().ports).filter_map(|port| port.at.as_ref());
         table.port_addresses = BTreeSet::from_iter(addresses).into_iter().cloned().collect();
         let to_caller = |((service, target), nodes): ((&str, &str), BTreeSet<NodeId>)| Caller {

@@ -45,6 +45,7 @@ mod moves;
 mod network;
 mod own_bucket;
 mod pieces;
+mod ports;
 mod projects;
 mod recovery;
 mod removal;
@@ -73,6 +74,7 @@ mod update_copies;
 mod users;
 mod versions;
 mod volumes;
+mod volunteers;
 
 pub use address_book::AddressBook;
 pub(crate) use apply::BUSY;

@@ -107,6 +107,7 @@ impl State {
             ProjectChange::ServicesStop(names) => self.with_services(project, &names, State::stop_services),
             ProjectChange::ServicesStart(names) => self.with_services(project, &names, State::start_services),
             ProjectChange::ServicesRemove(names) => self.with_services(project, &names, State::remove_services),
+            ProjectChange::PortsRetry => self.ports_retry(project),
             ProjectChange::Remove => self.project_remove(project),
             ProjectChange::SecretSet { name, sealed } => self.secret_set(project, name, sealed),
             ProjectChange::SecretRemove(name) => self.secret_remove(project, &name),

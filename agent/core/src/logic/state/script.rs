@@ -141,6 +141,7 @@ impl State {
         set.rights.into_iter().try_for_each(|rights| self.check_rights(project, declaration, rights, is_admins_return))?;
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
+        self.check_ports(project, &declaration.services)?;
         self.check_disks(project, declaration)?;
         if set.commit.is_some() && set.was_in_force.is_none() {
             self.check_keeps_volumes(project, declaration)?;

@@ -84,6 +84,13 @@ impl State {
                 return Outcome::refused("invalid", why);
             }
         }
+        if spec.public.is_some() || spec.has_public_port() {
+            let own = self.services.values().filter(|service| project.owns(&service.name) && service.name != name);
+            let all = own.map(|service| (service.name.clone(), service.spec().clone())).chain([(name.clone(), spec.clone())]);
+            if let Err(why) = self.check_ports(project, &all.collect()) {
+                return Outcome::refused("invalid", why);
+            }
+        }
         if !self.services.contains_key(&name) && self.services.len() >= services_max {
             return Outcome::because(Reason::TooManyServices { max: services_max });
         }
@@ -123,6 +130,7 @@ impl State {
                     runs: None,
                     renewed: None,
                     went_back: None,
+                    ports_in_use: None,
                     host: None,
                     held_files: None,
                     update_copies,
@@ -148,6 +156,7 @@ impl State {
         let count = spec.replica_range().zip(self.services.get(name)).map(|(range, old)| self.desired(old).clamp(range.min, range.max));
         let Some(service) = self.services.get_mut(name) else { return 0 };
         service.replicas_for_load = count;
+        service.ports_in_use.iter_mut().for_each(|list| list.retain(|(_, found)| super::ports::declares(&spec, &found.port)));
         note_unmigrated(service);
         (service.migration, service.failed_migration) = (migration, None);
         // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
@@ -258,6 +267,7 @@ impl State {
     }
 
     pub(super) fn service_restart(&mut self, name: &str) -> Outcome {
+        self.services.get_mut(name).into_iter().for_each(|service| service.ports_in_use = None);
         match self.services.get(name) {
             None => return no_service(name),
             Some(service) if service.halt.is_some() => {

@@ -51,6 +51,7 @@ impl State {
                 filled,
                 had_data,
                 has_renamed_volume,
+                port_in_use: self.port_in_use(task).cloned().map(Box::new),
                 earlier_image: earlier.and_then(|spec| spec.container.as_ref()?.image.digest),
             }
         };

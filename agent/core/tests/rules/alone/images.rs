@@ -69,8 +69,11 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
     assert_eq!(handle(answered(Orders { index: 100, links, ..Orders::default() })), (Some(1), false));
 
     let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
-    let spec =
-        ServiceSpec { container, ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None }], ..ServiceSpec::default() };
+    let spec = ServiceSpec {
+        container,
+        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None }],
+        ..ServiceSpec::default()
+    };
     let (number, service, volumes, link_ports) = (TaskNumber(7), "web".into(), vec![], Default::default());
     let order = TaskOrder { number, service, version: 1, wanted: true, spec, volumes, link_ports, ..TaskOrder::default() };
     let orders = |index| Orders { index, tasks: vec![order.clone()], ..Orders::default() };

@@ -55,6 +55,7 @@ const ADMINS_MAY: &[&str] = &[
     "Project ModulesPut",
     "Project ModulesRollback",
     "Project ReturnTo",
+    "Project PortsRetry",
     "Project Remove",
     "Project SecretRemove",
     "Project ServicesStop",
@@ -79,8 +80,15 @@ const SCRIPTS_MAY: &[&str] = &[
     "Project KvDelete",
     "Project ServiceSet",
 ];
-const DEPLOYS_MAY: &[&str] =
-    &["ModulesPut", "ModulesRollback", "Project ModulesPut", "Project ModulesRollback", "Project ReturnTo", "Project DeployReport"];
+const DEPLOYS_MAY: &[&str] = &[
+    "ModulesPut",
+    "ModulesRollback",
+    "Project ModulesPut",
+    "Project ModulesRollback",
+    "Project ReturnTo",
+    "Project PortsRetry",
+    "Project DeployReport",
+];
 
 fn name(command: &Command) -> String {
     let change = match command {

@@ -222,7 +222,7 @@ fn the_secrets_of_a_stack_go_when_it_and_its_volumes_are_gone() {
 fn a_plan_names_what_crosses_a_border() {
     let mounts = vec![Mount::new(MountSource::Node("/etc".into()), "/host".into(), false)];
     let container = ContainerSpec { mounts, privileged: true, ..ContainerSpec::new(Image { name: "box".into(), digest: None }) };
-    let ports = [80, 5000, 5001, 5002].map(|port| PortSpec { port, public: Some(port), udp: port > 80, at: None }).to_vec();
+    let ports = [80, 5000, 5001, 5002].map(|port| PortSpec { port, public: Some(port), udp: port > 80, at: None, scope: None }).to_vec();
     let links = Some([("db".into(), "dbb".into()), ("mail".into(), "other/mail".into())].into());
     let service = ServiceSpec { container: Some(container.into()), ports, links, ..web("a").remove(0).1 };
     let planned = plan(&mut World::new(), PlanOf::Draft(draft("a", &[])), vec![("web".into(), service)]);

@@ -82,10 +82,10 @@ samples! {
     Leading: [Command::Leading(NodeId(1))],
     ModulesPut: [Command::ModulesPut(texts("cluster.js"))],
     ModulesRollback: [Command::ModulesRollback],
-    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range())],
+    Declare: [declare(spec(Replicas::Count(2), RestartPolicy::Always), settings(Some(texts("type")))), declare_all(spec_of_kind_7(), notifying()), declare_all(full_spec(), with_range()), declare_all(super::specs::spec_of_kind_9(), with_range())],
     ScriptError: [Command::ScriptError("cluster.js:3: no such thing".into())],
     ScriptLed: [Command::ScriptLed(4)],
-    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec())],
+    ServiceSet: [service_set(spec(Replicas::Count(2), RestartPolicy::Always)), service_set(spec_of_kind_7()), service_set(full_spec()), service_set(super::specs::spec_of_kind_9())],
     ServiceScale: [Command::ServiceScale { name: "web".into(), replicas: 3 }],
     ServiceRestart: [Command::ServiceRestart("web".into())],
     ServiceRollback: [Command::ServiceRollback("web".into())],
@@ -111,6 +111,7 @@ samples! {
     Volume: [Command::Volume(VolumeChange::Remove { name: "data".into(), used: true })],
     ImageSet: [Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1 << 20, architectures: None }, Command::ImageSet { name: "app:latest".into(), digest: Digest::new([6; 32]), bytes: 1, architectures: Some(["x86_64".into()].into()) }],
     NodeRoom: [Command::NodeRoom { node: NodeId(1), step: RoomStep::Freed(1 << 20) }],
+    NodePortInUse: [Command::NodePortInUse { node: NodeId(1), found: disco_model::link::PortInUse { port: disco_model::link::PublishedPort { public: 8080, target: "web".into(), port: 80, udp: false, at: Some("127.0.0.1".into()) }, only_ipv6: false, holder: "sshd".into() } }],
     NodeOffer: [Command::NodeOffer { node: NodeId(1), offer: offer().into() }],
     NodeArchitecture: [Command::NodeArchitecture { node: NodeId(1), architecture: "x86_64".into() }],
     NodeDocker: [Command::NodeDocker { node: NodeId(1), docker: Some(Box::new(disco_model::docker::DockerSeen { socket: "/run/docker.sock".into(), trouble: Some("late".into()), containers: [("pg".into(), Default::default())].into() })) }],
@@ -195,7 +196,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 21] {
+fn project_changes() -> [(&'static str, ProjectChange); 22] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -225,6 +226,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 21] {
             commit: Some("c".repeat(40)),
         })),
         ReturnTo(1),
+        PortsRetry,
         DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::Fault::default()) }),
         DeployWish(deploy::DeployWish::Pin("c".repeat(40))),
         DeployPass(deploy::Pass { task: TaskNumber(1), key: vec![1; 32], certificate: vec![1] }),
@@ -256,6 +258,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 21] {
             DeployWish(_) => "ProjectChange::DeployWish",
             DeployPass(_) => "ProjectChange::DeployPass",
             ReturnTo(_) => "ProjectChange::ReturnTo",
+            PortsRetry => "ProjectChange::PortsRetry",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",
         };
         (name, change)

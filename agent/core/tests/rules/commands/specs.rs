@@ -75,6 +75,7 @@ pub fn full_spec() -> ServiceSpec {
             tag: Some("web".into()),
             facility: Some("local0".into()),
             root: Some("PEM".into()),
+            requests: None,
         })),
         before: Some(vec!["migrate".into()]),
         restart_with: Some(vec!["db".into()]),
@@ -85,14 +86,25 @@ pub fn full_spec() -> ServiceSpec {
         builds_on: Some(disco_model::ids::NodeId(1)),
         docker: Some(Box::new(disco_model::docker::DockerTarget { container: "pg".into(), node: Some("n1".into()) })),
         networks: Some([("back".into(), vec!["web".into()])].into()),
-        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: Some("127.0.0.1".into()) }],
+        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: Some("127.0.0.1".into()), scope: None }],
         ..spec_of_kind_7()
     }
+}
+
+/// `full_spec`, and the fields of kind 9.
+pub fn spec_of_kind_9() -> ServiceSpec {
+    let mut spec = ServiceSpec { on_volunteers: Some(true), ..full_spec() };
+    spec.ports[0].scope = Some(disco_model::service::PortScope::Host);
+    spec.logs.iter_mut().for_each(|logs| logs.requests = Some(true));
+    let routes = spec.public.iter_mut().flat_map(|public| public.routes.iter_mut().flatten());
+    routes.for_each(|route| route.options.upload_bytes_max = Some(1 << 20));
+    spec
 }
 
 /// A spec that fills every field up to kind 7.
 pub fn spec_of_kind_7() -> ServiceSpec {
     ServiceSpec {
+        on_volunteers: None,
         networks: None,
         command: vec!["/bin/web".into()],
         cwd: Some("/srv".into()),
@@ -102,7 +114,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         stop_timeout_ms: 5_000,
         env: texts("MODE"),
         replicas: Replicas::Count(1),
-        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None }],
+        ports: vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None }],
         memory: Some(1 << 20),
         cpus_milli: Some(500),
         labels: texts("zone"),
@@ -151,6 +163,7 @@ pub fn ranges() -> Vec<AddressRange> {
 fn routed() -> Public {
     let options = RouteOptions {
         strip: true,
+        upload_bytes_max: None,
         protocol: TaskProtocol::H2c,
         sticky: Some("task".into()),
         compress: true,

@@ -221,6 +221,7 @@ impl Walker {
             Command::NodeArchitecture { node, .. }
             | Command::NodeOffer { node, .. }
             | Command::NodeRoom { node, .. }
+            | Command::NodePortInUse { node, .. }
             | Command::NodeDocker { node, .. } => *node = self.node(),
             Command::NodeUpdate { node, cpus, .. } => (*node, *cpus) = (self.node(), number as u32 % 8),
             Command::NodeRemove(node) if !one_in(4) => *node = NodeId(99),

@@ -62,6 +62,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         unmigrated: None,
         deploy: None,
         last_node: None,
+        ports_in_use: None,
     };
     play.state.services.insert("web".into(), web);
     assert!(!removes_after(&mut play, 1), "the leader's observation is old, but the state shows that a service needs the image");

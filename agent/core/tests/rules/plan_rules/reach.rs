@@ -4,6 +4,7 @@ use crate::plan_rules::*;
 use disco_model::{
     dns::DnsProvider,
     io::Obstacle,
+    node::{NodeRecord, NodeState},
     public::{Public, PublicName},
     service::{PortSpec, ServiceSpec},
     service_record::{Rollout, ServiceRecord},
@@ -48,10 +49,22 @@ fn an_unreachable_node_gets_no_seat_and_blocks_no_other_node() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, Some(3)), (4, READY, Some(4))], &[1], &[3, 4]);
     play.hide(2, 5_000);
     assert!(play.decide().contains(&joint(&[3, 4], &[], &[])));
-    let problems = play.problems();
     let problem = "n1 cannot reach n2 at 127.0.0.2:5080: is the port open, and is that the address of n2?";
-    assert!(problems.iter().any(|known| known == problem), "{problems:?}");
-    assert_eq!(play.can_change_role(2, Role::Manager), Err(problem.into()));
+    assert!(play.can_change_role(2, Role::Manager).is_err_and(|why| why.starts_with(problem)));
+}
+
+#[test]
+fn an_unreachable_node_is_a_problem_only_if_the_cluster_lacks_its_vote() {
+    let is_problem = |others: &[(u64, NodeState, Option<u64>)], change: fn(&mut NodeRecord)| {
+        let mut play = play(&[&[(1, READY, Some(1)), (2, READY, None)], others].concat(), &[1], &[]);
+        play.state.nodes.values_mut().for_each(change);
+        play.hide(2, 5_000);
+        play.problems().iter().any(|problem| problem.starts_with("n1 cannot reach n2"))
+    };
+    let third = [(3, READY, None)];
+    assert!(is_problem(&third, |_| {}) && !is_problem(&[], |_| {}) && !is_problem(&[third[0], (4, READY, None)], |_| {}));
+    assert!(!is_problem(&third, |node| node.preference = (node.id.0 == 2).then_some(Role::Worker)));
+    assert!(!is_problem(&third, |node| node.address = node.address.replace("127.0.0.1", "203.0.113.1")), "it has a private address");
 }
 
 #[test]
@@ -83,7 +96,11 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, None)], &[1], &[]);
     let names = vec![PublicName::parse("a.org").expect("a public name")];
     let public = Some(Box::new(Public { names, ..Public::default() }));
-    let spec = ServiceSpec { public, ports: vec![PortSpec { port: 80, public: None, udp: false, at: None }], ..ServiceSpec::default() };
+    let spec = ServiceSpec {
+        public,
+        ports: vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }],
+        ..ServiceSpec::default()
+    };
     let service = ServiceRecord {
         name: "web".into(),
         version: 1,
@@ -105,6 +122,7 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         unmigrated: None,
         deploy: None,
         last_node: None,
+        ports_in_use: None,
     };
     play.state.services.insert("web".into(), service);
     (play.state.settings.dns, play.state.dns_names) = (Some(DnsProvider::Script), Some(["a.org".to_owned()].into()));

@@ -76,7 +76,7 @@ fn only_the_node_of_a_called_task_knows_its_callers() {
 #[test]
 fn the_nodes_without_a_task_of_a_service_open_its_public_ports() {
     let mut cluster = Cluster::new(2);
-    let port = |port, public, udp| PortSpec { port, public, udp, at: None };
+    let port = |port, public, udp| PortSpec { port, public, udp, at: None, scope: None };
     cluster.set(
         "page",
         ServiceSpec { ports: vec![port(80, Some(8080), false), port(53, Some(53), true), port(81, None, false)], ..spec("a", 1) },

@@ -23,6 +23,7 @@ mod moves;
 mod network;
 mod order;
 mod placement;
+mod ports;
 mod public;
 mod restored;
 mod retention;

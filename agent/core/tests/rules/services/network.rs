@@ -92,8 +92,11 @@ fn tasks_that_are_not_routed_are_reached_through_the_proxy() {
 fn links_prefer_healthy_and_listening_tasks_and_visitors_get_only_healthy_ones() {
     let names = vec![PublicName::parse("a.org").expect("it is a name")];
     let public = Some(Public { names, ..Public::default() }.into());
-    let mut cluster =
-        pair(ServiceSpec { public, ports: vec![PortSpec { port: 80, public: None, udp: false, at: None }], ..container("a", 2) });
+    let mut cluster = pair(ServiceSpec {
+        public,
+        ports: vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }],
+        ..container("a", 2)
+    });
     let tasks: Vec<_> = cluster.state.tasks_of("db").cloned().collect();
     use TaskState::*;
     for (reports, takers, visited) in [
@@ -208,7 +211,7 @@ fn replicas_of_compose_have_dockers_names_and_the_task_of_run_has_none_of_them()
 
 #[test]
 fn other_nodes_pass_on_udp_and_ports_at_one_address_and_no_firewall_opens_for_loopback() {
-    let port = |port, udp, at: Option<&str>| PortSpec { port, public: Some(port), udp, at: at.map(Into::into) };
+    let port = |port, udp, at: Option<&str>| PortSpec { port, public: Some(port), udp, at: at.map(Into::into), scope: None };
     let with = |ports| ServiceSpec { ports, ..container("a", 1) };
     let mut cluster = Cluster::new(1);
     cluster.run(
@@ -216,7 +219,10 @@ fn other_nodes_pass_on_udp_and_ports_at_one_address_and_no_firewall_opens_for_lo
         with(vec![port(53, true, None), port(53, false, None), port(81, false, Some("127.0.0.1")), port(81, false, Some("::1"))]),
     );
     cluster.run("beside", with(vec![port(81, false, Some("127.0.0.2"))]));
+    // Only an earlier release has accepted such a conflict.
+    let newest = cluster.state.kinds_allowed.replace(8);
     cluster.run("everywhere", with(vec![port(81, false, None)]));
+    cluster.state.kinds_allowed = newest;
     assert!(cluster.unplaced().keys().eq(["everywhere"]));
     cluster.add(2);
     cluster.apply(Command::ServiceRemove("everywhere".into()));

@@ -16,7 +16,7 @@ fn with_memory(memory: u64, copies: u32) -> ServiceSpec {
 }
 
 fn with_port(port: u16, copies: u32) -> ServiceSpec {
-    ServiceSpec { ports: vec![PortSpec { port, public: Some(port), udp: false, at: None }], ..spec("a", copies) }
+    ServiceSpec { ports: vec![PortSpec { port, public: Some(port), udp: false, at: None, scope: None }], ..spec("a", copies) }
 }
 
 #[test]

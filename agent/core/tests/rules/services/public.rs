@@ -18,7 +18,11 @@ use std::collections::BTreeMap;
 fn public(names: &[&str], password: Option<&str>) -> ServiceSpec {
     let names = names.iter().map(|name| PublicName::parse(name).expect("a public name")).collect();
     let public = Public { names, password: password.map(str::to_owned), ..Public::default() };
-    ServiceSpec { public: Some(Box::new(public)), ports: vec![PortSpec { port: 8080, public: None, udp: false, at: None }], ..spec("a", 1) }
+    ServiceSpec {
+        public: Some(Box::new(public)),
+        ports: vec![PortSpec { port: 8080, public: None, udp: false, at: None, scope: None }],
+        ..spec("a", 1)
+    }
 }
 
 fn routes(cluster: &Cluster, node: u64) -> Vec<Route> {
@@ -138,7 +142,7 @@ fn behind(service: &str, port: u16) -> PublicRoute {
 }
 
 fn routed(routes: Vec<PublicRoute>) -> ServiceSpec {
-    let ports = [8080, 9000, 9001].map(|port| PortSpec { port, public: None, udp: false, at: None }).into();
+    let ports = [8080, 9000, 9001].map(|port| PortSpec { port, public: None, udp: false, at: None, scope: None }).into();
     ServiceSpec { public: (!routes.is_empty()).then(|| Public::of_routes(routes).into()), ports, ..spec("a", 1) }
 }
 

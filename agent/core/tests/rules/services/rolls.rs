@@ -96,8 +96,10 @@ fn parallel_limits_the_replacements_at_a_time_and_stop_first_stops_the_old_copy_
 
 #[test]
 fn a_fixed_port_is_freed_before_the_new_copy_takes_it() {
-    let on_port =
-        |program: &str| ServiceSpec { ports: vec![PortSpec { port: 80, public: Some(80), udp: false, at: None }], ..spec(program, 3) };
+    let on_port = |program: &str| ServiceSpec {
+        ports: vec![PortSpec { port: 80, public: Some(80), udp: false, at: None, scope: None }],
+        ..spec(program, 3)
+    };
     let mut cluster = running(on_port("a"));
     cluster.set("web", on_port("b"));
     for _ in 0..30 {
@@ -117,7 +119,11 @@ fn a_container_with_a_public_port_starts_first_on_another_node_if_one_is_free() 
     for (copies, udp, fewest) in [(1, false, 1), (2, false, 2), (3, false, 2), (1, true, 0)] {
         let on_port = |program: &str| {
             let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
-            ServiceSpec { container, ports: vec![PortSpec { port: 80, public: Some(80), udp, at: None }], ..spec(program, copies) }
+            ServiceSpec {
+                container,
+                ports: vec![PortSpec { port: 80, public: Some(80), udp, at: None, scope: None }],
+                ..spec(program, copies)
+            }
         };
         let mut cluster = running(on_port("a"));
         cluster.set("web", on_port("b"));
@@ -137,8 +143,10 @@ fn a_container_with_a_public_port_starts_first_on_another_node_if_one_is_free() 
 
 #[test]
 fn a_port_of_a_removed_service_is_free_once_its_tasks_have_ended() {
-    let on_port =
-        |program: &str| ServiceSpec { ports: vec![PortSpec { port: 80, public: Some(80), udp: false, at: None }], ..spec(program, 3) };
+    let on_port = |program: &str| ServiceSpec {
+        ports: vec![PortSpec { port: 80, public: Some(80), udp: false, at: None, scope: None }],
+        ..spec(program, 3)
+    };
     let mut cluster = running(on_port("a"));
     assert_eq!(cluster.apply(Command::ServiceRemove("web".into())), Outcome::Done);
     cluster.set("www", on_port("b"));

@@ -65,7 +65,7 @@ fn the_volume_of_a_guest_brings_its_owner_to_its_node_and_keeps_it_there() {
 
 #[test]
 fn an_owner_with_a_public_port_is_updated_on_the_node_of_its_guests_volume() {
-    let ports = vec![disco_model::service::PortSpec { port: 80, public: Some(80), udp: false, at: None }];
+    let ports = vec![disco_model::service::PortSpec { port: 80, public: Some(80), udp: false, at: None, scope: None }];
     let mut cluster = Cluster::new(3);
     cluster.run("vpn", ServiceSpec { ports: ports.clone(), ..container("a", 1) });
     cluster.run("app", with_volume("data", guest("vpn")));

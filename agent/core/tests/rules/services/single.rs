@@ -24,7 +24,7 @@ fn run(cluster: &mut Cluster) -> String {
 fn with_volume() -> ServiceSpec {
     let image = Image { name: "postgres:16".into(), digest: Some(Digest::new([1; 32])) };
     let mounts = vec![Mount { source: MountSource::Volume("data".into()), path: "/data".into(), read_only: false, filling: None }];
-    let ports = vec![PortSpec { port: 5432, public: Some(5432), udp: false, at: None }];
+    let ports = vec![PortSpec { port: 5432, public: Some(5432), udp: false, at: None, scope: None }];
     let container = Some(Box::new(ContainerSpec { mounts, ..ContainerSpec::new(image) }));
     ServiceSpec { container, ports, replicas: Replicas::Count(1), ..spec("db", 1) }
 }

@@ -6,11 +6,13 @@ use super::{
 };
 use disco_core::logic::state::Outcome;
 use disco_model::{
+    change::ProjectChange,
     command::Command,
     deploy::Source,
     docker::DockerSeen,
     ids::NodeId,
     node_image::{LABEL, VOLUNTEER},
+    project::Project,
     service::ServiceSpec,
     volume::VolumeChange,
 };
@@ -29,4 +31,22 @@ fn a_volunteer_gets_no_copies_no_deploy_certificate_and_no_links_to_its_docker()
         let seen = DockerSeen { socket: "/run/docker.sock".into(), ..DockerSeen::default() };
         assert_eq!(cluster.state.docker_change(NodeId(2), Some(&seen)).is_some(), is_trusted);
     }
+}
+
+#[test]
+fn a_volunteer_gets_secrets_and_volumes_only_if_the_service_allows_it() {
+    let mut cluster = Cluster::new(1);
+    cluster.run("old", with("a", &["kept"]));
+    cluster.state.nodes.get_mut(&NodeId(1)).expect("it has joined").label_limits = Some([(LABEL.into(), Some(VOLUNTEER.into()))].into());
+    cluster.apply(Command::within(Project::FIRST, ProjectChange::SecretSet { name: "key".into(), sealed: vec![1] }));
+    let reader = ServiceSpec { env_secrets: Some([("KEY".into(), "key".into())].into()), ..spec("a", 1) };
+    cluster.set("db", with("a", &["data"]));
+    cluster.set("reader", reader.clone());
+    cluster.set("plain", spec("a", 1));
+    cluster.set("old", with("b", &["kept"]));
+    cluster.settle();
+    assert_eq!(["db", "reader", "plain", "old"].map(|name| cluster.spread(name)[0]), [0, 0, 1, 1]);
+    assert!(cluster.problems().iter().all(|problem| problem.contains("`place: { volunteers: true }`")), "{:?}", cluster.problems());
+    cluster.run("reader", ServiceSpec { on_volunteers: Some(true), ..reader });
+    assert_eq!(cluster.spread("reader"), [1]);
 }

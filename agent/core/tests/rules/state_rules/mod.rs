@@ -413,7 +413,7 @@ fn the_state_keeps_only_what_it_needs_of_a_report_about_a_task() {
     let mut log = Log::new();
     let spec = ServiceSpec {
         command: vec!["a".into()],
-        ports: vec![PortSpec { port: 80, public: None, udp: false, at: None }],
+        ports: vec![PortSpec { port: 80, public: None, udp: false, at: None, scope: None }],
         ..ServiceSpec::default()
     };
     log.apply(Command::NodeState { node: NodeId(1), state: NodeState::Ready, reason: String::new() });

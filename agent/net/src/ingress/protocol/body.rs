@@ -138,11 +138,13 @@ pub(crate) struct Pump {
     pub gzip: Option<Box<Gzip>>,
     pub stage: Stage,
     pub sent_bytes: u64,
+    /// A longer body is broken off, and `sent_bytes` is then above this.
+    pub bytes_max: u64,
 }
 
 impl Pump {
     pub(crate) fn new(sink: Sink, has_body: bool) -> Pump {
-        Pump { sink, gzip: None, stage: if has_body { Stage::Reading } else { Stage::WritingEnd }, sent_bytes: 0 }
+        Pump { sink, gzip: None, stage: if has_body { Stage::Reading } else { Stage::WritingEnd }, sent_bytes: 0, bytes_max: u64::MAX }
     }
 
     /// Gives the last stage. It may be polled again after that.
@@ -150,6 +152,10 @@ impl Pump {
         loop {
             let next = match self.stage {
                 Stage::Reading => match source.poll_piece(cx) {
+                    Poll::Ready(Ok(Piece::Data(data))) if self.sent_bytes + data.len() as u64 > self.bytes_max => {
+                        self.sent_bytes += data.len() as u64;
+                        Ok(self.break_off(cx))
+                    }
                     Poll::Ready(Ok(Piece::Data(data))) => self.put(data, source.has_ended().then(Fields::default)),
                     Poll::Ready(Ok(Piece::End(mut trailers))) => {
                         trailers.leave_connection();
@@ -170,6 +176,13 @@ impl Pump {
                 last => return Poll::Ready(last),
             };
             self.stage = next.unwrap_or(Stage::SinkBroke);
+        }
+    }
+
+    /// Tells the receiver of a tunnel that nothing more will come.
+    pub(crate) fn close_sink(&self, cx: &Context<'_>) {
+        if let Sink::Http1(wire, _) = &self.sink {
+            wire.close_output(cx);
         }
     }
 

@@ -113,7 +113,15 @@ impl Fields {
 impl From<&[httparse::Header<'_>]> for Fields {
     fn from(headers: &[httparse::Header<'_>]) -> Fields {
         let mut fields = Fields::default();
-        headers.iter().for_each(|header| fields.add(header.name, header.value));
+        for header in headers {
+            // A folded line (RFC 9112, 5.2).
+            if header.value.contains(&b'\n') {
+                let parts: Vec<&[u8]> = header.value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).collect();
+                fields.add(header.name, parts.join(&b' '));
+            } else {
+                fields.add(header.name, header.value);
+            }
+        }
         fields
     }
 }

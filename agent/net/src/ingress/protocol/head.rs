@@ -105,7 +105,9 @@ impl Request {
 
     /// Adds a host that the request names outside its header lines. If that differs from `Host`, the request has two, and is refused.
     pub(super) fn name_host(&mut self, host: &str) {
-        if !self.fields.get("host").is_some_and(|known| known.eq_ignore_ascii_case(host.as_bytes())) {
+        let is_same =
+            |known: &[u8]| [host, host.strip_suffix(":80").unwrap_or(host)].iter().any(|it| known.eq_ignore_ascii_case(it.as_bytes()));
+        if !self.fields.get("host").is_some_and(is_same) {
             self.fields.add("host", host);
         }
     }
@@ -136,11 +138,13 @@ impl Answer {
     #[inline(never)]
     fn take(input: &mut Buffer) -> Result<Option<(Answer, bool)>, Flaw> {
         let (mut lines, mut parsed) = ([const { MaybeUninit::uninit() }; HEAD_LINES_MAX], httparse::Response::new(&mut []));
-        let status = ParserConfig::default().allow_multiple_spaces_in_response_status_delimiters(true).parse_response_with_uninit_headers(
-            &mut parsed,
-            input,
-            &mut lines,
-        );
+        // The head is written anew, so no other program reads these sloppy forms.
+        let status = ParserConfig::default()
+            .allow_multiple_spaces_in_response_status_delimiters(true)
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .ignore_invalid_headers_in_responses(true)
+            .parse_response_with_uninit_headers(&mut parsed, input, &mut lines);
         let Some(used) = size(status, input)? else { return Ok(None) };
         let status = StatusCode::from_u16(parsed.code.unwrap_or_default()).map_err(|_| Flaw::Malformed)?;
         let reason = parsed.reason.filter(|reason| Some(*reason) != status.canonical_reason()).map(Box::from);

@@ -139,6 +139,15 @@ impl Wire {
         let _ = sockopt::set_socket_linger(&self.socket, Some(Duration::ZERO));
     }
 
+    /// Closes only this side's direction. Call it when all output is sent.
+    pub(super) fn close_output(&self, cx: &Context<'_>) {
+        if let Some(tls) = &self.tls {
+            tls.borrow_mut().send_close_notify();
+            let _ = self.poll_flush(cx);
+        }
+        let _ = shutdown(&self.socket, Shutdown::Write);
+    }
+
     /// Sends the rest. If the peer may still send, reads until it closes too: closing a socket at which bytes arrive resets it, and the peer
     /// loses the end of its answer (RFC 9112, 9.6).
     pub(super) async fn close(&self, may_still_send: bool) {

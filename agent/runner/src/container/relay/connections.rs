@@ -4,10 +4,11 @@
 
 use super::{
     super::channel::Member,
-    datagrams, names,
+    names,
     target::{Route, Target},
 };
 use async_io::Timer;
+use disco_os::datagrams;
 use futures_lite::{
     future::{block_on, try_zip},
     io::copy,
@@ -16,7 +17,7 @@ use rustix::net::sockopt::set_socket_linger;
 use smol::{Async, LocalExecutor, lock::Semaphore};
 use std::{
     io,
-    net::{Shutdown, TcpListener, TcpStream, UdpSocket},
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
     rc::Rc,
     sync::Arc,
     time::Duration,
@@ -24,6 +25,7 @@ use std::{
 
 /// The maximum number of open connections per listening socket. Additional connections wait.
 const CONNECTIONS_MAX: usize = 500;
+const SENDERS_MAX: usize = 250;
 /// How long to wait after accept(2) has failed, for example because too many files are open.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// A socket from the other network namespace, and where its connections or datagrams go.
@@ -41,7 +43,14 @@ pub(super) fn pass_on(ways: Vec<Way>, end: impl Future<Output = ()>) {
         let pass = async move {
             let failed = match way {
                 Way::Connections(listener, target) => accept(listener, target, &passing).await,
-                Way::Datagrams(socket, target) => datagrams::pass_on(socket, target, &passing).await,
+                Way::Datagrams(socket, target) => match Async::new(socket) {
+                    Ok(socket) => {
+                        let to = |sender: SocketAddr| target.admits(sender.ip()).then(|| target.fixed());
+                        datagrams::pass_on(Rc::new(socket), to, SENDERS_MAX, &passing).await;
+                        Ok(())
+                    }
+                    Err(error) => Err(error),
+                },
                 Way::Questions(socket, member) => names::serve_datagrams(socket, member, &passing).await,
             };
             let _ = failed;

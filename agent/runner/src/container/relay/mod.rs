@@ -12,7 +12,6 @@
 //! The relay ends together with the container.
 
 mod connections;
-mod datagrams;
 mod inside;
 mod member;
 mod names;
@@ -41,7 +40,7 @@ use std::{
     convert::Infallible,
     fs::File,
     io::{self, ErrorKind},
-    net::{IpAddr, Shutdown, SocketAddr, TcpListener, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, UdpSocket},
     os::{fd::AsFd, unix::net::UnixStream},
     process::exit,
     sync::mpsc,
@@ -53,9 +52,24 @@ const FILES_MAX: u64 = 4096;
 
 /// Connects the network of the process `first`, which must be in a user namespace of this user. When this returns, the ports are open.
 pub(super) fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door], task: &TaskOrder) -> Result<(), String> {
-    let port = |door: &Door| RelayPort { at: SocketAddr::new(door.address, door.port).to_string(), udp: door.udp, inside: door.inside };
-    let order =
-        RelayOrder { first, host: host.to_string(), ports: doors.iter().map(port).collect(), member: Member::of(task, &stage.folder) };
+    let port = |door: &Door| RelayPort {
+        at: SocketAddr::new(door.address, door.port).to_string(),
+        udp: door.udp,
+        inside: door.inside,
+        callers: door.callers,
+    };
+    // A socket at `::` takes IPv4 too.
+    let is_needed = |door: &&Door| {
+        host.is_ipv4()
+            || door.address != Ipv4Addr::UNSPECIFIED
+            || !doors.contains(&Door { address: Ipv6Addr::UNSPECIFIED.into(), ..**door })
+    };
+    let order = RelayOrder {
+        first,
+        host: host.to_string(),
+        ports: doors.iter().filter(is_needed).map(port).collect(),
+        member: Member::of(task, &stage.folder),
+    };
     let (program, control) = helper::beside()?;
     let child = stage.fork_beside(&program, None)?;
     let pid = child.pid;
@@ -84,7 +98,7 @@ pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible
     // Each connection uses it, until the process ends.
     let member = order.member.clone().map(|member| &*Box::leak(Box::new(member)));
     let own = member.map_or(OWN, |member| member.address.ip());
-    let at_ports = order.ports.iter().map(|port| open(port, own.into())).collect::<Result<Vec<_>, _>>()?;
+    let at_ports = order.ports.iter().map(|port| open(port, own.into(), host)).collect::<Result<Vec<_>, _>>()?;
     // Do this before starting the second thread: only a single-threaded process may enter a user namespace.
     enter(&container, ThreadNameSpaceType::USER)?;
     let (ready, inside) = mpsc::sync_channel(1);
@@ -118,9 +132,9 @@ pub(super) fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible
 }
 
 /// Opens a port of the node.
-fn open(port: &RelayPort, own: IpAddr) -> Result<Way, String> {
+fn open(port: &RelayPort, own: IpAddr, host: IpAddr) -> Result<Way, String> {
     let at: SocketAddr = port.at.parse().map_err(|_| format!("`{}` is not an address with a port", port.at))?;
-    let target = Target::Inside(SocketAddr::new(own, port.inside));
+    let target = Target::Inside { port: SocketAddr::new(own, port.inside), callers: port.callers, host };
     let opened = match port.udp {
         true => UdpSocket::bind(at).map(|socket| Way::Datagrams(socket, target)),
         false => TcpListener::bind(at).map(|socket| Way::Connections(socket, target)),

@@ -2,10 +2,11 @@
 
 use super::{
     super::channel::Member,
+    super::tables::Callers,
     super::veth::{METADATA, NAMES},
     inside::GATEWAY,
 };
-use disco_model::network;
+use disco_model::{address_range::is_private_caller, network};
 use disco_os::syscall::socket_option;
 use std::{
     fs, io,
@@ -17,8 +18,8 @@ const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Target {
-    /// A port of the container.
-    Inside(SocketAddr),
+    /// A port of the container. `host`: the node's own address.
+    Inside { port: SocketAddr, callers: Callers, host: IpAddr },
     /// The address that the container wanted to reach. `host`: the node's own address.
     Outside { host: IpAddr, member: Option<&'static Member> },
     /// The name server of the node.
@@ -33,8 +34,17 @@ pub(super) enum Route {
 }
 
 impl Target {
-    /// Where a connection goes. `None`: the container may not go there.
+    /// Without root, the node knows no addresses of other nodes. It calls its own tasks from the address that it calls.
+    pub(super) fn admits(self, caller: IpAddr) -> bool {
+        let Target::Inside { callers, host, .. } = self else { return true };
+        let caller = caller.to_canonical();
+        callers == Callers::Everybody || caller.is_loopback() || caller == host || callers == Callers::Private && is_private_caller(caller)
+    }
+
+    /// Where a connection goes. `None`: the caller may not go there.
     pub(super) fn of(self, visitor: &TcpStream) -> Option<Route> {
+        let caller = visitor.peer_addr().ok()?.ip();
+        (self.admits(caller) || caller == visitor.local_addr().ok()?.ip()).then_some(())?;
         let Target::Outside { host, member } = self else { return Some(Route::To(self.fixed())) };
         let wanted = original(visitor).ok()?;
         match member {
@@ -48,7 +58,7 @@ impl Target {
     /// Where datagrams go.
     pub(super) fn fixed(self) -> SocketAddr {
         match self {
-            Target::Inside(port) => port,
+            Target::Inside { port, .. } => port,
             Target::NameServer | Target::Outside { .. } => node_name_servers()[0],
         }
     }

@@ -14,7 +14,7 @@ use super::{
     frame::Frame,
     rules::{in_turn, to},
 };
-use disco_model::network::Address;
+use disco_model::{address_range::AddressRange, network::Address};
 use std::{collections::BTreeMap, io, net::IpAddr};
 
 const TABLE: &str = "doors";
@@ -23,12 +23,12 @@ const TABLE: &str = "doors";
 pub(super) type Lead = (Door, Vec<Address>);
 
 /// Of two leads for one port, the first counts. `before`: the leads until now, unless an earlier runner has made them.
-pub(super) fn open(frame: &Frame, leads: &[Lead], before: Option<&[Lead]>) -> io::Result<()> {
+pub(super) fn open(frame: &Frame, leads: &[Lead], before: Option<&[Lead]>, nodes: &[AddressRange]) -> io::Result<()> {
     let inner = at_switch(leads);
     let on_machine = |is_open: &dyn Fn(&Door) -> bool| {
         let open = leads.iter().zip(&inner).filter(|((door, _), _)| is_open(door));
         let doors: Vec<Door> = open.map(|((door, _), (inner, _))| Door { inside: inner.port, ..*door }).collect();
-        tables::make(&frame.name(), frame.uplink(), &doors, Some(frame.own().range().ip().octets()))
+        tables::make(&frame.name(), frame.uplink(), &doors, Some(frame.own().range().ip().octets()), nodes)
     };
     // A door closes on the machine first. Otherwise the switch would refuse visitors meanwhile, whom `discod links` can take.
     let has =
@@ -48,11 +48,12 @@ pub(super) fn open(frame: &Frame, leads: &[Lead], before: Option<&[Lead]>) -> io
 }
 
 /// Brings back what a firewall's reload has deleted on the machine. Returns a hint if the firewall may still be in the way.
-pub(super) fn mend(frame: &Frame, leads: &[Lead]) -> io::Result<Option<String>> {
+pub(super) fn mend(frame: &Frame, leads: &[Lead], nodes: &[AddressRange]) -> io::Result<Option<String>> {
     if !tables::exist(&frame.name(), frame.uplink()) {
         log::info!("the rules for containers are missing on this machine, and are made again");
-        open(frame, leads, Some(&[]))?;
+        open(frame, leads, Some(&[]), nodes)?;
     }
+    frame.uplink().forward()?;
     Ok(firewall::let_through(&name_of(frame.uplink().number), &frame.name()))
 }
 

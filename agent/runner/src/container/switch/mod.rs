@@ -20,9 +20,10 @@ use super::{
     namespace::{abort, inside, network_of},
     netlink::ask,
     routes,
-    tables::Door,
+    tables::{Callers, Door},
 };
 use disco_model::{
+    address_range::AddressRange,
     network::Address,
     network_options::NetworkOptions,
     switch::{ForwardedPort, SwitchOrder, Traffic},
@@ -53,13 +54,21 @@ pub(super) struct Plug {
 }
 
 #[derive(Clone)]
-pub(crate) struct SharedSwitch(Arc<Mutex<Switch>>);
+pub(crate) struct SharedSwitch(Arc<Mutex<Switch>>, Trouble);
+
+/// What keeps the containers from the network. It has its own lock, because work on the switch can take seconds.
+type Trouble = Arc<Mutex<Option<String>>>;
 
 impl SharedSwitch {
     /// `folder`: the runner's.
     pub(crate) fn find(folder: PathBuf) -> SharedSwitch {
-        let frame = Frame::find(&folder);
-        SharedSwitch(Arc::new(Mutex::new(Switch { folder, is_inherited: frame.is_some(), frame, ..Switch::default() })))
+        let (frame, trouble) = (Frame::find(&folder), Trouble::default());
+        let switch = Switch { folder, is_inherited: frame.is_some(), frame, trouble: trouble.clone(), ..Switch::default() };
+        SharedSwitch(Arc::new(Mutex::new(switch)), trouble)
+    }
+
+    pub(crate) fn trouble(&self) -> Option<String> {
+        self.1.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, Switch> {
@@ -88,6 +97,10 @@ pub(crate) struct Switch {
     /// What the rules have. `None`: not known.
     leads: Option<Vec<Lead>>,
     served: Vec<OwnedFd>,
+    /// As in the last order.
+    closed_ports: BTreeMap<TaskNumber, Vec<u16>>,
+    nodes: Vec<AddressRange>,
+    trouble: Trouble,
 }
 
 impl Switch {
@@ -131,14 +144,22 @@ impl Switch {
     pub(crate) fn remove_if_empty(&mut self) {
         if self.plugs.is_empty() {
             remove(&self.folder);
-            *self = Switch { folder: self.folder.clone(), ..Switch::default() };
+            *self = Switch { folder: self.folder.clone(), trouble: self.trouble.clone(), ..Switch::default() };
+            self.note(None);
         }
     }
 
     /// Makes sure that the machine has the rules for the switch. Returns a hint if its firewall may still be in the way.
     pub(crate) fn mend(&mut self) -> io::Result<Option<String>> {
-        self.open_doors()?;
-        self.frame.as_ref().map_or(Ok(None), |frame| doors::mend(frame, self.leads.as_deref().unwrap_or_default()))
+        let mended = self.open_doors().and_then(|()| {
+            self.frame.as_ref().map_or(Ok(None), |frame| doors::mend(frame, self.leads.as_deref().unwrap_or_default(), &self.nodes))
+        });
+        self.note(mended.as_ref().map_or_else(|error| Some(error.to_string()), Clone::clone));
+        mended
+    }
+
+    fn note(&self, trouble: Option<String>) {
+        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
     }
 
     /// What follows `LinkAnswer::Switch`.
@@ -176,9 +197,14 @@ impl Switch {
             }
         }
         let lead = |port: &ForwardedPort| {
-            let door = Door { address: port.at.ip().into(), port: port.public.number, udp: port.public.udp, inside: port.port };
+            let (address, callers) = (port.at.ip().into(), Callers::Everybody);
+            let door = Door { address, port: port.public.number, udp: port.public.udp, inside: port.port, callers };
             Some((door, order.table.members.get(&port.target)?.takers.clone()))
         };
+        self.closed_ports.clone_from(&order.closed_ports);
+        if self.nodes != order.nodes {
+            (self.nodes, self.leads) = (order.nodes.clone(), None);
+        }
         self.forwarded = order.forwarded.iter().filter_map(lead).collect();
         self.open_doors()
     }
@@ -208,10 +234,17 @@ impl Switch {
     }
 
     fn open_doors(&mut self) -> io::Result<()> {
-        let of_plugs = self.plugs.values().rev().flat_map(|plug| plug.doors.iter().map(|door| (*door, vec![plug.address])));
+        let as_ordered = |task: &TaskNumber, door: &Door| match self.closed_ports.get(task) {
+            Some(closed) if door.callers != Callers::Everybody => {
+                Door { callers: if closed.contains(&door.inside) { Callers::Nobody } else { Callers::Private }, ..*door }
+            }
+            _ => *door,
+        };
+        let plugs = self.plugs.iter().rev();
+        let of_plugs = plugs.flat_map(|(task, plug)| plug.doors.iter().map(move |door| (as_ordered(task, door), vec![plug.address])));
         let leads: Vec<Lead> = of_plugs.chain(self.forwarded.iter().cloned()).collect();
         if let Some(frame) = self.frame.as_ref().filter(|_| self.leads.as_ref() != Some(&leads)) {
-            doors::open(frame, &leads, self.leads.take().as_deref())?;
+            doors::open(frame, &leads, self.leads.take().as_deref(), &self.nodes)?;
             self.leads = Some(leads);
         }
         Ok(())

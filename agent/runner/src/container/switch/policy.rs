@@ -113,7 +113,14 @@ mod tests {
         let db = Member { takers: vec![at(0x413)], ..member(0x410, vec![seat(0x412, 2, false), seat(0x413, 2, true)]) };
         let members = [("web".into(), web), ("db".into(), db), ("other".into(), member(0x420, vec![seat(0x422, 2, true)]))].into();
         let table = NetworkTable { own: at(1), members, ..NetworkTable::default() };
-        SwitchOrder { node: NodeId(1), table, proxied: BTreeMap::new(), forwarded: Vec::new() }
+        SwitchOrder {
+            node: NodeId(1),
+            table,
+            proxied: BTreeMap::new(),
+            closed_ports: BTreeMap::new(),
+            nodes: Vec::new(),
+            forwarded: Vec::new(),
+        }
     }
 
     #[test]

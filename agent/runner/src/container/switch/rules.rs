@@ -17,7 +17,10 @@ use super::{
     INTERNAL, NODES, PROXY_PORT, TASKS, UPLINK,
     policy::Policy,
 };
-use disco_model::network::{Address, BLOCK_MASK, NAME_SERVER, NODES_MASK};
+use disco_model::{
+    network::{Address, BLOCK_MASK, NAME_SERVER, NODES_MASK},
+    switch::INGRESS_HOPS,
+};
 use std::io;
 
 const TABLE: &str = "links";
@@ -35,6 +38,8 @@ const ITSELF: Set<2> = Set { table: TABLE, name: "itself", key: [Source(WHOLE), 
 const LINKED: u32 = 1;
 const VISITOR: u32 = 2;
 pub(super) const OF_PROXY: u32 = 4;
+/// Comes with one of the last two.
+const OF_INGRESS: u32 = 8;
 
 /// The rules until the first order.
 pub(super) fn close(own: Address) -> io::Result<()> {
@@ -59,7 +64,8 @@ pub(super) fn follow(policy: &Policy) -> io::Result<()> {
     changes.extend(forwarding(policy.own));
     changes.extend(own_sockets());
     let callers = vec![
-        // Tasks know the ingress and the proxy by this address, on whatever node they run.
+        // Applications believe `X-Forwarded-For` only from a private address. The caller of a public port must not seem to have one.
+        to(rule(), TASKS).connection_is_marked(OF_INGRESS).appear_as(policy.own.ip()),
         to(rule(), TASKS).connection_is_marked(VISITOR | OF_PROXY).appear_as(GATEWAY),
         rule().among(ITSELF).appear_as(GATEWAY),
         to(from(UPLINK), NODES).appear_as(policy.own.ip()),
@@ -85,7 +91,12 @@ fn first_packets(policy: &Policy) -> Vec<Message> {
         rule().go_by(SERVICES),
     ];
     changes.extend(branch("linked", linked));
-    let mut first = vec![rule().among(LINKS).go_to("linked"), from_a_node(policy.own).among(PUBLIC).mark_connection(VISITOR).accept()];
+    let visitor = || from_a_node(policy.own).among(PUBLIC);
+    let mut first = vec![
+        rule().among(LINKS).go_to("linked"),
+        visitor().hops_left().is(&[INGRESS_HOPS]).mark_connection(VISITOR | OF_INGRESS).accept(),
+        visitor().mark_connection(VISITOR).accept(),
+    ];
     for (number, blocks) in policy.networks.iter().enumerate() {
         let callers = Set { table: TABLE, name: &format!("network-{number}"), key: [Source(BLOCK_MASK)] };
         changes.extend(callers.make(blocks.iter().map(|block| [block.0])));
@@ -144,8 +155,9 @@ fn own_sockets() -> Vec<Message> {
     ];
     let output = vec![
         known(),
+        to(rule(), TASKS).socket_mark_is(OF_PROXY).hops_left().is(&[INGRESS_HOPS]).mark_connection(OF_PROXY | OF_INGRESS).accept(),
         to(rule(), TASKS).socket_mark_is(OF_PROXY).mark_connection(OF_PROXY).accept(),
-        to(rule(), TASKS).among(PUBLIC).mark_connection(VISITOR).accept(),
+        to(rule(), TASKS).among(PUBLIC).mark_connection(VISITOR | OF_INGRESS).accept(),
         rule().among(ELSEWHERE).among(PUBLIC).socket_mark_is(OF_PROXY).mark_connection(OF_PROXY).accept(),
         rule().among(ELSEWHERE).among(PUBLIC).mark_connection(VISITOR).accept(),
         rule().go_to("refuse"),

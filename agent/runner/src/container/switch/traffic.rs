@@ -71,7 +71,7 @@ pub(super) fn read(policy: &Policy) -> io::Result<Vec<Traffic>> {
     }
     connections::each(|connection| {
         let Some(call) = connection.call().filter(|call| connection.is_open() && policy.is_in_blocks(call.target)) else { return };
-        let is_visitor = connection.mark != OF_PROXY && (call.caller == policy.own || policy.elsewhere.contains(&call.target));
+        let is_visitor = connection.mark & OF_PROXY == 0 && (call.caller == policy.own || policy.elsewhere.contains(&call.target));
         let caller = if policy.here.contains(&call.caller) { Some(call.caller.block().0) } else { is_visitor.then_some(0) };
         caller.into_iter().for_each(|caller| rows.entry([caller, call.target.block().0]).or_default().open += 1);
     })?;

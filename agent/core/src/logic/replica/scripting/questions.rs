@@ -134,10 +134,17 @@ impl Replica {
     }
 
     pub(super) fn answer_question(&mut self, question: Question, outcome: Result<ScriptReport, String>) {
+        let mut registry_without_login = String::new();
+        let outcome = outcome.and_then(|mut report| {
+            let Some((registry, error)) = report.unresolved.take() else { return Ok(report) };
+            registry_without_login = registry;
+            Err(error)
+        });
         let answer = match (&question.modules, outcome) {
             (Some(set), Ok(report)) => Answer::Planned(Box::new(self.plan_of(&question, set, report))),
             (Some(_), Err(error)) => Answer::Planned(Box::new(Plan {
                 error,
+                registry_without_login,
                 images: self.state.allows(kinds::VERSIONS).then(Default::default),
                 ..Plan::default()
             })),
@@ -162,7 +169,7 @@ impl Replica {
         let unsent =
             local_files.first().filter(|_| question.is_return).map(|files| format!("this version lacks the files of {}", files.path));
         let checked = checked.and_then(|()| unsent.map_or(Ok(()), Err));
-        let is_early = declared.kind() == kinds::COMPOSE && !state.allows(kinds::COMPOSE);
+        let is_early = declared.kind() >= kinds::COMPOSE && !state.allows(declared.kind());
         let others = state.services.iter().filter(|(name, _)| !project.owns(name)).map(|(_, service)| service.spec());
         let before = state.largest_disk();
         let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
@@ -171,7 +178,14 @@ impl Replica {
             changes: plan::changes(state, project, &declared, set, question.is_return),
             users: self.with_plan_input(|input| plan::user_changes(input, project, &declared)).unwrap_or_default(),
             error: if is_early { TOO_EARLY.into() } else { checked.err().unwrap_or_default() },
-            warnings: [report.warnings, plan::dead_links(state, project, &declared), of_return].concat(),
+            warnings: [
+                report.warnings,
+                plan::dead_links(state, project, &declared),
+                plan::on_volunteers(state, project, &declared),
+                of_return,
+            ]
+            .concat(),
+            registry_without_login: String::new(),
             node_builds: state.allows(kinds::BUILDS).then(|| PlannedBuilds {
                 may_build: set.rights.is_none_or(Rights::may_build),
                 is_admin: question.is_admin,

@@ -1,6 +1,6 @@
-//! Forwards UDP datagrams between the container's network and the node's network, and forwards the answers back.
+//! Forwards UDP datagrams from a socket to an address, and forwards the answers back.
 
-use super::{member::late, target::Target};
+use async_io::Timer;
 use futures_lite::FutureExt;
 use smol::{Async, LocalExecutor};
 use std::{
@@ -8,12 +8,10 @@ use std::{
     collections::BTreeMap,
     io::{self, ErrorKind},
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
-    rc::Rc,
+    rc::{Rc, Weak},
     time::Duration,
 };
 
-/// How many senders can wait for answers at once. Datagrams from additional senders are dropped, which UDP allows.
-const SENDERS_MAX: usize = 250;
 /// How long to wait for another answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
@@ -21,21 +19,30 @@ const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 /// For each sender, the socket that forwards its datagrams.
 type Senders = Rc<RefCell<BTreeMap<SocketAddr, Rc<Async<UdpSocket>>>>>;
 
-/// Returns only if the socket cannot be used any more.
-pub(super) async fn pass_on(socket: UdpSocket, target: Target, executor: &LocalExecutor<'static>) -> io::Result<()> {
-    let (socket, senders) = (Rc::new(Async::new(socket)?), Senders::default());
-    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+/// Runs for ever. `target` says where the datagrams of a sender go, if anywhere. `senders_max`: how many senders can wait for answers at
+/// once. Datagrams from further ones are dropped, which UDP allows.
+pub async fn pass_on(
+    socket: Rc<Async<UdpSocket>>,
+    target: impl Fn(SocketAddr) -> Option<SocketAddr>,
+    senders_max: usize,
+    executor: &LocalExecutor<'static>,
+) {
+    let (senders, mut buffer) = (Senders::default(), Vec::new());
     loop {
+        // Many ports never get a datagram.
+        if buffer.is_empty() && socket.readable().await.is_ok() {
+            buffer = vec![0; DATAGRAM_BYTES_MAX];
+        }
         // An error here only means that an earlier answer could not be delivered, so ignore it.
         let Ok((length, sender)) = socket.recv_from(&mut buffer).await else { continue };
         let known = senders.borrow().get(&sender).cloned();
         let way = match known {
             Some(way) => way,
-            None if senders.borrow().len() >= SENDERS_MAX => continue,
+            None if senders.borrow().len() >= senders_max => continue,
             None => {
-                let Ok(way) = connect(target.fixed()) else { continue };
+                let Some(Ok(way)) = target(sender).map(connect) else { continue };
                 senders.borrow_mut().insert(sender, way.clone());
-                executor.spawn(answer(way.clone(), socket.clone(), sender, senders.clone())).detach();
+                executor.spawn(answer(way.clone(), Rc::downgrade(&socket), sender, senders.clone())).detach();
                 way
             }
         };
@@ -43,7 +50,9 @@ pub(super) async fn pass_on(socket: UdpSocket, target: Target, executor: &LocalE
     }
 }
 
-pub(super) fn connect(to: SocketAddr) -> io::Result<Rc<Async<UdpSocket>>> {
+/// # Errors
+/// As bind(2) and connect(2).
+pub fn connect(to: SocketAddr) -> io::Result<Rc<Async<UdpSocket>>> {
     let any = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0))?;
     socket.connect(to)?;
@@ -51,8 +60,14 @@ pub(super) fn connect(to: SocketAddr) -> io::Result<Rc<Async<UdpSocket>>> {
 }
 
 /// Sends the answers back until none has come for a while.
-async fn answer(way: Rc<Async<UdpSocket>>, back: Rc<Async<UdpSocket>>, sender: SocketAddr, senders: Senders) {
-    while way.readable().or(late(ANSWERS_WITHIN)).await.is_ok() {
+async fn answer(way: Rc<Async<UdpSocket>>, back: Weak<Async<UdpSocket>>, sender: SocketAddr, senders: Senders) {
+    let late = async || {
+        Timer::after(ANSWERS_WITHIN).await;
+        Err(ErrorKind::TimedOut.into())
+    };
+    while way.readable().or(late()).await.is_ok()
+        && let Some(back) = back.upgrade()
+    {
         // Allocate the buffer only when an answer has arrived: most of the time, there is none.
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         match way.get_ref().recv(&mut buffer) {

@@ -1,0 +1,47 @@
+//! The requests of a service's visitors that its receiver does not have yet. Their queue is the list that the ingress keeps in memory.
+
+use disco_net::ingress::{Answered, Ingress, Wanted};
+use disco_runner::task_logs::lines::Line;
+use futures_lite::future::block_on;
+
+/// A request that is lost counts like a line of this length.
+const LINE_BYTES: u64 = 100;
+const BATCH_LINES: usize = 448;
+
+pub(super) struct Requests {
+    ingress: Ingress,
+    wanted: Wanted,
+}
+
+impl Requests {
+    pub(super) fn new(ingress: Ingress, service: &str) -> Requests {
+        Requests { ingress, wanted: Wanted { service: service.into(), ..Wanted::default() } }
+    }
+
+    /// The next lines. The `deleted` of each stands for the requests before it that the ingress has forgotten.
+    pub(super) fn batch(&self) -> Vec<Line> {
+        let (mut lines, mut wanted) = (Vec::new(), self.wanted.clone());
+        loop {
+            let mut batch = block_on(self.ingress.requests(wanted.clone()));
+            lines.extend(batch.requests.iter().map(|request| self.line(request, std::mem::take(&mut batch.missed) * LINE_BYTES)));
+            match lines.last() {
+                Some(last) if batch.has_more && lines.len() < BATCH_LINES => wanted.after = last.end,
+                _ => return lines,
+            }
+        }
+    }
+
+    pub(super) fn advance(&mut self, to: u64) {
+        self.wanted.after = to;
+    }
+
+    fn line(&self, request: &Answered, deleted: u64) -> Line {
+        let Answered { number, at_ms, asked, status, took_ms, task, address, host, bytes } = request;
+        let (service, (method, path)) = (&self.wanted.service, asked.split_once(' ').unwrap_or_default());
+        let (address, host, bytes) = (address.as_deref().unwrap_or("-"), host.as_deref().unwrap_or("-"), bytes.unwrap_or(0));
+        let text =
+            format!("request address={address} host={host} method={method} path={path:?} status={status} bytes={bytes} ms={took_ms}");
+        let task = task.map_or_else(|| service.clone(), |task| format!("{service}.{}", task.0));
+        Line { at_ms: *at_ms, task, text: text.into_bytes(), end: *number, deleted }
+    }
+}

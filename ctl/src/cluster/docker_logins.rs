@@ -1,0 +1,64 @@
+//! Finds the login that `docker login` or `podman login` has stored for a registry.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::Value;
+use std::{
+    env,
+    io::Write as _,
+    path::PathBuf,
+    process::{Command, Stdio},
+};
+
+/// The name under which Docker keeps the login of Docker Hub.
+const HUB: &str = "https://index.docker.io/v1/";
+
+/// Returns `USER:PASSWORD`. A credential helper may ask the user to unlock a keychain.
+pub fn find(registry: &str) -> Option<String> {
+    // Its logins end after twelve hours, and would take the place of the nodes' role.
+    (!registry.contains(".dkr.ecr.")).then_some(())?;
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let docker = variable("DOCKER_CONFIG").or_else(|| Some(env::home_dir()?.join(".docker"))).map(|folder| folder.join("config.json"));
+    let podman = variable("REGISTRY_AUTH_FILE").or_else(|| Some(variable("XDG_RUNTIME_DIR")?.join("containers/auth.json")));
+    let mut configs = [docker, podman].into_iter().flatten().filter_map(|path| serde_json::from_slice(&std::fs::read(path).ok()?).ok());
+    configs.find_map(|config| in_config(&config, registry, ask_helper))
+}
+
+fn in_config(config: &Value, registry: &str, ask: impl Fn(&str, &str) -> Option<String>) -> Option<String> {
+    let is_it = |name: &&String| {
+        let host = name.rsplit("://").next().and_then(|rest| rest.split('/').next());
+        host == Some(registry) || registry == "docker.io" && *name == HUB
+    };
+    let entry = |section: &str| config[section].as_object()?.iter().find(|(name, _)| is_it(name));
+    if let Some((name, helper)) = entry("credHelpers") {
+        return ask(helper.as_str()?, name);
+    }
+    let (name, login) = entry("auths")?;
+    match login["auth"].as_str().filter(|text| !text.is_empty()) {
+        Some(text) => String::from_utf8(STANDARD.decode(text).ok()?).ok(),
+        None => ask(config["credsStore"].as_str()?, name),
+    }
+}
+
+/// The protocol is that of github.com/docker/docker-credential-helpers.
+fn ask_helper(helper: &str, server: &str) -> Option<String> {
+    let mut command = Command::new(format!("docker-credential-{helper}"));
+    let mut child = command.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+    let _ = child.stdin.take().map(|mut input| input.write_all(server.as_bytes()));
+    let answer: Value = serde_json::from_slice(&child.wait_with_output().ok()?.stdout).ok()?;
+    // An identity token is no password.
+    Some(format!("{}:{}", answer["Username"].as_str().filter(|user| *user != "<token>")?, answer["Secret"].as_str()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_is_in_the_file_or_with_a_helper() {
+        let config = serde_json::json!({
+            "auths": { HUB: { "auth": "YW5uYTpvbmU=" }, "https://ghcr.io": {} }, "credsStore": "pass", "credHelpers": { "gcr.io": "gcloud" },
+        });
+        let found = |registry| in_config(&config, registry, |helper, server| Some(format!("{helper} {server}"))).unwrap_or_default();
+        assert_eq!(["docker.io", "ghcr.io", "gcr.io", "quay.io"].map(found), ["anna:one", "pass https://ghcr.io", "gcloud gcr.io", ""]);
+    }
+}

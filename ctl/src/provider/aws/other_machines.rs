@@ -1,0 +1,57 @@
+//! Changes the type, the image or the disk of a running cluster's new machines.
+
+use super::{changes::sets_role, failed, first::ARCHITECTURES, notes::Notes, provider, wish, zones};
+use crate::{folder::setup, project::Project, terminal::message::Failure};
+use disco_model::instance::parameter::{SPOT, ZONES};
+use disco_provider::aws::{parameter, site::MachineChoice};
+use proto::v1::{ConfigureRequest, write_request::Op};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// What client.js leaves out stays as it is, so a new default of a release changes no cluster.
+pub(super) fn differs(launch: &BTreeMap<String, String>, args: &Value) -> bool {
+    let MachineChoice { image, instance_type, disk_gib, .. } = wish(args);
+    let spot = args["spot"].as_bool().map(|spot| spot.to_string());
+    let given = [
+        (parameter::IMAGE, image),
+        (parameter::INSTANCE_TYPE, instance_type),
+        (parameter::DISK, disk_gib.map(|gib| gib.to_string())),
+        (SPOT, spot),
+    ];
+    given.into_iter().any(|(name, value)| value.zip(launch.get(name)).is_some_and(|(value, now)| value != *now))
+}
+
+pub(super) async fn choose(project: &mut Project, args: &Value) -> Result<(), Failure> {
+    let mut notes = Notes::read(&project.context)?;
+    if notes.taking_over || !differs(&notes.parameters, args) {
+        return Ok(());
+    }
+    let (aws, given, now) = (provider(project)?, wish(args), |name: &str| notes.parameters.get(name).cloned());
+    let choice = MachineChoice {
+        instance_type: given.instance_type.or(now(parameter::INSTANCE_TYPE)),
+        disk_gib: given.disk_gib.or(now(parameter::DISK).and_then(|gib| gib.parse().ok())),
+        spot: args["spot"].as_bool().unwrap_or(now(SPOT).is_some_and(|spot| spot == "true")),
+        image: given.image,
+    };
+    // The present image stays if the new type can run it.
+    let kept = aws.resolve(&MachineChoice { image: choice.image.clone().or(now(parameter::IMAGE)), ..choice.clone() });
+    let chosen = kept.or_else(|_| aws.resolve(&choice)).map_err(failed("cannot choose an instance type and image"))?;
+    let is_arm = chosen[parameter::ARCHITECTURE] != "x86_64";
+    let (arch, program) = ARCHITECTURES[usize::from(!is_arm)];
+    if !notes.parameters.contains_key(program) {
+        let failure = Failure::negative(format!("the cluster cannot launch machines for {arch}"));
+        return Err(failure.because("it was made without the discod for them").hint("choose a type with the present processor"));
+    }
+    notes.parameters.extend(chosen);
+    notes.parameters.remove(ZONES);
+    notes.parameters.extend(zones(project, &aws, &notes.parameters).map(|zones| (ZONES.to_owned(), zones)));
+    if sets_role(&notes) {
+        aws.limit_role(&notes.parameters).map_err(failed("cannot let the nodes' role launch such machines"))?;
+    }
+    let configure = ConfigureRequest { launch: setup::added_to(&project.context, notes.parameters.clone())?, ..Default::default() };
+    project.cluster_client()?.write(Op::Configure(configure)).await.map_err(|e| e.failure("the cluster does not accept its options"))?;
+    notes.write(&project.context)?;
+    let [kind, image, disk] = [parameter::INSTANCE_TYPE, parameter::IMAGE, parameter::DISK].map(|name| &notes.parameters[name]);
+    project.progress.line(format!("new machines are of type {kind}, with image {image} and {disk} GiB; {}", crate::provider::REPLACE));
+    Ok(())
+}

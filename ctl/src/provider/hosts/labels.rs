@@ -1,0 +1,58 @@
+//! Gives the nodes the labels that hosts.js lists. Other labels in a node's disco.toml stay.
+
+use super::host::connect;
+use crate::{
+    cluster::status_watch::StatusWatch,
+    project::{Project, admission::FIRST_NODE_MAX},
+    provider::{
+        inventory::{Entry, Inventory},
+        ownership,
+    },
+    terminal::message::Failure,
+};
+use disco_model::limits::{LABELS_MAX, NAME_BYTES_MAX};
+use disco_provider::unit;
+use proto::v1;
+use std::time::Instant;
+
+/// One node after the other, because each daemon restarts. Its tasks keep running.
+pub async fn give(project: &mut Project, hosts: &[Entry]) -> Result<(), Failure> {
+    for entry in hosts.iter().filter(|entry| !entry.labels.is_empty()) {
+        let what = format!("cannot give host {} its labels", entry.address);
+        let is_done = |node: &v1::Node| {
+            ownership::is_at(entry, node) && entry.labels.iter().all(|(key, value)| node.labels.get(key) == value.as_ref())
+        };
+        let (started, mut watch, mut is_sent) = (Instant::now(), StatusWatch::default(), false);
+        while !watch.next(project.cluster_client()?).await.map_err(|e| e.failure(&what))?.nodes.iter().any(is_done) {
+            if !std::mem::replace(&mut is_sent, true) {
+                send(project, entry, &what).await?;
+            } else if started.elapsed() > FIRST_NODE_MAX {
+                return Err(Failure::negative(what).hint("`disco status` and `journalctl -u disco` on that machine show why"));
+            }
+        }
+        let mut inventory = Inventory::read(&project.context)?;
+        let own = inventory.hosts.iter_mut().filter(|known| known.ordinal == entry.ordinal);
+        own.for_each(|known| known.labels.retain(|_, value| value.is_some()));
+        inventory.write(&project.context)?;
+    }
+    Ok(())
+}
+
+async fn send(project: &Project, entry: &Entry, what: &str) -> Result<(), Failure> {
+    // The daemon would not start with such labels.
+    let given = || entry.labels.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
+    let is_name =
+        |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    if given().count() > LABELS_MAX || given().any(|(key, value)| !is_name(key) || !is_name(value)) {
+        let rule =
+            format!("a node has at most {LABELS_MAX} labels; names and values have 1 to {NAME_BYTES_MAX} letters, digits, `-`, `_` or `.`");
+        return Err(Failure::negative(what).because(rule));
+    }
+    let machine = connect(project, entry).await?;
+    let text = machine.config().await.map_err(|e| e.failure(what))?;
+    let labels = entry.labels.iter().map(|(key, value)| (key.as_str(), value.as_deref()));
+    let text = unit::labelled(&text, labels).map_err(|e| Failure::error(what).caused_by(&e))?;
+    machine.set_up(Some(text)).await.map_err(|e| e.failure(what))?;
+    project.progress.line(format!("host {}: its labels are set", entry.address));
+    Ok(())
+}
