@@ -41,10 +41,11 @@ from hetzner_referee import Foul, Referee
 from machines import PORTS, WEB, Forwarder, Machine, Machines
 
 REQUESTS_AN_HOUR = 3600
-# sold_out (optional): the server types that the list calls unavailable.
+# sold_out: the server types that the list calls unavailable.
 # full: locations without capacity. stay_off, lack_network: how many of the next servers are not started, or get no private interface.
 # remaining: requests until the rate limit. revoked: whether HCLOUD_TOKEN is.
 SETTINGS: Json = {"full": ["fsn1"], "servers_max": 5, "stay_off": 0, "lack_network": 0, "remaining": REQUESTS_AN_HOUR, "revoked": False}
+SETTINGS["sold_out"] = []
 ERRORS = {"throttle": (429, "rate_limit_exceeded"), "error_before": (503, "unavailable"), "error_after": (504, "timeout")}
 
 

@@ -97,7 +97,7 @@ class Project:
             return page(kind, [self.shown(server) for server in self.servers.values() if server["born"] <= newest], query)
         fixed: dict[str, list[Json]] = {
             "locations": [{"name": name, "network_zone": zone} for name, zone in ZONES.items()],
-            "server_types": [server_type(name, self.settings.get("sold_out", ())) for name in TYPES],
+            "server_types": [server_type(name, self.settings["sold_out"]) for name in TYPES],
             "images": [{"name": "debian-12", "architecture": architecture} for architecture in ("arm", "x86")],
             "zones": [{"id": at, "name": name, "mode": "primary"} for at, name in enumerate(("ample.org", "org", "example.org"), 1)],
         }

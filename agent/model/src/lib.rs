@@ -69,6 +69,7 @@ pub mod problem;
 pub mod program;
 pub mod project;
 pub mod public;
+mod published_port;
 pub mod query;
 pub mod recovery;
 pub mod refusal;

@@ -7,12 +7,13 @@ use super::{
     docker::ContainerAddress,
     ids::{NodeId, TaskNumber},
     network::{Address, NetworkTable},
-    service::PortSpec,
     sleep::Sleeper,
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::Ipv4Addr;
 use minicbor::{Decode, Encode};
+
+pub use super::published_port::{PortInUse, PublishedPort};
 
 /// What a node must know to forward connections from and to its tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -202,48 +203,6 @@ pub struct Caller {
     /// node may forward their connections.
     #[n(2)]
     pub nodes: Vec<NodeId>,
-}
-
-/// A public port that leads to a service.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub struct PublishedPort {
-    #[n(0)]
-    pub public: u16,
-    #[n(1)]
-    pub target: String,
-    /// The port that the service declares.
-    #[n(2)]
-    pub port: u16,
-    #[n(3)]
-    #[cbor(default)]
-    pub udp: bool,
-    /// See `PortSpec::at`.
-    #[n(4)]
-    pub at: Option<String>,
-}
-
-/// A public port that another program has on a node. The node leaves it alone until a person asks for another attempt, because a server
-/// like sshd would lose its port at its next restart.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct PortInUse {
-    #[n(0)]
-    pub port: PublishedPort,
-    /// Only `LinkTable::published_6` has failed.
-    #[n(1)]
-    pub only_ipv6: bool,
-    /// Like `sshd (process 12)`.
-    #[n(2)]
-    pub holder: String,
-}
-
-impl PublishedPort {
-    pub fn of(service: &str, port: &PortSpec) -> Option<PublishedPort> {
-        Some(PublishedPort { public: port.public?, target: service.into(), port: port.port, udp: port.udp, at: port.at.clone() })
-    }
-
-    pub fn as_declared(&self) -> PortSpec {
-        PortSpec { port: self.port, public: Some(self.public), udp: self.udp, at: self.at.clone(), scope: None }
-    }
 }
 
 /// The loopback address of the link at position `index` among a task's links. All tasks with their own network use the same addresses,

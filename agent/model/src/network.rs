@@ -126,7 +126,7 @@ pub enum NetworkLimit {
     #[n(6)]
     PortClosed(#[n(0)] String),
     #[n(7)]
-    PortInUse(#[n(0)] super::link::PortInUse),
+    PortInUse(#[n(0)] super::published_port::PortInUse),
     /// The output of this service does not reach its `logs.to`.
     #[n(240)]
     Drain(#[n(0)] String, #[n(1)] super::log_drain::DrainTrouble),

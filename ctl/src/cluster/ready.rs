@@ -4,6 +4,7 @@
 use super::client::{CallError, Client};
 use super::rollout::STILL_MAX;
 use super::status_watch::StatusWatch;
+use crate::render::status::is_ready;
 use crate::terminal::message::Failure;
 use proto::v1::{self, write_request};
 use std::time::{Duration, Instant};
@@ -90,11 +91,6 @@ pub async fn until_ready(client: &mut Client, nodes: u32, mut tell: impl FnMut(&
             return Err(NotReady::Still(failure.hint("the cluster keeps trying; `disco status` shows the progress")));
         }
     }
-}
-
-/// A node behind a router is `unreachable`, and does all that a worker does.
-pub fn is_ready(node: &v1::Node) -> bool {
-    ["ready", disco_model::node::UNREACHABLE].contains(&node.state.as_str())
 }
 
 /// Whether an administrator has stopped the instance of this node on purpose.

@@ -4,7 +4,6 @@
 
 use super::session::ClusterSession;
 use crate::{
-    cluster::ready::is_ready,
     cluster::status_watch::StatusWatch,
     render::volumes::{self, ListedCopy, keeper_of},
     terminal::{
@@ -228,7 +227,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
 }
 
 pub fn is_alive(node: &v1::Node) -> bool {
-    is_ready(node) || node.state == "draining"
+    crate::render::status::is_ready(node) || node.state == "draining"
 }
 
 pub fn node_named<'a>(status: &'a v1::Status, name: &str) -> Result<&'a v1::Node, Failure> {

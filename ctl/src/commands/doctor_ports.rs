@@ -1,8 +1,8 @@
 //! The part of `disco doctor` that tries the nodes' TCP ports from this machine, as a visitor or a stranger would.
 
 use crate::{
-    cluster::ready::is_ready,
     project::intent::Finding,
+    render::status::is_ready,
     terminal::{message::Failure, text::host_of},
 };
 use disco_model::address_range::is_private_caller;

@@ -6,7 +6,10 @@ use super::{backup, session::ClusterSession, volume};
 use crate::{
     cluster::{ready, rollout},
     provider::site_of,
-    render::volumes::{self, copies_on},
+    render::{
+        status::is_ready,
+        volumes::{self, copies_on},
+    },
     terminal::{
         message::{Exit, Failure},
         progress::Progress,
@@ -76,7 +79,7 @@ fn chosen(status: &v1::Status, ids: &[String]) -> Result<Vec<(String, v1::Node)>
 /// The leader ends another machine if this one has data that must stay, or if another node is not ready. `drained`: that node's id.
 fn check_can_end(status: &v1::Status, old: &v1::Node, drained: &str) -> Result<(), Failure> {
     let refuse = |why: String, hint: &str| Err(Failure::negative(CANNOT).because(why).hint(hint));
-    if let Some(node) = status.nodes.iter().find(|node| !ready::is_ready(node) && node.state != "left" && node.id != drained) {
+    if let Some(node) = status.nodes.iter().find(|node| !is_ready(node) && node.state != "left" && node.id != drained) {
         return refuse(format!("node {} is {}", node.name, node.state), "all nodes must be ready; see `disco status`");
     }
     let is_here = |volume: &&v1::Volume| volume.copies.iter().any(|copies| copies.node == old.id && copies.at_ms > 0);

@@ -49,7 +49,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));
     changes.extend(provider::disk_change_or_warning(&session.context, session.out, disks));
     let drift = provider::drift_or_warning(&session.context, session.out);
-    provider::say_other_machines(&session.context, session.out).await;
+    say_other_machines(&session.context, session.out).await;
     if session.out.json {
         let drift = drift.iter().map(|line| json::drift(line));
         session
@@ -128,6 +128,20 @@ fn checked(reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Fai
     // An earlier release does not know the options into which Compose files are turned.
     let is_older = modules.has_stacks && !reply.knows_compose;
     Err(failure.hint(if is_older { "Compose files need the cluster on this release: run `disco upgrade`" } else { "nothing was changed" }))
+}
+
+/// Says if client.js asks for other machines than the cluster launches.
+async fn say_other_machines(context: &Context, out: Out) {
+    let Some(site) = provider::of_folder(context).ok().filter(|site| site.launches_machines() && Script::is_there(context)) else { return };
+    if let Some(Ok((options, intent))) = proto::with_timeout(rehearsal::SILENT_MAX, rehearsal::rehearse(context, None)).await
+        && !intent.wish.is_null()
+        && site.wants_other_machines(context, &options, &intent.wish)
+    {
+        out.say(format!(
+            "warning: client.js asks for other machines: `disco bootstrap` chooses them for new launches, and {}",
+            provider::REPLACE
+        ));
+    }
 }
 
 pub fn warn(out: Out, planned: &v1::PlanReply) {

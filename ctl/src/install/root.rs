@@ -1,6 +1,6 @@
 //! How to run a command as root on a machine: as the user who has logged in, with sudo, or with doas.
 
-use super::{error::SshError, machine::QUICK, session::Session};
+use super::{error::SshError, session::Session};
 use crate::terminal::{out::Out, prompt};
 use smol::lock::Mutex;
 use std::{collections::BTreeMap, io::IsTerminal as _};
@@ -9,6 +9,8 @@ use std::{collections::BTreeMap, io::IsTerminal as _};
 pub(super) const PROBE: &str = "if sudo -n true 2>/dev/null; then echo sudo; elif doas -n true 2>/dev/null; then echo doas; \
     elif command -v sudo >/dev/null; then echo password; else echo no; fi";
 const TRIES: usize = 3;
+/// PAM pauses after a wrong password.
+const CHECK_MAX: std::time::Duration = std::time::Duration::from_secs(20);
 
 /// By machine, for as long as this process runs. The lock also keeps the prompts of several machines apart.
 static PASSWORDS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
@@ -63,7 +65,7 @@ async fn ask_for_password(session: &Session) -> Result<Root, SshError> {
         let question = format!("{}password for sudo on {machine}", if attempt == 0 { "" } else { "sudo has refused; " });
         let Ok(password) = prompt::hidden(Out::new(false), &question).await else { break };
         let line = [&password[..], b"\n"].concat();
-        if !password.is_empty() && session.run("become root", "sudo -k -S -p '' true", line.clone(), QUICK).await?.code == Some(0) {
+        if !password.is_empty() && session.run("become root", "sudo -k -S -p '' true", line.clone(), CHECK_MAX).await?.code == Some(0) {
             let input = [&line[..], b"\n"].concat();
             known.insert(machine, input.clone());
             return Ok(Root::SudoWith(input));

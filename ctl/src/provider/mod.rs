@@ -11,10 +11,6 @@ mod script;
 use crate::{
     folder::context::{ClusterFile, Context},
     project::{Site, bucket, disks, ports, price},
-    script::{
-        hooks::Script,
-        rehearsal::{SILENT_MAX, rehearse},
-    },
     terminal::{message::Failure, out::Out, text::plain},
 };
 use disco_model::ids::ClusterId;
@@ -52,18 +48,7 @@ pub fn drift_or_warning(context: &Context, out: Out) -> Vec<String> {
 }
 
 /// What `disco bootstrap` says after it has changed the kind of machines.
-const REPLACE: &str = "`disco instance replace` replaces the present ones";
-
-/// Says if client.js asks for other machines than the cluster launches.
-pub async fn say_other_machines(context: &Context, out: Out) {
-    let Some(site) = of_folder(context).ok().filter(|site| site.launches_machines() && Script::is_there(context)) else { return };
-    if let Some(Ok((options, intent))) = proto::with_timeout(SILENT_MAX, rehearse(context, None)).await
-        && !intent.wish.is_null()
-        && site.wants_other_machines(context, &options, &intent.wish)
-    {
-        out.say(format!("warning: client.js asks for other machines: `disco bootstrap` chooses them for new launches, and {REPLACE}"));
-    }
-}
+pub const REPLACE: &str = "`disco instance replace` replaces the present ones";
 
 /// Repairs the cluster's provider resources that were changed outside of Disco, and prints each repair. A failure is only a warning,
 /// because the services can run even without the repair.
@@ -117,7 +102,7 @@ pub fn make_bucket(context: &Context, out: Out, changes: &[v1::PlannedChange]) -
 
 /// The provider of the cluster that was created from this folder. If there is no such cluster, returns `local`, which has nothing to
 /// change.
-fn of_folder(context: &Context) -> Result<&'static dyn Site, Failure> {
+pub fn of_folder(context: &Context) -> Result<&'static dyn Site, Failure> {
     let cluster = context.own_cluster()?;
     site_of(cluster.as_ref().map_or("", |cluster| &cluster.provider))
 }

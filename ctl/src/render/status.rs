@@ -45,11 +45,15 @@ pub fn blocks(status: &v1::Status, now_ms: u64, paint: Paint) -> Vec<String> {
     ]
 }
 
+/// A node behind a router is `unreachable`, and does all that a worker does.
+pub fn is_ready(node: &v1::Node) -> bool {
+    ["ready", disco_model::node::UNREACHABLE].contains(&node.state.as_str())
+}
+
 /// `cluster lab 1f0c27a9: leader n1, 1 of 3 nodes ready, 3 managers`
 fn headline(status: &v1::Status, paint: Paint) -> String {
     // Without a problem, nothing is wrong with a node behind a router.
-    let ready =
-        status.nodes.iter().filter(|n| n.state == "ready" || status.problems.is_empty() && crate::cluster::ready::is_ready(n)).count();
+    let ready = status.nodes.iter().filter(|n| n.state == "ready" || status.problems.is_empty() && is_ready(n)).count();
     let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
     // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more nodes.
     let nodes = status.nodes.iter().filter(|n| n.state != "left").count().max(status.desired_nodes as usize);

@@ -342,7 +342,7 @@ fn a_cluster_on_hetzner_leaves_a_sold_out_type_with_its_volume() {
     let (old, new) = if cfg!(target_arch = "aarch64") { ("cax11", "cax21") } else { ("cx23", "cpx22") };
     project.order("/settings", json!({ "sold_out": [old] }));
     let (code, said) = project.run(project.token(), &["plan"]);
-    assert!(code == Some(1) && said.contains(&format!("{old} is sold out")) && said.contains(&format!("{new} (4 GB, 7.72")), "{said}");
+    assert!(code == Some(2) && said.contains(&format!("{old} is sold out")) && said.contains(&format!("{new} (4 GB, 7.72")), "{said}");
     project.order("/settings", json!({ "sold_out": [] }));
 
     let image = testkit::image::archive(project.folder.path(), "hello");

@@ -2,7 +2,7 @@
 //! module opens and closes the sockets to match the daemon's table of links. A link listens on a port only if a task of its target can be
 //! reached at that port.
 
-use super::{entry, public_ports::PublicPorts, shared::Shared};
+use super::{entry, shared::Shared};
 use crate::life::runner;
 use disco_model::{
     link::link_address_on_node,
@@ -34,7 +34,6 @@ type LinkPort = (u8, u16);
 #[derive(Default)]
 pub(super) struct Listeners {
     tasks: BTreeMap<TaskNumber, Opened>,
-    public: PublicPorts,
 }
 
 /// The open ports of one task's links.
@@ -60,7 +59,7 @@ impl Listeners {
             let (Opened::OwnNetwork { accepting: ending, .. } | Opened::NodeNetwork(_, ending)) = opened;
             wanted.contains_key(task) && !ending.is_finished()
         });
-        let mut again = self.public.follow(shared).await;
+        let mut again = false;
         wanted.retain(|task, _| !shared.sleepers.book.borrow().is_asleep(*task));
         for (task, ports) in wanted {
             if let Err(error) = self.open(shared, task, ports).await {

@@ -6,6 +6,7 @@ use super::{
     messages::{Message, Setting},
     names,
     offers::Offers,
+    public_ports::PublicPorts,
     routing,
     shared::{Shared, TABLES_DIFFER},
     sleep, switch_client, visits,
@@ -54,11 +55,12 @@ pub fn run(Life { listener, permit, program }: Life, folder: &Path, runner: Path
 /// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or no longer permitted.
 async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
     let (begun, mut listeners, mut offers, mut pause) = (Instant::now(), Listeners::default(), Offers::default(), AGAIN_FIRST);
-    let mut rested = begun;
+    let (mut rested, mut public) = (begun, PublicPorts::default());
     loop {
         offers.follow(shared);
         let has_table = !shared.setting().table.is_empty();
-        let again = listeners.follow(shared).await || shared.setting().table.network.is_some() && !shared.switch.is_settled.get();
+        let lacks_ports = public.follow(shared).await | listeners.follow(shared).await;
+        let again = lacks_ports || shared.setting().table.network.is_some() && !shared.switch.is_settled.get();
         if has_table {
             shared.succession.has_followed_table(again);
         }

@@ -26,8 +26,10 @@ fn a_node_is_installed_through_any_shell_with_a_password_for_sudo_and_gets_its_l
     lab.machine_ok(&["run", "m1", "sh", "-ec", &format!("{SHELL}\n{PASSWORD}")]);
     let hosts = std::fs::read_to_string(lab.project.path().join("hosts.js")).expect("the lab has written it");
     let label = |labels: &str| lab.project.write("hosts.js", &hosts.replace("user:", &format!("labels: {{ {labels} }}, user:")));
-    let labels =
-        || serde_json::from_str::<serde_json::Value>(&lab.ok(&["node", "ls", "--json"])).expect("it is JSON")[0]["labels"].to_string();
+    let labels = || {
+        serde_json::from_slice::<serde_json::Value>(&lab.disco(&["node", "ls", "--json"]).stdout).expect("it is JSON")[0]["labels"]
+            .to_string()
+    };
     let refused = lab.refused(&["bootstrap", "--yes"]);
     assert!(refused.contains("on a terminal, `disco` asks for sudo's password"), "{refused}");
 

@@ -58,7 +58,7 @@ fn the_only_machine_is_replaced_by_one_of_another_type() {
     project.write("client.js", &project.read("client.js").replace(".micro\"", ".small\", disk: \"12GiB\""));
     project.ok(&["bootstrap", "--yes"]);
     project.ok(&["instance", "replace", "--yes"]);
-    let types: Vec<String> = cloud.instances().into_iter().map(|instance| instance.instance_type).collect();
+    let types: Vec<String> = project.instances().into_iter().map(|instance| instance.instance_type).collect();
     assert!(matches!(&types[..], [kind] if kind.ends_with(".small")), "{types:?}");
     assert_eq!(project.ready(), 1);
     project.ok(&["destroy", "--yes"]);

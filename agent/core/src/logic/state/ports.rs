@@ -73,7 +73,7 @@ impl State {
 
     /// A report may be older than the declaration.
     pub(crate) fn is_new_port_in_use(&self, node: NodeId, found: &PortInUse) -> bool {
-        let is_declared = self.services.get(&found.port.target).is_some_and(|service| declares(service.spec(), &found.port));
+        let is_declared = self.services.get(&found.port.target).is_some_and(|service| found.port.is_among(&service.spec().ports));
         let is_known =
             self.ports_in_use(&found.port.target, node).any(|known| (&known.port, known.only_ipv6) == (&found.port, found.only_ipv6));
         self.allows(kinds::PORTS) && self.nodes.contains_key(&node) && is_declared && !is_known
@@ -105,11 +105,11 @@ impl State {
 
     /// See `TaskOrder::port_in_use`.
     pub(super) fn port_in_use(&self, task: &TaskRecord) -> Option<&PortInUse> {
-        let is_needed = |found: &&PortInUse| !found.only_ipv6 && self.spec_of(task).is_some_and(|spec| declares(spec, &found.port));
+        let is_needed = |found: &&PortInUse| !found.only_ipv6 && self.spec_of(task).is_some_and(|spec| found.port.is_among(&spec.ports));
         self.ports_in_use(&task.service, task.node).find(is_needed)
     }
 
-    pub fn port_problems(&self) -> impl Iterator<Item = Problem> {
+    pub(crate) fn port_problems(&self) -> impl Iterator<Item = Problem> {
         let all = self.services.values().flat_map(|service| service.ports_in_use.iter().flatten().map(move |one| (service, one)));
         all.filter_map(|(service, (node, PortInUse { port, only_ipv6, holder }))| {
             let declared = service.spec().ports.iter().find(|own| PublishedPort::of(&service.name, own).as_ref() == Some(port))?;
@@ -123,7 +123,7 @@ impl State {
     }
 
     /// See `StatusView::finishing_opens`.
-    pub fn ports_without_ipv6(&self) -> Vec<String> {
+    pub(crate) fn ports_without_ipv6(&self) -> Vec<String> {
         let services = self.services.values().filter(|_| !self.allows(kinds::PORTS) && self.has_own_machines());
         let ports = services.flat_map(|service| service.spec().ports.iter().map(move |port| (&service.name, port)));
         let open = ports
@@ -163,10 +163,6 @@ impl State {
             table.node_hosts = unknown.map(|other| host_of(other).to_owned()).collect();
         }
     }
-}
-
-pub(super) fn declares(spec: &ServiceSpec, port: &PublishedPort) -> bool {
-    spec.ports.iter().any(|own| PublishedPort::of(&port.target, own).as_ref() == Some(port))
 }
 
 fn fails_to_start(task: &TaskRecord) -> bool {

@@ -156,7 +156,7 @@ impl State {
         let count = spec.replica_range().zip(self.services.get(name)).map(|(range, old)| self.desired(old).clamp(range.min, range.max));
         let Some(service) = self.services.get_mut(name) else { return 0 };
         service.replicas_for_load = count;
-        service.ports_in_use.iter_mut().for_each(|list| list.retain(|(_, found)| super::ports::declares(&spec, &found.port)));
+        service.ports_in_use.iter_mut().for_each(|list| list.retain(|(_, found)| found.port.is_among(&spec.ports)));
         note_unmigrated(service);
         (service.migration, service.failed_migration) = (migration, None);
         // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.

@@ -440,7 +440,7 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         sizes,
         disks,
     }));
-    let builds = (spec.kind() == 8).then(|| build_options().into());
+    let builds = (spec.kind() >= 8).then(|| build_options().into());
     let services = BTreeMap::from([("web".into(), spec)]);
     let declaration = Declaration { services, keys: texts("colour"), settings, backups, builds };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
