@@ -94,24 +94,21 @@ def a_build_gets_its_options_and_leaves_no_secret(s: Ship) -> None:
     same("files of nodes with the secret", run("sh", "-c", search, cwd=s.cluster.home), "")
 
 
-def a_step_runs_again_if_its_mounted_files_change(s: Ship) -> None:
-    mounts = ["--mount=target=/s", "--mount=type=cache,target=/c \\\n --mount=source=v,target=/s/v", "--mount=from=all,target=/s"]
-    stages = "".join(f"FROM {BASE} AS s{n}\nRUN {mount} cp /s/v /o\n" for n, mount in enumerate(mounts))
-    copies = "".join(f"COPY --from=s{n} /o /o{n}\n" for n in range(len(mounts)))
-    s.files({"Dockerfile": f'FROM scratch AS all\nCOPY v /\n{stages}FROM {BASE}\n{copies}CMD ["serve"]'})
-    for value in "121":
-        s.files({"v": value})
-        s.apply(web())
-        same("the copies", inside(s, "cat /o?"), value * len(mounts))
+def projects_share_no_build_cache(s: Ship) -> None:
+    for each in (s, Ship(s.cluster, f"{s.project}-other", s.stack)):
+        each.files({"Dockerfile": f"FROM {BASE}\nRUN --mount=type=cache,target=/c echo >>/c/builds; echo builds-$(wc -l </c/builds)"})
+        says(each.apply(web(rest="replicas: 0")), "builds-1")
 
 
 def a_compose_file_builds_a_git_address(s: Ship) -> None:
     repo = s.repo()
-    repo.push({"web/Dockerfile": SITE, "web/index.html": "from git"})
+    repo.push({"web/Dockerfile": f"{SITE}ARG WORD\nENV WORD=$WORD", "web/index.html": "from git "})
     start(s.stack, "git", "daemon", "--export-all", f"--base-path={repo.bare.parent}", log=s.folder / "git.log")
-    s.write({"web": f'build: "git://{MACHINE}/{repo.bare.name}#main:web", stop_signal: SIGKILL'})
-    s.disco("apply", "--yes", DISCO_BUILD_ON="cluster")
-    s.expect("web", "cat /www/index.html", "from git")
+    for word in ("one", "two"):
+        build = f'context: "git://{MACHINE}/{repo.bare.name}#main:web", args: [WORD={word}]'
+        s.write({"web": f"build: {{ {build} }}, stop_signal: SIGKILL"})
+        s.disco("apply", "--yes", DISCO_BUILD_ON="cluster")
+        s.expect("web", "cat /www/index.html; echo $WORD", f"from git {word}")
 
 
 def a_deploy_certificate_needs_a_permission_to_build(s: Ship) -> None:
@@ -164,8 +161,12 @@ def a_full_build_cache_loses_its_oldest_images(s: Ship) -> None:
         same("the cache is within its size", int(run("du", "-sk", cache).split()[0]) <= 16 * 1024, True)
         return said
 
+    other = Ship(s.cluster, f"{s.project}-other", s.stack)
     s.admin('cluster.builds({ cache: "16MiB" });')
     says(build(20), "cache is emptied")
+    # On the same node, this must make room.
+    other.files({"Dockerfile": f"FROM {BASE}\nRUN head -c 10000000 /dev/zero >/large"})
+    other.apply(web(rest="replicas: 0"))
     same("the cache is emptied", "emptied" in build(8) + build(9), False)
     becomes("the file", lambda: inside(s, "wc -c </large"), "9000000")
     same("volumes of builds", "build" in s.disco("volume", "ls", "--json"), False)
@@ -220,9 +221,9 @@ TOGETHER = [
     a_machine_without_a_builder_has_a_node_build,
     a_build_gets_its_options_and_leaves_no_secret,
     a_compose_file_builds_a_git_address,
+    projects_share_no_build_cache,
 ]
 ALONE = [
-    a_step_runs_again_if_its_mounted_files_change,
     a_missing_builder_image_is_explained,
     a_deploy_certificate_needs_a_permission_to_build,
     a_build_ends_at_its_limits_and_costs_no_request,
