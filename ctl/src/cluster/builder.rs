@@ -167,8 +167,7 @@ impl Recipe<'_> {
         let mut command = self.command(builder, architecture, &note)?;
         command.stdin(Stdio::piped()).stdout(stderr().as_fd().try_clone_to_owned().map_err(failed)?);
         let inline = self.build.inline.clone().unwrap_or_default();
-        let dockerfile = self.dockerfile().and_then(|path| fs::read(path).ok()).unwrap_or_default();
-        if misleads_buildah(&inline) || misleads_buildah(&String::from_utf8_lossy(&dockerfile)) {
+        if self.misleads_buildah() {
             command.env("BUILDAH_LAYERS", "false");
         }
         let build = move || {
@@ -245,6 +244,26 @@ impl Recipe<'_> {
         Failure::negative(format!("cannot build the image {}", self.name))
     }
 
+    /// Whether the cache of Buildah and Podman could give a stale step. It knows a step by its unexpanded text, and overlooks some mounted
+    /// files. On a node, `scripts/builder/disco-dockerfile` puts these facts into its key instead.
+    fn misleads_buildah(&self) -> bool {
+        let Some(text) = self.build.inline.clone().or_else(|| fs::read_to_string(self.dockerfile()?).ok()) else { return true };
+        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let steps = lines.collect::<Vec<_>>().join("\n").replace("\\\n", " ");
+        let is_a = |step: &str, verb: &str| step.split_whitespace().next().is_some_and(|word| word.eq_ignore_ascii_case(verb));
+        // Only the key of RUN has the values of arguments.
+        let mut after_argument = steps.lines().skip_while(|step| !is_a(step, "FROM")).skip_while(|step| !is_a(step, "ARG"));
+        let expands = after_argument.any(|step| step.contains('$') && !is_a(step, "RUN") && !is_a(step, "FROM"));
+        // An argument that the Dockerfile does not name may be for an ONBUILD step of its base image.
+        let has_triggers = steps.lines().any(|step| is_a(step, "ONBUILD")) || self.build.args.keys().any(|name| !steps.contains(name));
+        let is_link = |source: &str| self.context().is_none_or(|folder| folder.join(source.trim_matches(['/', '"'])).is_symlink());
+        let hides_changes = |mount: &str| {
+            let source = mount.split(',').find_map(|option| option.strip_prefix("source=").or_else(|| option.strip_prefix("src=")));
+            !mount.contains("type=") || mount.contains("from=") || source.is_some_and(|source| source.contains('$') || is_link(source))
+        };
+        expands || has_triggers || steps.split_whitespace().filter_map(|word| word.strip_prefix("--mount=")).any(hides_changes)
+    }
+
     fn needs_buildkit(&self) -> bool {
         !(self.build.secrets.is_empty() && self.build.ssh.is_empty() && self.build.contexts.is_empty())
     }
@@ -277,12 +296,6 @@ impl Recipe<'_> {
         let others = self.build.contexts.values().filter(|place| !Build::is_address(place));
         main.into_iter().chain(others.map(|place| Sources::new(&self.folder.join(place), "Dockerfile"))).collect()
     }
-}
-
-/// The cache of Buildah and Podman overlooks changed files behind a `RUN --mount` that does not name its type, or that mounts a stage.
-fn misleads_buildah(dockerfile: &str) -> bool {
-    let mut mounts = dockerfile.split_whitespace().filter_map(|word| word.strip_prefix("--mount="));
-    mounts.any(|mount| !mount.contains("type=") || mount.contains("from="))
 }
 
 /// Whether a variable of this name would change what the builder itself does. Such an argument has to stand in the command line.
@@ -350,11 +363,27 @@ mod tests {
     }
 
     #[test]
-    fn buildah_keeps_its_cache_only_for_mounts_that_it_watches() {
-        for (mount, misleads) in
-            [("target=/s", true), ("type=bind,from=a,dst=/s", true), ("type=bind,dst=/s", false), ("dst=/s,type=cache", false)]
-        {
-            assert_eq!(misleads_buildah(&format!("FROM a\nRUN --mount={mount} make")), misleads, "{mount}");
+    fn buildah_keeps_its_cache_only_where_it_sees_each_change() {
+        for (steps, misleads) in [
+            ("RUN --mount=target=/s make", true),
+            ("RUN --mount=type=bind,from=a,dst=/s make", true),
+            ("RUN --mount=type=bind,source=link,dst=/s make", true),
+            ("RUN --mount=type=bind,source=Dockerfile,dst=/s make", false),
+            ("RUN --mount=dst=/s,type=cache make", false),
+            ("arg V\nENV A=1 \\\n# why\n  B=$V", true),
+            ("ARG V\nFROM a\nUSER ${V}", true),
+            ("ARG V\nRUN make \\\n  $V", false),
+            ("ENV PATH=/app:$PATH", false),
+            ("ONBUILD ARG V", true),
+        ] {
+            with_recipe(&json!("web"), true, |recipe| {
+                std::os::unix::fs::symlink("Dockerfile", recipe.folder.join("web/link")).unwrap();
+                fs::write(recipe.dockerfile().unwrap(), format!("ARG TAG\nFROM a:$TAG\n{steps}")).unwrap();
+                assert_eq!(recipe.misleads_buildah(), misleads, "{steps}");
+            });
+        }
+        for options in [json!("https://example.org/app.git"), json!({ "context": "web", "args": { "V": "7" } })] {
+            with_recipe(&options, true, |recipe| assert!(recipe.misleads_buildah(), "{options}"));
         }
     }
 
