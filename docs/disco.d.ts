@@ -351,7 +351,7 @@ type EventName =
   | "managers.changed" // `text` names the nodes that vote now
   | "image.pushed" | "image.removed"
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock" | "cluster.upgraded"
-  | "script.reloaded" | "script.failed"
+  | "script.reloaded" | "script.failed" | "version.failed"
   | "commit" | "deploy.done" | "deploy.failed" // of cluster.deploy(): `subject` is the project, `text` the id of the commit
   | "ca.introduced" | "ca.certifying" | "ca.showing" | "ca.replaced"
   | "ingress.full" | "ingress.restarted" // a node refuses visitors at a limit, or its process for them has died
@@ -487,14 +487,16 @@ interface ServiceSpec {
    * How the node checks whether a task works. Set at most one of `command`, `http` and `tcp`. Without them, the node uses the image's
    * health check, unless `health` is `false`.
    * `command`: a program that runs inside the task and must exit with 0.
-   * `http`: "/up" (on the first of `ports`) or ":8080/up". The answer must have a status from 200 to 399.
+   * `http`: "/up" (on the first of `ports`) or ":8080/up". The answer must have a status from 200 to 399. `Host` is the service's
+   * public name, unless `headers` has another.
    * `tcp`: a port that must accept connections.
    * A new task is checked about once a second, and is considered running as soon as a check passes. After that, the node waits `every`
    * (default 30s) between checks. A check fails if it takes longer than `timeout` (default 30s). The node restarts the task after
    * `failures` failed checks in a row (default 3), or if no check has passed within `grace` (default 5m).
-   * If there is no check at all, a task is considered running when its process has stayed up for `grace` (default 1s).
+   * If there is no check at all, a task is considered running when its process has stayed up for `grace` (default 1s), and the
+   * port of its route accepts.
    */
-  health?: false | { command?: string[]; http?: string; tcp?: number; every?: Duration; timeout?: Duration; failures?: number; grace?: Duration };
+  health?: false | { command?: string[]; http?: string; headers?: Record<string, string>; tcp?: number; every?: Duration; timeout?: Duration; failures?: number; grace?: Duration };
   /**
    * Other services that this service waits for, each with the state that it must reach. This service waits before its first start and
    * before each update, but not before a restart. At a boot, it waits for those on its own node; at a shutdown, it stops before them.
@@ -523,8 +525,9 @@ interface ServiceSpec {
    */
   public?: PublicNames | (RouteOptions & { names?: PublicNames; routes?: (PublicNames | Route)[]; certificate?: Secret });
   /**
-   * `before` runs once with the new image, before the first task is replaced or started. If it fails, the update stops.
-   * Defaults: `order` "start-first", `parallel` 1, `deadline` 5 min. `rollback` is on by default only if `health` declares a check.
+   * `before` runs once with the new image, before the first task is replaced or started. If it fails, so does the update.
+   * Defaults: `order` "start-first" unless the service has a volume, `parallel` 1, `deadline` 5 min. A failed update goes back, unless its
+   * image has run on a volume; `rollback: true` allows that too (docs/updates.md).
    */
   update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: string[] };
 }

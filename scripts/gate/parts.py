@@ -164,6 +164,8 @@ GATE = [
     scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.
     scenes("edge", needs=["e2fsprogs", "nftables"]),
+    # Slow starts, failed versions and wrong secrets on such servers, while visitors keep calling.
+    scenes("updates", needs=["e2fsprogs"]),
     # Installs nodes over SSH, then disconnects, repairs and removes them. Creates clusters in the test clouds, and kills processes along
     # the way. The machines are made of namespaces and have sshd, sudo and a service manager.
     Job(
@@ -239,6 +241,8 @@ LONG = [
     longer("visitors", "visitors", "visitors a_minute"),
     longer("ship", "ship", "ship --soak"),
     replace(longer("year", "trouble", "trouble year", "static"), patient=True),
+    replace(fetch("django", "scripts/tools django"), name="long:django-image"),
+    replace(longer("updates", "updates", "updates real", "tools:images", "long:django-image"), patient=True),
     longer("image", "scenes:node-image", "node-image --soak"),
     longer("examples", "docker:one-node", f"workloads --kills {os.environ.get('KILLS', '10')}", "tools:examples"),
     Job("long:renewal", (), WITH_IMAGES, CONTAINERS, apart=True, expand=tests("containers", only=[UPGRADE])),

@@ -10,7 +10,7 @@ use super::{
     version::Version,
 };
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
-use minicbor::{Decode, Encode};
+use minicbor::{Decode, Encode, bytes::ByteVec};
 
 /// A change within one project. Services have their full names here.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -97,6 +97,12 @@ pub enum ProjectChange {
     /// The nodes try the project's ports again that they have found in use.
     #[n(23)]
     PortsRetry,
+    /// Like `SecretSet`, for several secrets at one moment. The leader makes this change from `Op::SecretsSet`.
+    #[n(24)]
+    SecretsSet(#[n(0)] BTreeMap<String, ByteVec>),
+    /// These secrets get their previous values.
+    #[n(25)]
+    SecretsRollback(#[n(0)] Vec<String>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -121,8 +127,8 @@ impl ProjectChange {
             DeployWish(_) => Topic::Cluster,
             DeployPass(_) => Topic::Leader,
             Declare { .. } => Topic::Declaration(project),
-            Remove | SecretRemove(_) | Links { .. } => Topic::Cluster,
-            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | Apply(_) | LimitedReturn { .. } => Topic::Leader,
+            Remove | SecretRemove(_) | SecretsRollback(_) | Links { .. } => Topic::Cluster,
+            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } => Topic::Leader,
         }
     }
 
@@ -135,8 +141,9 @@ impl ProjectChange {
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => 8,
             DeployReport(_) | DeployWish(_) | DeployPass(_) => 8,
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
+            Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
-            PortsRetry => 9,
+            PortsRetry | SecretsSet(_) | SecretsRollback(_) => 9,
         }
     }
 
@@ -144,8 +151,9 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
+            SecretsSet(_) => true,
             ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => false,
-            DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry => false,
+            DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => false,
             KvDelete(_)
             | ModulesRollback
             | ScriptError(_)

@@ -15,7 +15,7 @@ pub const NAMES: &str = "leader follower \
     managers.changed \
     image.pushed image.removed \
     cluster.scaled cluster.below_min cluster.recovered cluster.at_min cluster.destroyed cluster.clock cluster.upgraded \
-    script.reloaded script.failed \
+    script.reloaded script.failed version.failed \
     commit deploy.done deploy.failed \
     ca.introduced ca.certifying ca.showing ca.replaced \
     ingress.full ingress.restarted \
@@ -60,7 +60,7 @@ pub fn is_also_for_first(name: &str) -> bool {
 pub fn project_of(name: &str, subject: &str) -> Option<Project> {
     match name.split('.').next() {
         Some("service" | "task") => Some(Project::of(subject)),
-        Some("script" | "commit" | "deploy") => Project::parse(subject),
+        Some("script" | "version" | "commit" | "deploy") => Project::parse(subject),
         _ => None,
     }
 }

@@ -3,6 +3,7 @@
 use super::units::{self, option};
 use alloc::{
     borrow::ToOwned,
+    collections::BTreeMap,
     format,
     string::{String, ToString},
     vec,
@@ -36,6 +37,9 @@ pub struct Health {
     /// The task is also unhealthy if it does not pass a check within this time after starting.
     #[n(4)]
     pub grace_ms: Option<u64>,
+    /// For an HTTP check, with names in lower case (kind 9).
+    #[n(5)]
+    pub headers: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -81,6 +85,12 @@ pub struct HealthLimits {
     pub grace_ms: u64,
 }
 
+impl HealthLimits {
+    /// For a task without a check that only waits for its ports (`TaskOrder::awaited_ports`). It is never unhealthy, also for the
+    /// daemon of an earlier release, which takes these for the limits of a check.
+    pub const OF_PORTS: HealthLimits = HealthLimits { failures: u32::MAX, grace_ms: 1 << 40 };
+}
+
 impl HealthPlan {
     /// `None`: the task is not checked.
     pub fn of(service: Option<&Health>, image: Option<&Health>) -> Option<HealthPlan> {
@@ -104,7 +114,7 @@ impl Health {
     /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
-        let Health { check, every_ms, timeout_ms, failures, grace_ms } = self;
+        let Health { check, every_ms, timeout_ms, failures, grace_ms, headers } = self;
         let check = check.as_ref().map(|check| match check {
             Check::Off => option("health", ["false".to_owned()]),
             Check::Command(command) => option("health.command", command.clone()),
@@ -119,6 +129,7 @@ impl Health {
         ];
         options.retain(|(_, value)| !value.is_empty());
         options.extend(check);
+        options.extend(headers.iter().flatten().map(|(name, value)| option(&format!("health.headers.{name}"), [value.clone()])));
         options
     }
 }

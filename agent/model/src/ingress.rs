@@ -46,6 +46,10 @@ pub struct IngressTable {
     #[n(6)]
     #[cbor(default)]
     pub request_logs: BTreeMap<String, (LogDrain, TaskSecrets)>,
+    /// The services and ports that have no task, because an update or a restart replaces it. Their requests wait.
+    #[n(7)]
+    #[cbor(default)]
+    pub held: Vec<(String, u16)>,
 }
 
 /// Where requests for one public name are routed.

@@ -76,6 +76,7 @@ pub mod refusal;
 pub mod report;
 pub mod rights;
 pub mod roff;
+pub mod rollback;
 pub mod route_options;
 pub mod runner;
 pub mod schedule;

@@ -260,9 +260,11 @@ pub const ORDER_MS_MAX: u64 = 24 * 3_600_000;
 /// Maximum sizes of the root certificate (PEM) for an authority's own server, and of the URL of the authority's directory.
 pub(crate) const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
 pub(crate) const AUTHORITY_URL_BYTES_MAX: usize = 256;
-/// The minimum time that a task of a public service keeps running after other tasks have taken over. Nodes stop sending it new requests
+/// The minimum time that a task with callers keeps running after it was told to stop. Nodes stop sending it new requests
 /// within about a second. Once `DRAIN_MS` has passed, the runner waits for requests that are still in flight (`TaskCall::Stop`).
 pub const DRAIN_MS: u64 = 3_000;
+/// How long a visitor's request waits while the only task of its service is replaced. A longer `timeout` of its route extends this.
+pub const HOLD_MS: u64 = 60_000;
 /// The options of all routes. A node's table repeats them for each name, and must fit into `LARGE_MESSAGE_BYTES_MAX` with the certificates.
 pub const ROUTE_OPTIONS_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The length of `allow`, `deny` and `trusted_proxies`.

@@ -29,7 +29,7 @@ coded! {
         NodeDiskFails = "node_disk_fails" { node: String, disk: String, why: String },
         NodeProcessFails = "node_process_fails" { node: String, process: String, why: String },
         NodePortClosed = "node_port_closed" { node: String, why: String },
-        PortInUse = "public_port_in_use" { node: String, service: String, port: u64, udp: bool, only_ipv6: bool, holder: String },
+        PortInUse = "public_port_in_use" { node: String, service: String, port: u64, udp: bool, only_ipv6: bool, holder: String, has_task: bool },
         NodeStoreDamaged = "node_store_damaged" { node: String, why: String },
         StartFails = "start_fails" { node: String, service: String, why: String },
         NodeShareFull = "node_share_full" { node: String, disk: u64 },
@@ -67,6 +67,11 @@ coded! {
         PublicAddressFails = "public_address_fails" { why: String },
         CaRotating = "ca_rotating" { stage: String, waits_for: Vec<String> },
         UpdateStopped = "update_stopped" { service: String, version: u64, why: String },
+        UpdateWentBack = "update_went_back" { service: String, why: String },
+        /// `version` and `in_force` are numbers of `disco history`. `is_whole`: no service has stayed on its new image.
+        VersionFailed = "version_failed" { project: String, version: u32, in_force: u32, why: String, is_whole: bool },
+        /// `snapshots`: the copy from before the update for each of `volumes`, if all have one. `version`: the one to return to.
+        RollbackWaits = "rollback_waits" { service: String, volumes: Vec<String>, snapshots: Vec<String>, version: Option<u32> },
         UpdateWaits = "update_waits" { service: String, version: u64, why: String },
         /// `is_final`: a task has failed, and is not started again.
         TasksMissing = "tasks_missing" { service: String, up: usize, desired: u32, why: Option<String>, is_final: bool },
@@ -185,7 +190,9 @@ impl Problem {
             LoadUnknown { service, .. } => format!("service {service} load"),
             PublicAddressFails { .. } => "public address".into(),
             CaRotating { .. } => "ca".into(),
-            UpdateStopped { service, .. } => format!("service {service} update"),
+            UpdateStopped { service, .. } | UpdateWentBack { service, .. } => format!("service {service} update"),
+            VersionFailed { project, version, .. } => format!("version {version}{}", of_project(project)),
+            RollbackWaits { service, .. } => format!("service {service} rollback"),
             UpdateWaits { service, .. } | RunWaits { service, .. } => format!("service {service} waits"),
             TasksMissing { service, .. } => format!("service {service} tasks"),
             ServiceWaitsForVolume { service, .. } => format!("service {service} data"),
@@ -302,12 +309,13 @@ impl fmt::Display for Problem {
                 write!(f, "`discod {process}` on node {node} {why}: if this lasts, see `journalctl -u disco -u disco-runner` there")
             }
             NodePortClosed { node, why } => write!(f, "node {node} {why}: free the port there, and the node opens it by itself"),
-            PortInUse { node, service, port, udp, only_ipv6, holder } => {
+            PortInUse { node, service, port, udp, only_ipv6, holder, has_task } => {
                 let (udp, family) = (if *udp { "/udp" } else { "" }, if *only_ipv6 { " for IPv6" } else { "" });
+                let or_host = if *has_task { "" } else { "; `mode: \"host\"` opens it only on the service's nodes" };
                 write!(
                     f,
-                    "node {node} leaves port {port}{udp} of {service} closed{family}, because {holder} uses it: free it and run `disco apply`, \
-                     choose another port, or open it only on the service's nodes with `mode: \"host\"`"
+                    "node {node} leaves port {port}{udp} of {service} closed{family}, because {holder} uses it: choose another port, or free \
+                     it and run `disco apply`{or_host}"
                 )
             }
             NodeStoreDamaged { node, why } => {
@@ -423,8 +431,35 @@ impl fmt::Display for Problem {
                 write!(f, "the CA is being replaced ({stage}): run `disco ca rotate` to continue")
             }
             CaRotating { stage, waits_for } => write!(f, "the CA is being replaced ({stage}): waiting for {}", waits_for.join(", ")),
-            UpdateStopped { service, version, why } => write!(f, "service {service}: the update to version {version} stopped: {why}"),
-            UpdateWaits { service, version, why } => write!(f, "service {service} is not updated to version {version} yet: {why}"),
+            UpdateStopped { service, why, .. } => write!(f, "service {service}: the update stopped: {why}"),
+            UpdateWaits { service, why, .. } => write!(f, "service {service} is not updated yet: {why}"),
+            UpdateWentBack { service, why } => {
+                write!(f, "service {service} went back: {why}; correct it, or accept this with `disco service restart {service}`")
+            }
+            VersionFailed { project, version, in_force, why, is_whole } => {
+                let of = of_project(project);
+                write!(
+                    f,
+                    "version {version}{of} failed, so the cluster went back to version {in_force}: {why}; correct it and run `disco apply`"
+                )?;
+                if *is_whole { write!(f, ", or accept this with {}", rollback_command(project, *in_force)) } else { Ok(()) }
+            }
+            RollbackWaits { service, volumes, snapshots, version } => {
+                write!(
+                    f,
+                    "service {service} does not go back, because its new image may have changed the data in {}. ",
+                    volumes.join(", ")
+                )?;
+                let restores: Vec<String> = volumes.iter().zip(snapshots).map(|(volume, copy)| restore_command(volume, copy)).collect();
+                if restores.is_empty() {
+                    f.write_str("There is no backup from before the update. ")?;
+                } else {
+                    write!(f, "{} goes back with the backup from before the update, without later writes. ", restores.join(" and "))?;
+                }
+                let project = service.split_once('/').map_or("/", |(project, _)| project);
+                let command = version.map_or(format!("`disco service rollback {service}`"), |number| rollback_command(project, number));
+                write!(f, "{command} goes back on the data as it is, and `disco apply` goes forward")
+            }
             TasksMissing { service, up, desired, why, is_final } => {
                 let stays = if *is_final { "; it is not started again, because `restart` is \"never\"" } else { "" };
                 write!(f, "service {service}: {up} of {desired} tasks run{}{stays}", because(why))
@@ -496,6 +531,11 @@ impl fmt::Display for Problem {
             NoticesFail { url, why } => write!(f, "cannot post problems to {url}: {why}; the URL is set by `notify` in cluster.js"),
         }
     }
+}
+
+fn rollback_command(project: &str, version: u32) -> String {
+    let project = if project == "/" { String::new() } else { format!(" --project {project}") };
+    format!("`disco apply --rollback {version}{project}`")
 }
 
 fn of_project(project: &str) -> String {

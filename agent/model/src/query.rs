@@ -147,9 +147,15 @@ pub enum Op {
     /// Removes the node with this id or name. The leader looks the node up.
     NodeRemove(String),
     /// Node id or name.
-    NodeDrain { node: String, drain: bool },
+    NodeDrain {
+        node: String,
+        drain: bool,
+    },
     /// Node id or name: promotes the node to a manager, or demotes it.
-    NodePrefer { node: String, role: Role },
+    NodePrefer {
+        node: String,
+        role: Role,
+    },
     /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for this request. The leader first sends
     /// the keys to all managers.
     CaRotate(Box<NextKeys>),
@@ -157,9 +163,20 @@ pub enum Op {
     /// allow.
     UpgradeFinish,
     /// Sets a secret. The leader encrypts the value.
-    SecretSet { project: Project, name: String, value: SecretValue },
+    SecretSet {
+        project: Project,
+        name: String,
+        value: SecretValue,
+    },
+    SecretsSet {
+        project: Project,
+        values: BTreeMap<String, SecretValue>,
+    },
     /// Stores a version. The leader encrypts its secrets.
-    Apply { project: Project, draft: Box<Draft> },
+    Apply {
+        project: Project,
+        draft: Box<Draft>,
+    },
 }
 
 impl Op {
@@ -168,7 +185,7 @@ impl Op {
             Op::Command(command) => command.topic(),
             Op::Apply { project, .. } => Topic::Modules(project.clone()),
             Op::TokenCreate { .. } | Op::NodeRemove(_) | Op::NodeDrain { .. } | Op::NodePrefer { .. } => Topic::Cluster,
-            Op::CaRotate(_) | Op::UpgradeFinish | Op::SecretSet { .. } => Topic::Cluster,
+            Op::CaRotate(_) | Op::UpgradeFinish | Op::SecretSet { .. } | Op::SecretsSet { .. } => Topic::Cluster,
         }
     }
 }
@@ -487,12 +504,17 @@ pub struct ProjectView {
     /// Why the script's newest run failed; empty if it did not.
     pub error: String,
     pub keys: usize,
+    /// The version in force, as `disco history` counts.
+    pub number: Option<u32>,
+    pub failed: Option<Box<super::rollback::FailedVersion>>,
 }
 
 /// A service with its tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceView {
     pub record: ServiceRecord,
+    /// The version of its project that it follows, as `disco history` counts.
+    pub project_version: Option<u32>,
     /// The number of copies wanted now. A number set by hand overrides the one in the spec. For `every-node`, this is the number of
     /// eligible nodes.
     pub desired: u32,

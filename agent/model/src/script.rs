@@ -7,6 +7,7 @@ use super::{
     local_volumes::LocalVolumes,
     project::Project,
     rights::Rights,
+    rollback::FailedVersion,
     service::ServiceSpec,
     settings::SettingsChange,
     version::SealedSecrets,
@@ -51,6 +52,21 @@ pub struct ModuleSet {
     /// The newest commit from which `cluster.deploy` has made it.
     #[n(9)]
     pub commit: Option<String>,
+    /// The newest kind of command that was allowed when it was applied, from kind 9 on. Its script keeps the rules of that time.
+    #[n(10)]
+    pub kind: Option<u32>,
+    /// The name of the certificate that has applied it, or the author of its commit.
+    #[n(11)]
+    pub author: Option<String>,
+    /// The first line of its commit's message.
+    #[n(12)]
+    pub subject: Option<String>,
+    /// Why the update of one of its services has failed.
+    #[n(13)]
+    pub failure: Option<String>,
+    /// By service: the newer images that `disco service update` had chosen when another version came.
+    #[n(14)]
+    pub updated_images: Option<BTreeMap<String, Digest>>,
 }
 
 /// The replicated record of one project's script.
@@ -101,6 +117,9 @@ pub struct ScriptRecord {
     /// See [`Declaration::builds`].
     #[n(15)]
     pub builds: Option<Box<BuildOptions>>,
+    /// Set if the cluster itself has chosen `version` (kind 9).
+    #[n(16)]
+    pub failed: Option<Box<FailedVersion>>,
 }
 
 impl ScriptRecord {
@@ -123,12 +142,22 @@ impl ScriptRecord {
         (1..).zip(&self.sets).map(|(place, set)| (set.number.unwrap_or(place), set))
     }
 
+    /// The number of [`ScriptRecord::in_force`] that people see.
+    pub fn shown_number(&self) -> Option<u32> {
+        let in_force = self.in_force()?.version;
+        self.numbered().find(|(_, set)| set.version == in_force).map(|(number, _)| number)
+    }
+
     pub fn with_number(&self, number: u32) -> Option<&ModuleSet> {
         self.numbered().find(|(known, _)| *known == number).map(|(_, set)| set)
     }
 
     /// The number of the version that a rollback from `set` returns to.
     pub fn previous_of(&self, set: &ModuleSet) -> Option<u32> {
+        // `disco apply || disco apply --rollback` must not go back twice.
+        if set.version == self.version && self.failed.as_ref().is_some_and(|failed| !failed.is_of_commit) {
+            return set.number;
+        }
         let earlier = || self.numbered().take_while(|(_, other)| other.version != set.version).last().map(|(number, _)| number);
         let has_failed = set.version == self.version && set.number != self.number_in_force && !self.error.is_empty();
         if set.number.is_some() { self.number_in_force.filter(|_| has_failed).or(set.previous) } else { earlier() }

@@ -184,7 +184,7 @@ impl Default for ServiceSpec {
             avoid: Vec::new(),
             restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: None },
             grace_ms: 1_000,
-            update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000 },
+            update: Update::default(),
             before: None,
             container: None,
             env_secrets: None,
@@ -224,6 +224,8 @@ impl ServiceSpec {
     pub fn kind(&self) -> u32 {
         let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
         if self.on_volunteers.is_some()
+            || self.update.shares_data.or(self.update.written_rollback).is_some()
+            || self.health.as_ref().is_some_and(|health| health.headers.is_some())
             || self.ports.iter().any(|port| port.scope.is_some())
             || self.logs.as_ref().is_some_and(|logs| logs.requests.is_some())
             || routes.any(|route| route.options.upload_bytes_max.is_some())
@@ -314,7 +316,8 @@ impl ServiceSpec {
         // A container in the node's network opens its ports directly on the node, so two copies would conflict.
         let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
         let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || port.is_host_mode() || self.container.is_none());
-        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.network_owner().is_none() && self.data().next().is_none()
+        let needs_its_data = self.data().next().is_some() && self.update.shares_data.is_none();
+        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.network_owner().is_none() && !needs_its_data
     }
 
     /// The spec of the task that `disco run` makes. The task has the same environment, files, volumes and links as the service. Its first
@@ -328,7 +331,7 @@ impl ServiceSpec {
         let scope = |port: &PortSpec| port.scope.filter(|scope| *scope == PortScope::Closed);
         let ports = self.ports.iter().map(|port| PortSpec { public: None, at: None, scope: scope(port), ..port.clone() }).collect();
         let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
-        let update = ServiceSpec::default().update;
+        let update = Update::default();
         // The service's health check would fail, because this task does not run the service's program.
         let health = Some(Health { check: Some(Check::Off), ..Health::default() });
         // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
@@ -356,17 +359,27 @@ impl ServiceSpec {
         }
     }
 
+    /// The volumes and folders of the node that a task may change.
+    pub fn written(&self) -> BTreeSet<&str> {
+        let mounts = self.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
+        mounts.filter_map(|mount| mount.source.volume()).chain(self.data().filter(|name| name.starts_with('/'))).collect()
+    }
+
     /// Whether the service has a fixed port: then two copies cannot run on one node at the same time.
     pub fn has_public_port(&self) -> bool {
         self.ports.iter().any(|p| p.public.is_some())
     }
 
-    /// The ports without `public` that not even private callers reach: by their option, or because a route protects them.
-    pub fn closed_ports(&self) -> BTreeSet<u16> {
+    /// The ports to which a route lets only some visitors through.
+    pub fn protected_ports(&self) -> BTreeSet<u16> {
         let first = self.ports.iter().find(|port| !port.udp).map(|port| port.port);
         let routes = self.public.as_ref().map(|public| public.all_routes()).unwrap_or_default();
-        let protected: BTreeSet<u16> =
-            routes.iter().filter(|route| route.is_protected()).filter_map(|route| route.port.or(first)).collect();
+        routes.iter().filter(|route| route.is_protected()).filter_map(|route| route.port.or(first)).collect()
+    }
+
+    /// The ports without `public` that not even private callers reach: by their option, or because a route protects them.
+    pub fn closed_ports(&self) -> BTreeSet<u16> {
+        let protected = self.protected_ports();
         let is_closed = |port: &&PortSpec| port.scope == Some(PortScope::Closed) || protected.contains(&port.port);
         self.ports.iter().filter(|port| port.public.is_none()).filter(is_closed).map(|port| port.port).collect()
     }
@@ -427,6 +440,11 @@ impl ServiceSpec {
         for (at, name) in command_secrets.iter().flatten() {
             command.get_mut(*at as usize).into_iter().for_each(|argument| *argument = secret(name));
         }
+        let order = match (update.start_first, update.shares_data) {
+            (true, Some(_)) => "start-first, also on its volumes",
+            (true, None) => "start-first",
+            (false, _) => "stop-first",
+        };
         let mut options = vec![
             option("command", command),
             option("cwd", cwd.clone()),
@@ -447,10 +465,10 @@ impl ServiceSpec {
             option("restart.with", restart_with.clone().unwrap_or_default()),
             option("stop.signal", [signal_name(*stop_signal)]),
             option("stop.timeout", [units::duration(*stop_timeout_ms)]),
-            option("update.order", [if update.start_first { "start-first" } else { "stop-first" }.to_owned()]),
+            option("update.order", [order.to_owned()]),
             option("update.before", before.clone().unwrap_or_default()),
             option("update.parallel", [update.parallel.to_string()]),
-            option("update.rollback", [update.rollback.to_string()]),
+            option("update.rollback", update.written_rollback.map(|is_on| is_on.to_string())),
             option("update.deadline", [units::duration(update.deadline_ms)]),
         ];
         options.extend(env.iter().map(|(key, value)| option(&format!("env.{key}"), [value.clone()])));
@@ -490,7 +508,7 @@ impl ServiceSpec {
             stop_timeout_ms: 0,
             restart: Restart { policy: RestartPolicy::Always, backoff_ms: 0, max: None },
             grace_ms: 0,
-            update: Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 0 },
+            update: Update::default(),
             before: None,
             after: None,
             public: None,

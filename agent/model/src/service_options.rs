@@ -156,12 +156,25 @@ pub struct Update {
     /// Number of copies that are replaced at a time.
     #[n(1)]
     pub parallel: u32,
-    /// Whether to roll back automatically if the update fails.
+    /// As the user has written it, or else whether the service declares a health check. See `ServiceSpec::goes_back`.
     #[n(2)]
     pub rollback: bool,
-    /// A roll-out that takes longer than this has failed.
+    /// See `ServiceSpec::update_deadline_ms`.
     #[n(3)]
     pub deadline_ms: u64,
+    /// `Some(true)`: the user has written `order: "start-first"` for a service with data, so two tasks may write to it (kind 9).
+    /// `start_first` cannot say that, because it is true by default.
+    #[n(4)]
+    pub shares_data: Option<bool>,
+    /// `rollback`, if the user has written it (kind 9).
+    #[n(5)]
+    pub written_rollback: Option<bool>,
+}
+
+impl Default for Update {
+    fn default() -> Update {
+        Update { start_first: true, parallel: 1, rollback: false, deadline_ms: 300_000, shares_data: None, written_rollback: None }
+    }
 }
 
 /// What placement sets aside for each task.

@@ -4,6 +4,7 @@ use super::{
     deploy_record::DeployRecord,
     halt::Halt,
     ids::TaskNumber,
+    rollback::{ChangedData, UpdateOrigin},
     schedule::{Runs, Schedule},
     service::ServiceSpec,
     service_options::Migration,
@@ -83,6 +84,12 @@ pub struct ServiceRecord {
     /// Kind 9.
     #[n(33)]
     pub ports_in_use: Option<Vec<(super::ids::NodeId, super::link::PortInUse)>>,
+    /// Kind 9.
+    #[n(34)]
+    pub origin: Option<UpdateOrigin>,
+    /// Kind 9.
+    #[n(35)]
+    pub changed_data: Option<Box<ChangedData>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -100,6 +107,11 @@ pub enum Rollout {
 impl ServiceRecord {
     pub fn spec(&self) -> &ServiceSpec {
         self.specs.get(&self.version).expect("the newest version's spec is always kept")
+    }
+
+    /// The spec of `last_completed`.
+    pub fn completed_spec(&self) -> Option<&ServiceSpec> {
+        self.specs.get(&self.last_completed?)
     }
 
     /// The copies of its volumes that were asked for when it last got a new image.

@@ -183,7 +183,7 @@ pub struct TaskOrder {
     #[n(8)]
     #[cbor(default)]
     pub link_ports: BTreeMap<String, u16>,
-    /// The task must stop, but keeps running for `DRAIN_MS` first. Meanwhile, new visitors to its public service go to other tasks.
+    /// The task must stop, but keeps running for `DRAIN_MS` first. Meanwhile, new callers go to other tasks, and visitors may wait for one.
     #[n(9)]
     #[cbor(default)]
     pub drains: bool,
@@ -234,6 +234,18 @@ pub struct TaskOrder {
     /// A start must fail without trying this port.
     #[n(36)]
     pub port_in_use: Option<Box<super::link::PortInUse>>,
+    /// A task without a health check counts as running only once these ports accept.
+    #[n(37)]
+    pub awaited_ports: Option<AwaitedPorts>,
+}
+
+/// Declared TCP ports.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum AwaitedPorts {
+    #[n(0)]
+    All(#[n(0)] Vec<u16>),
+    #[n(1)]
+    Any(#[n(0)] Vec<u16>),
 }
 
 /// The reason of `TaskEvent::Failed` for a task that was running when its machine began to shut down. Such a task starts again.

@@ -46,7 +46,7 @@ impl TaskNote {
             Killed { signal } => format!("ended by signal {signal}"),
             Ended => "ended, exit code unknown".into(),
             Failed | NotStarted | SecretUnusable | ImageNotFetched | Unhealthy => why.into(),
-            NextImageNotFetched { version } => format!("cannot fetch the image of version {version}: {why}"),
+            NextImageNotFetched { .. } => format!("cannot fetch the next image: {why}"),
             LeaseLapsed => "stopped because of `on_loss`: its node has not reached the leader in time".into(),
             OutputLost { lines, bytes } => {
                 let kib = bytes.div_ceil(1024);

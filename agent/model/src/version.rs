@@ -3,7 +3,7 @@
 //!
 //! Storing a version changes no service and no secret. All of it takes effect with one later log entry, the declaration of its script.
 
-use super::{digest::Digest, rights::Rights, secret::SecretValue};
+use super::{admin::PublicKey, digest::Digest, rights::Rights, secret::SecretValue};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode, bytes::ByteVec};
 
@@ -27,6 +27,10 @@ pub struct Draft {
     /// The images that the plan has shown, by their names in the cluster.
     pub images: BTreeMap<String, Digest>,
     pub commit: Option<String>,
+    pub commit_author: Option<String>,
+    pub commit_subject: Option<String>,
+    /// The key of the client's certificate.
+    pub sender: Option<PublicKey>,
 }
 
 /// A version as the log has it. See `ModuleSet` for the fields.
@@ -42,6 +46,12 @@ pub struct Version {
     pub rights: Option<Rights>,
     #[n(4)]
     pub commit: Option<String>,
+    /// Kind 9.
+    #[n(5)]
+    pub author: Option<String>,
+    /// Kind 9.
+    #[n(6)]
+    pub subject: Option<String>,
 }
 
 /// What a plan is made for.
@@ -73,6 +83,10 @@ pub struct VersionView {
     pub images: Vec<String>,
     pub secrets: Vec<String>,
     pub commit: Option<String>,
+    pub author: Option<String>,
+    pub subject: Option<String>,
+    /// Why its script or one of its services has failed.
+    pub failure: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +94,7 @@ pub enum Standing {
     InForce,
     /// The leader has yet to run its script.
     Waiting,
-    /// Its script has failed, or another version came before it ran. Nothing of it has taken effect.
+    /// Its script or one of its services has failed, or another version came before it ran.
     Failed,
     Earlier,
 }

@@ -37,6 +37,9 @@ pub struct VolumeRecord {
     /// Set from a restore by `on_loss` until a person has seen it (kind 9).
     #[n(6)]
     pub dropped: Option<DroppedWrites>,
+    /// The last images that have run on it, in the order of their first runs (kind 9).
+    #[n(7)]
+    pub writers: Option<Vec<super::rollback::Writer>>,
 }
 
 /// The writes that a volume lacks, because a copy has replaced it.
@@ -52,7 +55,7 @@ pub struct DroppedWrites {
 
 impl VolumeRecord {
     pub fn new(node: NodeId, made_ms: u64, number: u64) -> VolumeRecord {
-        VolumeRecord { node, made_ms, number, is_filled: None, restored_ms: None, former_names: None, dropped: None }
+        VolumeRecord { node, made_ms, number, is_filled: None, restored_ms: None, former_names: None, dropped: None, writers: None }
     }
 
     pub fn had_name(&self, name: &str) -> bool {

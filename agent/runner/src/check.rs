@@ -16,7 +16,7 @@ use disco_model::{
     health::{Check, HealthLimits, HealthPlan},
     runner::ExecOrder,
     secret::TaskSecrets,
-    task::{Exit, TaskEvent, TaskNumber},
+    task::{AwaitedPorts, Exit, TaskEvent, TaskNumber},
 };
 use disco_os::helpers;
 use smol::Executor;
@@ -33,9 +33,20 @@ const REST: u32 = 2;
 /// How many bytes are kept from the end of a program's output.
 const OUTPUT_BYTES: usize = 200;
 
+/// How long a connection to an awaited port may take.
+const CONNECT_MAX: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+enum Plan {
+    /// With the headers for an HTTP check.
+    Health(HealthPlan, probe::Headers),
+    /// It ends with its first pass.
+    Ports(AwaitedPorts),
+}
+
 /// The checks of one running task.
 pub(super) struct Checks {
-    plan: HealthPlan,
+    plan: Plan,
     /// The task's secrets, which a check command needs. `None` if an earlier runner started the task. The daemon must then send the secrets
     /// again.
     secrets: Option<TaskSecrets>,
@@ -52,7 +63,7 @@ pub(super) struct Checks {
 }
 
 impl Checks {
-    /// `None`: neither the service nor the image has a check.
+    /// `None`: neither the service nor the image has a check, and the task need not wait for a port.
     pub(crate) fn of(
         task: &TaskFile,
         secrets: Option<TaskSecrets>,
@@ -60,8 +71,12 @@ impl Checks {
         messages: &Sender<Message>,
         spawner: &Arc<Executor<'static>>,
     ) -> Option<Checks> {
-        let plan = HealthPlan::of(task.order.spec.health.as_ref(), task.image.as_ref().and_then(|image| image.health.as_ref()))?;
-        let needs_none = !matches!(plan.check, Check::Command(_)) || task.order.spec.secrets().next().is_none();
+        let spec = &task.order.spec;
+        let health = HealthPlan::of(spec.health.as_ref(), task.image.as_ref().and_then(|image| image.health.as_ref()));
+        let needs_none = !health.as_ref().is_some_and(|plan| matches!(plan.check, Check::Command(_))) || spec.secrets().next().is_none();
+        let plan = health
+            .map(|plan| Plan::Health(plan, probe::Headers::of(spec)))
+            .or_else(|| task.order.awaited_ports.clone().map(Plan::Ports))?;
         let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
         let (messages, spawner) = (messages.clone(), spawner.clone());
         let pid = task.has_own_network().then_some(task.pid);
@@ -79,7 +94,7 @@ impl Checks {
     }
 
     pub(crate) fn limits(&self) -> HealthLimits {
-        self.plan.limits
+        if let Plan::Health(plan, _) = &self.plan { plan.limits } else { HealthLimits::OF_PORTS }
     }
 
     /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. If a check has passed, that result is sent
@@ -108,19 +123,22 @@ impl Checks {
 
 /// Reports every failed check. Reports a passed check only if it is the first success since a failure or since the task started.
 async fn keep_checking(
-    plan: HealthPlan,
+    plan: Plan,
     (task, pid): (TaskNumber, Option<u32>),
     first_pause: Duration,
     secrets: TaskSecrets,
     mut passed: bool,
     messages: Sender<Message>,
 ) {
-    let every = Duration::from_millis(plan.every_ms);
+    let (every, ends) = match &plan {
+        Plan::Health(plan, _) => (Duration::from_millis(plan.every_ms), false),
+        Plan::Ports(_) => (Duration::MAX, true),
+    };
     let (mut pause, mut fails) = (first_pause, !passed);
-    loop {
+    while !(ends && passed) {
         async_io::Timer::after(pause.min(every)).await;
         let began = Instant::now();
-        if let Some(result) = check(&plan, task, &secrets, &messages).await {
+        if let Some(result) = check(&plan, (task, pid), &secrets, &messages).await {
             let works = result.is_ok();
             // Report the task's ports before reporting that it is healthy. Services that wait for this task connect as soon as it is
             // healthy, and their connections are forwarded only to ports that have been reported.
@@ -141,11 +159,20 @@ async fn keep_checking(
 }
 
 /// Runs one check. Returns `None` if no check can run now.
-async fn check(plan: &HealthPlan, task: TaskNumber, secrets: &TaskSecrets, messages: &Sender<Message>) -> Option<Result<(), String>> {
+async fn check(
+    plan: &Plan,
+    (task, pid): (TaskNumber, Option<u32>),
+    secrets: &TaskSecrets,
+    messages: &Sender<Message>,
+) -> Option<Result<(), String>> {
     let (answer, beside) = async_channel::bounded(1);
     messages.send(Message::Exec { task, answer }).await.ok()?;
     let _over = ExecOver(messages);
     let beside = beside.recv().await.ok()?.ok()?;
+    let (plan, headers) = match plan {
+        Plan::Health(plan, headers) => (plan, headers),
+        Plan::Ports(awaited) => return accept(awaited, pid, beside).await,
+    };
     let patience = Duration::from_millis(plan.timeout_ms);
     match &plan.check {
         Check::Off => None,
@@ -155,8 +182,28 @@ async fn check(plan: &HealthPlan, task: TaskNumber, secrets: &TaskSecrets, messa
             run(beside, order, patience).await
         }
         Check::Tcp(port) => probe::tcp(beside, *port, patience).await,
-        Check::Http(request) => probe::http(beside, request, patience).await,
+        Check::Http(request) => probe::http(beside, request, headers, patience).await,
     }
+}
+
+/// Whether the ports accept the connections of other tasks and nodes. `pid`: see `Checks::pid`.
+async fn accept(awaited: &AwaitedPorts, pid: Option<u32>, beside: Beside) -> Option<Result<(), String>> {
+    let (AwaitedPorts::All(ports) | AwaitedPorts::Any(ports)) = awaited;
+    let mut open = Vec::new();
+    if let Some(pid) = pid {
+        open = helpers::unblock(move || listening::ports_of(pid)).await.ok()?;
+    } else {
+        for port in ports {
+            open.extend(probe::tcp(beside.clone(), *port, CONNECT_MAX).await?.ok().map(|()| *port));
+        }
+    }
+    let is_enough = matches!(awaited, AwaitedPorts::Any(_)) && ports.iter().any(|port| open.contains(port));
+    let Some(closed) = ports.iter().find(|port| !is_enough && !open.contains(port)) else { return Some(Ok(())) };
+    Some(Err(match (open.first(), pid) {
+        (Some(other), _) => format!("nothing listens on port {closed}, but on {other}"),
+        (None, Some(_)) => format!("nothing listens on port {closed} of 0.0.0.0"),
+        (None, None) => format!("nothing listens on the node's port for {closed}"),
+    }))
 }
 
 /// Tells the supervisor that the check is over, even if the check is cancelled.

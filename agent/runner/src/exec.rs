@@ -65,6 +65,7 @@ const LAST_OUTPUT_OF_CHECK: Duration = Duration::from_millis(200);
 const HANG_UP_LOOK: Duration = Duration::from_secs(1);
 
 /// The task beside which a program runs.
+#[derive(Clone)]
 pub(super) struct Beside {
     pub node: Arc<NodeInfo>,
     pub task: TaskFile,

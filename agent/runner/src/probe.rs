@@ -4,7 +4,7 @@
 //! it.
 
 use super::{exec::Beside, listening};
-use disco_model::health::HttpCheck;
+use disco_model::{health::HttpCheck, public::is_wildcard, service::ServiceSpec};
 use disco_os::helpers;
 use disco_os::own_address::own_address;
 use futures_lite::{AsyncReadExt, AsyncWriteExt, FutureExt};
@@ -15,6 +15,7 @@ use rustix::{
 };
 use smol::Async;
 use std::{
+    collections::BTreeMap,
     io::{self, ErrorKind},
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
     os::fd::{AsFd, OwnedFd},
@@ -36,11 +37,58 @@ pub(super) async fn connection(beside: Beside, port: u16, patience: Duration) ->
     within(patience, beside, port, keep).await
 }
 
+/// The headers of an HTTP check besides the usual ones.
+#[derive(Clone, Default)]
+pub(super) struct Headers {
+    /// Frameworks refuse other names than the service's own, or redirect them.
+    public_name: Option<String>,
+    declared: BTreeMap<String, String>,
+}
+
+impl Headers {
+    pub(super) fn of(spec: &ServiceSpec) -> Headers {
+        let declared = spec.health.as_ref().and_then(|health| health.headers.clone()).unwrap_or_default();
+        let name = spec.public_hosts().min_by_key(|host| is_wildcard(host)).filter(|_| !declared.contains_key("host"));
+        Headers { public_name: name.map(|host| host.replace('*', "www")), declared }
+    }
+
+    fn lines(&self, address: SocketAddr, is_public: bool) -> String {
+        let address = address.to_string();
+        let mut all = BTreeMap::from([("host", &*address), ("user-agent", "disco"), ("accept", "*/*"), ("connection", "close")]);
+        all.extend(self.public_name.iter().filter(|_| is_public).flat_map(|name| [("host", &**name), ("x-forwarded-proto", "https")]));
+        all.extend(self.declared.iter().map(|(name, value)| (&**name, &**value)));
+        let line = |(name, value): (&str, &str)| format!("{}{}: {value}\r\n", name[..1].to_ascii_uppercase(), &name[1..]);
+        all.into_iter().map(line).collect()
+    }
+}
+
 /// Whether the task answers a GET request with a status from 200 to 399.
-pub(super) async fn http(beside: Beside, request: &HttpCheck, patience: Duration) -> Option<Result<(), String>> {
+pub(super) async fn http(beside: Beside, request: &HttpCheck, headers: &Headers, patience: Duration) -> Option<Result<(), String>> {
+    let answer = get(beside.clone(), request, (headers, true), patience).await?;
+    // Some servers have the path only at their default host, which earlier releases have asked for.
+    let is_refused = matches!(answer, Ok((Some(400..=499), _))) && headers.public_name.is_some();
+    let other = if is_refused { get(beside, request, (headers, false), patience).await?.ok() } else { None };
+    Some(
+        answer.and_then(
+            |(status, line)| if is_good(status) || other.is_some_and(|(status, _)| is_good(status)) { Ok(()) } else { Err(line) },
+        ),
+    )
+}
+
+fn is_good(status: Option<u16>) -> bool {
+    matches!(status, Some(200..=399))
+}
+
+/// Returns the status of the answer, and a sentence about it for the user.
+async fn get(
+    beside: Beside,
+    request: &HttpCheck,
+    (headers, is_public): (&Headers, bool),
+    patience: Duration,
+) -> Option<Result<(Option<u16>, String), String>> {
     let path = &request.path;
     let get = async |mut stream: Async<TcpStream>, address: SocketAddr| {
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: disco\r\nAccept: */*\r\nConnection: close\r\n\r\n");
+        let request = format!("GET {path} HTTP/1.1\r\n{}\r\n", headers.lines(address, is_public));
         let failed = |error: io::Error| format!("{address} does not answer: {error}");
         stream.write_all(request.as_bytes()).await.map_err(failed)?;
         let (mut answer, mut length) = ([0; ANSWER_BYTES], 0);
@@ -50,23 +98,20 @@ pub(super) async fn http(beside: Beside, request: &HttpCheck, patience: Duration
                 bytes => length += bytes,
             }
         }
-        judge(&answer[..length]).map_err(|line| format!("{address}{path} answers: {line}"))
+        let (status, line) = status_of(&answer[..length]);
+        let hint = if matches!(status, Some(400 | 403 | 421)) { " (`health.headers` sets `Host` and others)" } else { "" };
+        Ok((status, format!("{address}{path} answers: {line}{hint}")))
     };
     within(patience, beside, request.port, get).await
 }
 
-/// # Errors
-/// The status is missing or not from 200 to 399. The error contains the first line of the response, which is shown to the user.
-fn judge(answer: &[u8]) -> Result<(), String> {
+/// The status of a response, and its first line for the user.
+fn status_of(answer: &[u8]) -> (Option<u16>, String) {
     let line = answer.split(|byte| *byte == b'\n').next().unwrap_or_default();
     // RFC 9112, section 4: HTTP-version SP status-code SP [ reason-phrase ].
     let status =
         line.strip_prefix(b"HTTP/1.").and_then(|rest| rest.get(2..5)).and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
-    match status {
-        Some(200..=399_u16) => Ok(()),
-        _ if line.is_empty() => Err("nothing".into()),
-        _ => Err(readable(line)),
-    }
+    (status, if line.is_empty() { "nothing".into() } else { readable(line) })
 }
 
 async fn within<T>(
@@ -156,7 +201,7 @@ mod tests {
     #[test]
     fn only_a_good_status_line_passes() {
         for good in ["HTTP/1.1 200 OK\r\nDate: x", "HTTP/1.0 302 Found\r\n", "HTTP/1.1 204\n", "HTTP/1.1 399 x"] {
-            assert_eq!(judge(good.as_bytes()), Ok(()), "{good}");
+            assert!(is_good(status_of(good.as_bytes()).0), "{good}");
         }
         let bad = [
             ("HTTP/1.1 503 Service\x1b Unavailable\r\nDate: x", "HTTP/1.1 503 Service Unavailable"),
@@ -166,7 +211,8 @@ mod tests {
             ("", "nothing"),
         ];
         for (answer, line) in bad {
-            assert_eq!(judge(answer.as_bytes()), Err(line.into()));
+            let (status, shown) = status_of(answer.as_bytes());
+            assert_eq!((is_good(status), shown), (false, line.into()));
         }
     }
 }

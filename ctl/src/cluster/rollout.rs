@@ -8,14 +8,16 @@ use crate::{
     compat::status::is_healthy,
     render::services::tasks_on,
     terminal::{
-        message::Failure,
+        message::{Exit, Failure},
         meter::Meter,
         text::{counted, plain},
     },
 };
 use disco_model::{
     migration::{migrated_by, migration_name},
+    problem::Problem,
     project::Project,
+    service::single_of,
 };
 use proto::{v1, with_timeout};
 use std::{
@@ -63,6 +65,9 @@ pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) 
     loop {
         let status = watch.next(client).await.map_err(|e| e.failure(what))?;
         let script = script_of(status, project);
+        if script.failed.as_ref().is_some_and(|failed| failed.version == version) {
+            return Ok(status.clone());
+        }
         if script.version != version {
             return Err(Failure::negative(what)
                 .because("another client applied different modules at the same time, and those are now in effect")
@@ -86,12 +91,71 @@ pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) 
 ///
 /// # Errors
 /// A service does not run, because its update stopped, no node has room for its tasks, or there was no progress for two minutes.
-pub async fn until_rolled(client: &mut Client, names: &[String], mut tell: impl FnMut(&str)) -> Result<v1::Status, Failure> {
+pub async fn until_rolled(client: &mut Client, names: &[String], tell: impl FnMut(&str)) -> Result<v1::Status, Failure> {
+    until_applied(client, None, names, tell).await
+}
+
+/// Like `until_rolled`. `version`: the project and the log index of the version that changes these services. After a failure, this also
+/// waits for what the cluster takes back, so that all is as before when the command ends.
+pub async fn until_applied(
+    client: &mut Client,
+    version: Option<(&Project, u64)>,
+    names: &[String],
+    mut tell: impl FnMut(&str),
+) -> Result<v1::Status, Failure> {
+    let mut failure = match follow(client, version, names, &mut tell).await {
+        Err(failure) if failure.exit() == Exit::No => failure,
+        other => return other,
+    };
+    let Ok(mut status) = client.status(false).await else { return Err(failure) };
+    let undone = version.filter(|version| failed_version(&status, *version).is_some()).map(|(project, _)| project);
+    let mut returned = Ok(());
+    if let Some(project) = undone {
+        returned = until_loaded(client, project, script_of(&status, project).version).await.map(|loaded| status = loaded);
+    }
+    let is_ours = |name: &String| undone.map_or(names.contains(name), |project| project.owns(name)) && single_of(name).is_none();
+    let going: Vec<&v1::Service> = status.services.iter().filter(|service| is_ours(&service.name) && service.roll == "going").collect();
+    if returned.is_ok() && (undone.is_some() || going.iter().any(|service| !service.roll_problem.is_empty())) {
+        let going: Vec<String> = going.iter().map(|service| service.name.clone()).collect();
+        returned = follow(client, None, &going, &mut tell).await.map(|last| status = last);
+    }
+    let problems = status.problem_codes.iter().filter_map(|coded| Problem::read(&coded.into()));
+    let waiting: Vec<Problem> =
+        problems.filter(|problem| matches!(problem, Problem::RollbackWaits { service, .. } if is_ours(service))).collect();
+    failure = waiting.iter().fold(failure, |failure, problem| failure.because(problem.to_string()));
+    Err(match (returned, undone.and_then(|project| script_of(&status, project).number)) {
+        (Err(other), _) => failure.because(format!("going back has failed too: {}", other.in_one_line())),
+        (Ok(()), Some(number)) if waiting.is_empty() => {
+            failure.hint(format!("version {number} runs again; correct the mistake, and apply again"))
+        }
+        (Ok(()), Some(number)) => failure.hint(format!("all else is as in version {number} again")),
+        (Ok(()), None) => failure,
+    })
+}
+
+/// Set if the cluster has taken this version back.
+fn failed_version(status: &v1::Status, (project, version): (&Project, u64)) -> Option<v1::FailedVersion> {
+    script_of(status, project).failed.filter(|failed| failed.version == version)
+}
+
+async fn follow(
+    client: &mut Client,
+    version: Option<(&Project, u64)>,
+    names: &[String],
+    tell: &mut impl FnMut(&str),
+) -> Result<v1::Status, Failure> {
     let (mut watch, mut reported) = (StatusWatch::default(), Reported::default());
     let meter = Meter::default();
     loop {
         let status = watch.next(client).await.map_err(unanswered)?;
-        let seen = reported.compare(status, names, Instant::now());
+        let seen = match version.and_then(|version| failed_version(status, version)) {
+            Some(v1::FailedVersion { number, service, why, task, .. }) => Seen {
+                failure: Some(Failure::negative(format!("version {number} has failed at service `{service}`")).because(why)),
+                crashed: Vec::from_iter((!task.is_empty()).then_some((service, task))),
+                ..Seen::default()
+            },
+            None => reported.compare(status, names, Instant::now()),
+        };
         seen.lines.iter().for_each(|line| tell(line));
         if let Some(failure) = seen.failure {
             let show = async {
@@ -124,9 +188,9 @@ fn show_bar(meter: &Meter, status: &v1::Status, names: &[String]) {
 
 /// The end of a task's log, or of the service's if `task` is empty. `None`: it cannot be read, for example with a deploy certificate.
 async fn last_lines(client: &mut Client, service: &str, task: &str) -> Option<Vec<String>> {
-    // The job of a migration is removed when it has failed.
+    // The job of a migration is removed when it has failed, and so is a service that a failed version has added.
     let job = task.rsplit_once('.').map(|(job, _)| job).filter(|job| migrated_by(job).is_some());
-    let (service, removed) = (job.unwrap_or(service).into(), job.is_some());
+    let (service, removed) = (job.unwrap_or(service).into(), !task.is_empty());
     let request = v1::LogsRequest { service, removed, task: task.into(), tail: LAST_LINES, ..Default::default() };
     let (mut stream, mut lines) = (client.logs(&request).await.ok()?, Vec::new());
     while let Ok(Some(line)) = stream.message().await {
@@ -345,19 +409,19 @@ fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Fai
     let name = &service.name;
     let logged = if service.failed_migration.is_empty() { name.clone() } else { migration_name(name) };
     if service.version != first {
-        let failure = Failure::negative(format!("version {first} of service `{name}` does not run"));
+        let failure = Failure::negative(format!("the update of service `{name}` has failed"));
         return Some(
             failure
                 .because(match service.roll_problem.as_str() {
-                    "" => format!("version {} has replaced it: another client changed the service", service.version),
-                    why => format!("the service went back to the version before: {why}"),
+                    "" => "another change of the service has replaced it".into(),
+                    why => format!("the service went back: {why}"),
                 })
                 .hint(format!("`disco logs {logged}` shows the output of its tasks")),
         );
     }
     (service.roll == "stopped").then(|| {
         let goes_on = if progress.old > 0 && service.running > 0 { "tasks of older versions keep running; " } else { "" };
-        Failure::negative(format!("the update of service `{name}` to version {} stopped", service.version))
+        Failure::negative(format!("the update of service `{name}` stopped"))
             .because(service.roll_problem.clone())
             .hint(format!("{goes_on}`disco logs {logged}` shows the output of the new task, `disco service restart {name}` tries again, `disco apply --rollback` takes an apply back"))
     })
@@ -491,11 +555,11 @@ mod tests {
         service.roll_problem = "task web.7 on n1 did not stay up: exit 3".into();
         status.services = vec![service.clone()];
         let failure = reported.compare(&status, &names(), Instant::now()).failure.expect("the rollout has stopped");
-        assert_eq!(failure.in_one_line(), "the update of service `web` to version 2 stopped: task web.7 on n1 did not stay up: exit 3");
+        assert_eq!(failure.in_one_line(), "the update of service `web` stopped: task web.7 on n1 did not stay up: exit 3");
         (service.version, service.roll) = (3, "going".into());
         status.services = vec![service];
         let failure = reported.compare(&status, &names(), Instant::now()).failure.expect("another version has replaced it");
-        let expected = "version 2 of service `web` does not run: the service went back to the version before: task web.7 on n1 did not stay up: exit 3";
+        let expected = "the update of service `web` has failed: the service went back: task web.7 on n1 did not stay up: exit 3";
         assert_eq!(failure.in_one_line(), expected);
     }
 
@@ -511,7 +575,7 @@ mod tests {
         let mut reported = Reported::default();
         let seen = reported.compare(&status, &names, Instant::now());
         assert_eq!((seen.settled, seen.failure), (false, None), "the wait must continue while api makes progress");
-        assert_eq!(seen.lines[0], "the update of service `web` to version 1 stopped");
+        assert_eq!(seen.lines[0], "the update of service `web` stopped");
         status.services[0].tasks[0].state = "running".into();
         assert_eq!(reported.compare(&status, &names, Instant::now()).lines, Vec::<String>::new(), "a failure must be reported only once");
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);

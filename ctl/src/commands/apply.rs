@@ -15,6 +15,7 @@ use crate::{
 };
 use disco_model::{problem::Problem, project::Project, service::single_of};
 use proto::v1::{self, project_write::Change, write_request::Op};
+use std::collections::BTreeSet;
 
 const CANNOT: &str = "cannot apply";
 
@@ -104,9 +105,10 @@ pub async fn run_with(
         names.extend(Some(name).filter(|name| !names.contains(name)));
     }
     if !is_commit {
-        retry_ports(&mut session, &project, &status).await?;
+        let retried = retry_ports(&mut session, &project, &status).await?;
+        names.extend(retried.into_iter().filter(|name| !names.contains(name)).collect::<BTreeSet<_>>());
     }
-    let rolled = rollout::until_rolled(&mut session.client, &names, |words| progress.line(words)).await;
+    let rolled = rollout::until_applied(&mut session.client, Some((&project, index)), &names, |words| progress.line(words)).await;
     // Repair the provider's resources after the rollout of the services. Do so even if the rollout has failed.
     provider::repair_or_warning(&session.context, session.out);
     // A service may fail just because it lacks its new files.
@@ -114,6 +116,9 @@ pub async fn run_with(
         Ok(status) => Some(status.clone()),
         Err(_) => session.client.status(false).await.ok(),
     };
+    if let Some(status) = status.as_ref().filter(|status| rollout::script_of(status, &project).failed.is_some()) {
+        provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
+    }
     let mut held = status.map(|status| held_files::of(&project, &status)).unwrap_or_default();
     if is_commit {
         held.drain(..).for_each(|held| session.out.say(format!("warning: {}", held_files::describe(&held))));
@@ -137,13 +142,15 @@ fn ports_in_use(project: &Project, status: &v1::Status) -> impl Iterator<Item = 
     problems.filter(|problem| matches!(problem, Problem::PortInUse { service, .. } if project.owns(service)))
 }
 
-/// A node that has found a public port in use tries it again only when a person asks.
-async fn retry_ports(session: &mut ClusterSession, project: &Project, status: &v1::Status) -> Result<(), Failure> {
-    if ports_in_use(project, status).next().is_some() {
+/// A node that has found a public port in use tries it again only when a person asks. Returns the services with such ports.
+async fn retry_ports(session: &mut ClusterSession, project: &Project, status: &v1::Status) -> Result<Vec<String>, Failure> {
+    let service = |problem| if let Problem::PortInUse { service, .. } = problem { Some(service) } else { None };
+    let services: Vec<String> = ports_in_use(project, status).filter_map(service).collect();
+    if !services.is_empty() {
         session.out.say("trying the public ports again that were in use; `disco status` shows the result");
         session.client.change(project, Change::PortsRetry(v1::Done {})).await.map_err(|e| e.failure(CANNOT))?;
     }
-    Ok(())
+    Ok(services)
 }
 
 fn not_stored(error: CallError) -> Failure {
@@ -216,8 +223,7 @@ pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: boo
         // plan.
         session.out.say(format!("warning: cannot find out what would change: {}", crate::terminal::text::plain(&reply.error)));
     }
-    let question =
-        number.map_or(format!("Return to the modules from before version {before}?"), |number| format!("Return to version {number}?"));
+    let question = number.map_or("Return to the previous modules?".to_owned(), |number| format!("Return to version {number}?"));
     let words = number.map_or("the previous modules are in force again".to_owned(), |number| format!("version {number} is in force again"));
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
@@ -244,7 +250,7 @@ pub async fn rollback(mut session: ClusterSession, number: Option<u32>, yes: boo
     let progress = Progress::new(session.out);
     let version = rollout::script_of(&session.client.status(false).await.map_err(|e| e.failure(what))?, &project).version;
     let status = rollout::until_loaded(&mut session.client, &project, version).await?;
-    progress.line(format!("loaded version {} again", number.map_or(version, u64::from)));
+    progress.line(number.map_or("loaded the previous modules".to_owned(), |number| format!("loaded version {number} again")));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
     let names: Vec<String> =
         status.services.into_iter().map(|s| s.name).filter(|name| project.owns(name) && single_of(name).is_none()).collect();

@@ -79,7 +79,7 @@ fn judge(which: &str, port: u16, expected: &Expected, answers: bool) -> Option<F
     match expected {
         Expected::Open(user) if !answers => {
             let hint = format!(
-                "open it in the firewalls of the machine and its provider, as with `ufw allow {port}/tcp`, and check that a task listens"
+                "check that the task listens, and that the firewalls of the machine and its provider allow the port (`ufw allow {port}/tcp`)"
             );
             Some(Finding::stop("port_closed", Failure::negative(format!("{which} does not answer, but {user} needs it")).hint(hint)))
         }

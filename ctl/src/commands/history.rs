@@ -7,7 +7,7 @@ use crate::{
         message::{Exit, Failure},
         out::now_ms,
         table::Table,
-        text::age,
+        text::{age, plain},
     },
 };
 use disco_model::project::Project;
@@ -23,22 +23,33 @@ pub async fn run(mut session: ClusterSession, stale: bool) -> Result<Exit, Failu
     let project = session.project()?;
     let versions = read(&mut session.client, &project, stale).await?;
     if session.out.json {
-        let object = |v1::Version { number, applied_ms, state, previous, files, images, secrets, commit, is_current: _ }| json!({ "version": number, "applied_ms": applied_ms, "state": state, "previous": previous, "files": files, "images": images, "secrets": secrets, "commit": commit });
+        let object = |one: v1::Version| {
+            json!({
+                "version": one.number, "applied_ms": one.applied_ms, "state": one.state, "previous": one.previous, "files": one.files,
+                "images": one.images, "secrets": one.secrets, "commit": one.commit, "by": one.author, "subject": one.subject,
+                "failure": one.failure,
+            })
+        };
         session.out.document(&versions.into_iter().map(object).collect())?;
         return Ok(Exit::Done);
     }
     let commits = usize::from(versions.iter().any(|version| version.commit.is_some()));
-    let mut table = Table::new(&[&["VERSION", "APPLIED", "STATE"], &["COMMIT"][..commits], &["CHANGES"]].concat());
+    let mut table = Table::new(&[&["VERSION", "APPLIED", "BY", "STATE"], &["COMMIT"][..commits], &["CHANGES"]].concat());
     for version in &versions {
         let applied = format!("{} ago", age(now_ms(), version.applied_ms));
         let is_gone = |previous: &u32| versions.iter().all(|other| other.number != *previous);
         let changes =
             version.previous.filter(is_gone).map_or_else(|| changes(version), |gone| format!("(version {gone} is no longer kept)"));
-        let commit = format!("{:.12}", version.commit.as_deref().unwrap_or("-"));
+        let commit = format!("{:.12} {:.50}", version.commit.as_deref().unwrap_or("-"), version.subject.as_deref().unwrap_or_default());
         let (number, state) = (version.number.to_string(), version.state.replace('_', " "));
-        table.row(&[&[&*number, &*applied, &*state], &[&*commit][..commits], &[&*changes]].concat());
+        let state = if version.failure.is_some() && version.state != "failed" { format!("{state}, failed") } else { state };
+        let by = version.author.as_deref().unwrap_or("-");
+        table.row(&[&[&*number, &*applied, by, &*state], &[commit.trim_end()][..commits], &[&*changes]].concat());
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
+    for (number, why) in versions.iter().filter_map(|version| Some((version.number, version.failure.as_ref()?))) {
+        session.out.say(format!("version {number} failed: {}", plain(why.lines().next().unwrap_or_default())));
+    }
     Ok(Exit::Done)
 }
 

@@ -7,7 +7,26 @@ use super::{
     budget::{Budget, ENTRIES_MAX, VALUE_BYTES},
     variables::expand,
 };
-use std::collections::BTreeMap;
+use std::{cell::RefCell, collections::BTreeMap};
+
+/// The variables of one file that refers to no others.
+///
+/// # Errors
+/// As [`EnvFiles::read`], or a value would lose a part.
+pub fn read_env_file(text: &str) -> Result<BTreeMap<String, String>, String> {
+    let (budget, named) = (Budget::default(), RefCell::new(Vec::new()));
+    let note = |name: &str| {
+        named.borrow_mut().push(name.to_owned());
+        None
+    };
+    let set = EnvFiles::new(&note, &budget).read(text.trim_start_matches('\u{feff}'), false).map_err(|why| format!("line {why}"))?;
+    let values: BTreeMap<String, String> = set.into_iter().collect();
+    // The name may be a part of a password, so it is not shown.
+    if named.take().iter().any(|name| !values.contains_key(name)) {
+        return Err("a value has a `$` that names no variable of the file: put it in single quotes".into());
+    }
+    Ok(values)
+}
 
 /// Reads one file, or several in a row.
 pub struct EnvFiles<'a> {

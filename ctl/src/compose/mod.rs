@@ -26,6 +26,7 @@ mod yaml;
 #[cfg(test)]
 mod tests;
 
+pub use env_file::read_env_file;
 pub use load::DEFAULTS;
 pub use service::full_name;
 

@@ -2,18 +2,26 @@
 //! the declared services run.
 //!
 //! A second bootstrap must not undo a rollback or a change that an administrator made by hand. So this step sends the modules only if the
-//! cluster has none yet, or if they have changed since this folder last sent them.
+//! cluster has none yet, or if they have changed since this folder last sent them. If the project has services, it asks first.
 
 use crate::{
     cluster::{client::CallError, local_files::LocalFiles, local_images::send_changed, rollout, version},
     folder::{modules, modules::Modules},
     project::{Project as Folder, bucket, disks, ports},
-    terminal::{message::Failure, text::plain},
+    render::plan as difference,
+    terminal::{
+        message::Failure,
+        prompt::ask,
+        text::{Paint, plain},
+    },
 };
 use disco_model::project::Project;
 use proto::v1;
+use std::io::{self, IsTerminal as _};
 
 const STEP: &str = "load cluster.js";
+const KEEPS: &str =
+    "the cluster keeps its services; `disco plan` shows what this folder's cluster.js would change, `disco apply` changes it";
 
 /// # Errors
 /// The script fails (the error names file and line), or a declared service does not run. The cluster itself keeps running.
@@ -23,21 +31,21 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let (runs_modules, pushed) = (rollout::script_of(&status, &project).version != 0, folder.context.pushed()?);
     // After a takeover or a restore, the cluster runs services that this folder did not send. The user must see the difference before
     // `disco` replaces these services.
-    if runs_modules && pushed.is_none() && (folder.has_taken_over() || folder.is_restored()) {
-        folder.progress.line(
-            "the cluster keeps its services; `disco plan` shows what this folder's cluster.js would change, `disco apply` changes it",
-        );
+    let mut is_new = !runs_modules || pushed.as_deref() != Some(modules.digest().as_str());
+    let must_ask = status.services.iter().any(|service| project.owns(&service.name));
+    let cannot_ask = must_ask && !folder.consent.yes && !io::stdin().is_terminal();
+    if (is_new && cannot_ask) || (runs_modules && pushed.is_none() && (folder.has_taken_over() || folder.is_restored())) {
+        folder.progress.line(KEEPS);
         return Ok(());
     }
-    let known = runs_modules && pushed.as_deref() == Some(modules.digest().as_str());
-    if !known {
+    if is_new {
         // The leader's word is not enough, because a compromised leader may claim that the cluster has no modules.
         let is_first = pushed.is_none() && !folder.has_taken_over() && !has_modules(&status);
         folder.begin(STEP)?;
-        let outcome = push(folder, &project, modules, is_first).await;
-        folder.end(STEP, outcome, |version| version.to_string())?;
+        let outcome = push(folder, &project, modules, is_first, must_ask).await;
+        is_new = folder.end(STEP, outcome, |version| version.map(|index| index.to_string()).unwrap_or_default())?.is_some();
     }
-    let loaded = wait(folder, &project, modules, !known).await;
+    let loaded = wait(folder, &project, modules, is_new).await;
     loaded.map_err(|failure| failure.hint("the cluster keeps running; correct cluster.js and run `disco apply`"))
 }
 
@@ -70,7 +78,8 @@ fn has_modules(status: &v1::Status) -> bool {
     status.script_version != 0 || status.projects.iter().any(|project| project.version != 0)
 }
 
-async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool) -> Result<u64, Failure> {
+/// Returns the log index of the version, unless the user has refused it.
+async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool, must_ask: bool) -> Result<Option<u64>, Failure> {
     let mut modules = modules.clone();
     let status = folder.cluster_client()?.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
     modules.check_protections(folder.out, |name| status.services.iter().any(|service| service.name == project.full_name(name)))?;
@@ -78,6 +87,13 @@ async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_firs
     planned.warnings.iter().for_each(|warning| folder.progress.line(format!("warning: {}", plain(warning))));
     if let Some(highest) = super::price::highest(folder.kind(), &folder.context, &planned) {
         folder.progress.line(super::price::line(&highest));
+    }
+    if must_ask && !planned.changes.is_empty() {
+        folder.out.say(difference::lines(&planned.changes, Paint::stderr()).trim_end());
+        if !ask(folder.out, folder.consent.yes, &format!("Also apply cluster.js: {}?", difference::summary(&planned.changes))).await? {
+            folder.progress.line(KEEPS);
+            return Ok(None);
+        }
     }
     if let Some(wanted) = wanted_disks(&planned) {
         // The leader names the size of the disks, and a bootstrap shows no plan. So the nodes' role changes only for the cluster's first
@@ -95,7 +111,7 @@ async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_firs
     let sent = version::send(folder.cluster_client()?, project, &modules, &planned).await;
     let index = sent.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;
     folder.context.write_pushed(&modules.digest())?;
-    Ok(index)
+    Ok(Some(index))
 }
 
 /// If `new` is true, the modules were just sent, and a service that does not run is an error. Otherwise `disco` only prints a line about
@@ -104,7 +120,8 @@ async fn wait(folder: &mut Folder, project: &Project, modules: &Modules, new: bo
     let progress = folder.progress;
     let client = folder.cluster_client()?;
     let status = client.status(false).await.map_err(|e| e.failure("cannot read the cluster's status"))?;
-    let status = rollout::until_loaded(client, project, rollout::script_of(&status, project).version).await?;
+    let version = rollout::script_of(&status, project).version;
+    let status = rollout::until_loaded(client, project, version).await?;
     if new {
         progress.line(format!("loaded {}", modules.summary()));
     }
@@ -112,7 +129,7 @@ async fn wait(folder: &mut Folder, project: &Project, modules: &Modules, new: bo
     let client = folder.cluster_client()?;
     let awaited = |service: &&v1::Service| project.owns(&service.name) && (new || service.roll != "stopped");
     let names: Vec<String> = status.services.iter().filter(awaited).map(|s| s.name.clone()).collect();
-    match rollout::until_rolled(client, &names, |words| progress.line(words)).await {
+    match rollout::until_applied(client, Some((project, version)), &names, |words| progress.line(words)).await {
         Err(failure) if !new => progress.line(failure.in_one_line()),
         rolled => drop(rolled?),
     }

@@ -35,6 +35,7 @@ pub mod samples {
             running: running.try_into().expect("a test has few tasks"),
             healthy: running.try_into().expect("a test has few tasks"),
             version: 2,
+            project_version: Some(2),
             tasks: (1..).zip(tasks).map(task).collect(),
             roll: roll.into(),
             command: ["serve", "--port", "80"].map(String::from).into(),

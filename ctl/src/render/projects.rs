@@ -13,8 +13,9 @@ pub fn table(status: &v1::Status, paint: Paint) -> String {
     for project in &status.projects {
         let services = status.services.iter().filter(|service| Project::of(&service.name).name() == project.name).count();
         let (name, services) = (name(project), services.to_string());
-        let note = project.error.lines().next().unwrap_or_default();
-        table.row(&[&name, &services, &project.keys.to_string(), &project.version.to_string(), note]);
+        let failed = project.failed.as_ref().map(|failed| format!("version {} failed", failed.number)).unwrap_or_default();
+        let note = project.error.lines().next().unwrap_or(&failed);
+        table.row(&[&name, &services, &project.keys.to_string(), &super::services::number(project.number), note]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }

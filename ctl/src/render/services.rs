@@ -51,7 +51,7 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
             desired if desired > 0 && service.asleep == desired => "asleep".to_owned(),
             desired => format!("{}/{desired}", service.running),
         };
-        table.row(&[&name, &running, &service.version.to_string(), &addresses(service, nodes), &note(service)]);
+        table.row(&[&name, &running, &number(service.project_version), &addresses(service, nodes), &note(service)]);
     }
     let colour = |column: usize, cell: &str| match (column, cell.split_once('/')) {
         (1, Some((running, desired))) if running == desired => paint.green(cell),
@@ -60,6 +60,11 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
         _ => cell.to_owned(),
     };
     table.render(|h| paint.dim(h), colour)
+}
+
+/// A version as `disco history` counts.
+pub fn number(version: Option<u32>) -> String {
+    version.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }
 
 fn result(run: &v1::Run) -> String {
@@ -157,7 +162,7 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
     if service.sleep_ms > 0 {
         field("sleep", format!("after {} without a connection; {} asleep", units::duration(service.sleep_ms), service.asleep));
     }
-    field("version", service.version.to_string());
+    field("version", number(service.project_version));
     let problem = match service.roll.as_str() {
         _ if service.roll_problem.is_empty() => String::new(),
         "stopped" => format!(": {}", plain(&service.roll_problem)),
@@ -181,21 +186,21 @@ pub fn detail(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String
     }
     if !service.tasks.is_empty() {
         text.push('\n');
-        text.push_str(&tasks(&service.tasks, nodes, paint));
+        text.push_str(&tasks(service, nodes, paint));
     }
     text
 }
 
-fn tasks(tasks: &[v1::Task], nodes: &[v1::Node], paint: Paint) -> String {
+fn tasks(service: &v1::Service, nodes: &[v1::Node], paint: Paint) -> String {
     let mut table = Table::new(&["TASK", "NODE", "STATE", "VERSION", "PID", "PORTS", "RESTARTS", "NOTE"]);
-    for task in tasks {
+    for task in &service.tasks {
         let number = |n: u32| if n == 0 { "-".to_owned() } else { n.to_string() };
-        let (version, pid) = (task.version.to_string(), number(task.pid));
+        let (version, pid) = (if task.version == service.version { "current" } else { "earlier" }, number(task.pid));
         table.row(&[
             &task.id,
             name_of(&task.node, nodes),
             &task.state,
-            &version,
+            version,
             &pid,
             &ports(task),
             &task.restarts.to_string(),
@@ -345,9 +350,9 @@ update    stopped: task web.2 on n1 did not stay up
 unplaced  no node has 512 MiB free (most is 384 MiB, on n1)
 
 TASK   NODE  STATE     VERSION  PID   PORTS                RESTARTS  NOTE
-web.1  n1    running   1        4001  80=127.80.3.1:41001  0
-web.2  n1    failed    2        -     80=127.80.3.1:41002  0         exit 3
-web.3  n1    stopping  1        4003  80=127.80.3.1:41003  0         no longer wanted
+web.1  n1    running   earlier  4001  80=127.80.3.1:41001  0
+web.2  n1    failed    current  -     80=127.80.3.1:41002  0         exit 3
+web.3  n1    stopping  earlier  4003  80=127.80.3.1:41003  0         no longer wanted
 ";
         assert_eq!(detail(&service(), &samples::status().nodes, Paint::off()), expected);
         let mut addressed = service();

@@ -161,7 +161,7 @@ fn a_failing_script_changes_nothing_and_is_reported_with_its_line() {
 }
 
 #[test]
-fn a_second_bootstrap_keeps_manual_changes_and_applies_new_declarations() {
+fn a_second_bootstrap_keeps_manual_changes_and_asks_before_it_applies_new_declarations() {
     let project = alone(&tick(1));
     project.ok(&["bootstrap", "--yes"]);
     let version = |project: &Project| json(project, &["status", "--json"])["script"]["version"].as_u64().expect("a number");
@@ -177,7 +177,9 @@ fn a_second_bootstrap_keeps_manual_changes_and_applies_new_declarations() {
     assert_eq!((version(&project), tick_is(&project)), (first, (1, 1, false)), "a manual change that was undone must not return");
 
     declare(&project, &tick(2));
-    project.ok(&["bootstrap", "--yes"]);
+    let (code, _, words) = run(&project, &["bootstrap"]);
+    assert!(code == 0 && words.contains("the cluster keeps its services") && version(&project) == first, "{words}");
+    assert!(run(&project, &["bootstrap", "--yes"]).2.contains("~ service tick  replicas 1 -> 2"));
     assert_eq!(tick_is(&project), (2, 2, false));
     assert!(version(&project) > first);
     project.ok(&["destroy", "--yes"]);
@@ -193,14 +195,14 @@ fn apply_does_not_wait_for_a_service_that_cannot_run_and_shows_the_reason() {
     assert!(words.contains("no node has 900 GiB free") && words.contains("hint: the cluster keeps trying"), "{words}");
     project.ok(&["apply", "--yes", "--no-wait"]);
 
-    declare(&project, "cluster.service('tick', { command: ['sh', '-c', 'exit 3'] })");
+    declare(&project, "cluster.service('tick', { command: ['sh', '-c', 'exit 3'], update: { rollback: false } })");
     let (code, _, words) = run(&project, &["apply", "--yes"]);
-    assert!(code == 1 && words.contains("the update of service `tick` to version 2 stopped\n"), "{words}");
+    assert!(code == 1 && words.contains("the update of service `tick` stopped\n"), "{words}");
     assert!(words.contains("did not stay up") && words.contains("`disco logs tick` shows the output of the new task"), "{words}");
     assert_eq!(tick_is(&project).1, 1, "the old task must still run");
     let (code, _, words) = run(&project, &["apply", "--yes"]);
     assert!(
-        code == 1 && words.contains("nothing to change") && words.contains("version 2 stopped\n"),
+        code == 1 && words.contains("nothing to change") && words.contains("`tick` stopped\n"),
         "a repeated `disco apply` must fail too: {words}"
     );
 

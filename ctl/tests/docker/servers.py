@@ -183,11 +183,15 @@ class Lan:
         tasks = [task for one in status["services"] if one["name"] == service for task in one["tasks"]]
         return sorted(names[task["node"]] for task in tasks if task["state"] == "running")
 
+    def init(self, options: str = "") -> str:
+        """The beginning of cluster.js."""
+        provider = f'await HostsProvider.init({{ name: "home", hosts: [{{ address: "{self.prefix}.1", user: "root" }}] }})'
+        return f'export async function init() {{ return new Cluster({{ name: "home", provider: {provider}, {options} }}); }}\n'
+
     def apply(self, more: str = "", web: str = "", options: str = "") -> str:
         """Declares the site and `more`. `web`: further options of that service; `options`: of the cluster."""
-        provider = f'await HostsProvider.init({{ name: "home", hosts: [{{ address: "{self.prefix}.1", user: "root" }}] }})'
-        init = f'export async function init() {{ return new Cluster({{ name: "home", provider: {provider}, {options} }}); }}\n'
-        (self.project / "cluster.js").write_text(f"{init}const web = {{ {web} }};\nexport function configure(cluster) {{{SITE}{more}\n}}\n")
+        script = f"const web = {{ {web} }};\nexport function configure(cluster) {{{SITE}{more}\n}}\n"
+        (self.project / "cluster.js").write_text(self.init(options) + script)
         return self.disco("apply", "--yes")
 
     def addresses(self) -> list[str]:

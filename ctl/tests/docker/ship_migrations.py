@@ -42,13 +42,14 @@ def a_failed_migration_of_a_compose_file_starts_no_task(s: Ship) -> None:
     says(str(said), "`update.before` failed: `missing` is in none")
 
 
-def a_failed_migration_names_the_folder_that_got_its_files(s: Ship) -> None:
+def a_failed_migration_takes_its_files_back(s: Ship) -> None:
     def apply(before: str) -> str:
         s.files({"site/page": before})
         return s.apply(f'cluster.service("web", {{ image: "{BASE}", volumes: ["./site:/site"], update: {{ before: ["{before}"] }} }});')
 
     apply("true")
-    says(str(outcome(lambda: apply("false"))), "the old tasks may now see the new files in ./site")
+    says(str(outcome(lambda: apply("false"))), "the old tasks see the new files in ./site until", "version 1 runs again")
+    same("the file", s.disco("exec", "web", "--", "cat", "/site/page").strip(), "true")
 
 
 def a_migration_that_dies_with_its_node_is_reported_and_not_repeated(s: Ship) -> None:
@@ -69,5 +70,5 @@ SOAK = [a_migration_that_dies_with_its_node_is_reported_and_not_repeated]
 TOGETHER = [
     a_migration_runs_once_and_a_failed_one_stops_the_update,
     a_failed_migration_of_a_compose_file_starts_no_task,
-    a_failed_migration_names_the_folder_that_got_its_files,
+    a_failed_migration_takes_its_files_back,
 ]

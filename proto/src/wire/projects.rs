@@ -3,6 +3,7 @@
 use super::refusal::{invalid, refuse};
 use crate::v1;
 use disco_model::{
+    admin::PublicKey,
     change::LinkTarget,
     command::{Command, ProjectChange},
     project::Project,
@@ -37,6 +38,13 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         Wire::PortsRetry(_) => ProjectChange::PortsRetry,
         Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
         Wire::SecretSet(set) => return Ok(Op::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
+        Wire::SecretsSet(set) => {
+            return Ok(Op::SecretsSet {
+                project,
+                values: set.secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect(),
+            });
+        }
+        Wire::SecretsRollback(secrets) => ProjectChange::SecretsRollback(secrets.names),
         Wire::SecretRemove(remove) => ProjectChange::SecretRemove(remove.name),
         Wire::Links(change) => {
             ProjectChange::Links { service: change.service, links: change.links.into_iter().map(link).collect::<Result<_, _>>()? }
@@ -45,11 +53,12 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
     Ok(Op::Command(Command::Project { project, change }))
 }
 
-fn draft(v1::Apply { files, secrets, images, commit }: v1::Apply) -> Result<Draft, Status> {
+fn draft(v1::Apply { files, secrets, images, commit, commit_author, commit_subject, sender }: v1::Apply) -> Result<Draft, Status> {
     let secret = |v1::StackSecret { name, stack, value }| (name, StackSecret { stack, value: SecretValue::new(value) });
     let image = |(name, digest): (String, String)| Ok((name, digest.parse().map_err(|_| invalid("images", &digest))?));
     let images = images.into_iter().map(image).collect::<Result<_, Status>>()?;
-    Ok(Draft { files: files.into_iter().collect(), secrets: secrets.into_iter().map(secret).collect(), images, commit })
+    let (secrets, sender) = (secrets.into_iter().map(secret).collect(), (!sender.is_empty()).then_some(PublicKey(sender)));
+    Ok(Draft { files: files.into_iter().collect(), secrets, images, commit, commit_author, commit_subject, sender })
 }
 
 /// # Errors
@@ -88,16 +97,19 @@ pub fn secrets(secrets: Vec<SecretView>) -> v1::Secrets {
 }
 
 pub(super) fn history(versions: Vec<VersionView>) -> v1::History {
-    let version = |VersionView { number, applied_ms, standing, is_current, previous, files, images, secrets, commit }| v1::Version {
-        commit,
-        number,
-        applied_ms,
-        state: standing.as_str().into(),
-        is_current,
-        previous,
-        files,
-        images,
-        secrets,
+    let version = |view: VersionView| v1::Version {
+        number: view.number,
+        applied_ms: view.applied_ms,
+        state: view.standing.as_str().into(),
+        is_current: view.is_current,
+        previous: view.previous,
+        files: view.files,
+        images: view.images,
+        secrets: view.secrets,
+        commit: view.commit,
+        author: view.author,
+        subject: view.subject,
+        failure: view.failure,
     };
     v1::History { versions: versions.into_iter().map(version).collect() }
 }
@@ -109,5 +121,13 @@ pub fn status(view: ProjectView) -> v1::Project {
         applied: view.applied,
         error: view.error,
         keys: view.keys.try_into().unwrap_or(u32::MAX),
+        number: view.number,
+        failed: view.failed.map(|failed| v1::FailedVersion {
+            version: failed.version,
+            number: failed.number,
+            service: failed.service,
+            why: failed.why,
+            task: failed.task.unwrap_or_default(),
+        }),
     }
 }

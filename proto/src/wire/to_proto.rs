@@ -318,7 +318,7 @@ fn service_network(spec: &ServiceSpec, tasks: &[TaskRecord]) -> v1::ServiceNetwo
 }
 
 fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) -> v1::Service {
-    let ServiceView { record, desired, tasks, unplaced } = view;
+    let ServiceView { record, project_version, desired, tasks, unplaced } = view;
     let network = Some(service_network(record.spec(), &tasks));
     let tasks: Vec<v1::Task> = tasks.into_iter().map(|task| self::task(task, &record.specs, places)).collect();
     let count = |state| tasks.iter().filter(|task| task.wanted && task.state == state).count() as u32;
@@ -360,6 +360,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         sleep_ms: record.spec().sleep_ms.unwrap_or_default(),
         healthy: tasks.iter().filter(|task| task.wanted && task.healthy()).count() as u32,
         version: record.version,
+        project_version,
         tasks,
         roll: roll.into(),
         roll_problem,

@@ -16,6 +16,8 @@ const SHOWN_AGAIN_MS: u64 = 30_000;
 #[derive(Default)]
 pub(crate) struct TaskHealth {
     limits: Option<HealthLimits>,
+    /// The task has no check, and the ports of its routes do not accept yet.
+    awaits_ports: bool,
     /// How many checks have failed in a row, and the error of the last one.
     failures: u32,
     last: String,
@@ -28,12 +30,17 @@ pub(crate) struct TaskHealth {
 impl TaskHealth {
     /// Called when a process of the task is running. The runtime checks the process according to `limits`.
     pub(super) fn begin(&mut self, limits: Option<HealthLimits>) {
-        (self.limits, self.starting) = (limits, None);
+        self.awaits_ports = limits == Some(HealthLimits::OF_PORTS);
+        (self.limits, self.starting) = (limits.filter(|_| !self.awaits_ports), None);
         self.forgive();
     }
 
     pub(super) fn is_checked(&self) -> bool {
         self.limits.is_some()
+    }
+
+    pub(super) fn awaits_ports(&self) -> bool {
+        self.awaits_ports
     }
 
     /// Resets the count of failures. Called when a check has passed, or when the task had no chance to answer.
@@ -45,7 +52,7 @@ impl TaskHealth {
     /// Handles the result of a check. `since`: when the process started.
     pub(super) fn handle(&mut self, failure: Option<&str>, since: u64, now: u64) {
         let Some(why) = failure else {
-            self.starting = None;
+            (self.starting, self.awaits_ports) = (None, false);
             return self.forgive();
         };
         self.failures = self.failures.saturating_add(1);

@@ -379,7 +379,7 @@ impl TaskSupervisor {
     fn stop_unhealthy(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
         for (number, entry) in &mut self.entries {
             if let Phase::Up { since, ready } = entry.phase
-                && entry.paused != Some(true)
+                && entry.may_be_unhealthy(ready)
                 && let Some(why) = entry.health.verdict(since, ready, now)
             {
                 entry.health.give_up(&why);

@@ -182,10 +182,13 @@ impl Entry {
     }
 
     /// Returns the time at which the task's grace period ends. The task then counts as running, even if the runtime has not reported it as
-    /// ready. Returns `None` if the task already counts as running, if it has a health check, or if no process runs.
+    /// ready. Returns `None` if the task already counts as running, if it has a health check, if it waits for its ports,
+    /// or if no process runs.
     pub(crate) fn ready_at(&self) -> Option<u64> {
         match self.phase {
-            Phase::Up { since, ready: false } if !self.health.is_checked() => Some(since + self.spec().grace_ms),
+            Phase::Up { since, ready: false } if !self.health.is_checked() && !self.health.awaits_ports() => {
+                Some(since + self.spec().grace_ms)
+            }
             _ => None,
         }
     }
@@ -193,9 +196,14 @@ impl Entry {
     /// The time at which the task is stopped unless it has become healthy by then.
     pub(crate) fn unhealthy_at(&self) -> Option<u64> {
         match self.phase {
-            Phase::Up { since, ready } if self.paused != Some(true) => self.health.deadline(since, ready),
+            Phase::Up { since, ready } if self.may_be_unhealthy(ready) => self.health.deadline(since, ready),
             _ => None,
         }
+    }
+
+    /// Compose never ends a container that is still starting, and one with data may be migrating it.
+    pub(super) fn may_be_unhealthy(&self, ready: bool) -> bool {
+        self.paused != Some(true) && (ready || !self.spec().is_of_compose() || self.spec().data().next().is_none())
     }
 
     pub(crate) fn become_ready(&mut self, since: u64) {
@@ -208,11 +216,11 @@ impl Entry {
     pub(super) fn checked(&mut self, failure: Option<&str>, now: u64) {
         // A check that began before the task was paused may end later.
         let Phase::Up { since, ready } = self.phase else { return };
-        if self.paused == Some(true) || !self.health.is_checked() {
+        if (self.paused == Some(true) || !self.health.is_checked()) && !self.health.awaits_ports() {
             return;
         }
         self.health.handle(failure, since, now);
-        if failure.is_none() && !ready {
+        if failure.is_none() && !ready && self.health.is_checked() {
             self.become_ready(since);
         }
     }

@@ -335,7 +335,7 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
     supervisor.handle(FIRST, news(2, ImageNews::Percent(47)), 200);
     assert_eq!(seen(&supervisor), (TaskState::Running, Some(40), None, String::new()));
     supervisor.handle(FIRST, news(2, ImageNews::Failed("no such tag".into())), 300);
-    let why = "cannot fetch the image of version 2: no such tag";
+    let why = "cannot fetch the next image: no such tag";
     assert_eq!((seen(&supervisor), supervisor.deadline()), ((TaskState::Running, None, None, why.into()), Some(800)));
     assert_eq!(calls(&mut supervisor, 800), ["fetch valkey for version 2"], "the node tries again");
     supervisor.handle(FIRST, news(2, ImageNews::There), 900);
@@ -357,6 +357,23 @@ fn fails(why: &str) -> TaskEvent {
 }
 
 const PASSES: TaskEvent = TaskEvent::Checked { failure: None };
+
+#[test]
+fn a_task_with_a_route_runs_once_its_port_accepts_and_its_grace_is_over() {
+    for accepts_at in [100, 900_000] {
+        let mut supervisor = supervisor(vec![restarting(RestartPolicy::Always, None)]);
+        calls(&mut supervisor, 0);
+        let limits = Some(HealthLimits::OF_PORTS);
+        supervisor.handle(FIRST, TaskEvent::Up { attachment: None, pid: 9, ports: BTreeMap::new(), ready: false, limits }, 0);
+        supervisor.handle(FIRST, fails("nothing listens"), accepts_at - 1);
+        assert!(calls(&mut supervisor, accepts_at - 1).is_empty() && state(&supervisor, 1) == TaskState::Starting);
+        supervisor.handle(FIRST, PASSES, accepts_at);
+        calls(&mut supervisor, accepts_at);
+        assert_eq!(state(&supervisor, 1) == TaskState::Running, accepts_at > 1_000);
+        calls(&mut supervisor, accepts_at + 1_000);
+        assert_eq!(state(&supervisor, 1), TaskState::Running);
+    }
+}
 
 #[test]
 fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_failures_in_a_row() {

@@ -110,6 +110,8 @@ fn declaration(text: &str) -> Declaration {
         let ports =
             if name == "all" { vec![PortSpec { port: 80, public: Some(80), udp: false, at: None, scope: None }] } else { Vec::new() };
         let update = Update {
+            shares_data: None,
+            written_rollback: None,
             start_first: order == "1",
             parallel: number(parallel) as u32,
             rollback: rollback == "1",

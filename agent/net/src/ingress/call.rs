@@ -9,13 +9,13 @@ use super::{
         responder::Responder,
     },
     shared::Shared,
-    tasks::{Goal, Lease, Line, NoLine},
+    tasks::{Goal, Lease, Line, NoLine, PATIENCE_MS},
     wire::{
         Wire,
         events::{Alarm, now_ms, within},
     },
 };
-use disco_model::task::TaskNumber;
+use disco_model::{limits::HOLD_MS, task::TaskNumber};
 use futures_lite::FutureExt;
 use h2::client::ResponseFuture;
 use http::{Method, StatusCode, Version};
@@ -29,8 +29,6 @@ use std::{
 };
 
 const TRIES: usize = 3;
-/// A sleeping service may need this long to start, however short its time for an answer is.
-const CONNECT_MS_MIN: u64 = 60_000;
 
 /// Why there is no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,7 +170,8 @@ async fn connect(shared: &Shared, goal: &Goal<'_>, is_careful: bool, visitor: &m
         }
     };
     let mut leasing = pin!(shared.tasks.lease(goal, is_careful, &shared.executor));
-    let leased = within(goal.timeout_ms.max(CONNECT_MS_MIN), |cx| match leasing.as_mut().poll(cx) {
+    // A service that sleeps or is being replaced may need this long to start, however short its time for an answer is.
+    let leased = within(goal.timeout_ms.max(HOLD_MS).saturating_add(PATIENCE_MS), |cx| match leasing.as_mut().poll(cx) {
         Poll::Pending => visitor.poll_gone(cx).map(|()| Err(Failure::VisitorGone)),
         leased => leased.map_err(explain),
     });

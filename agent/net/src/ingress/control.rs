@@ -78,7 +78,10 @@ impl Control {
                 Message::Counts => return frame::send(&mut &stream, &shared.requests.counts()).await,
                 Message::Load { follow: false } => return frame::send(&mut &stream, &shared.load()).await,
                 Message::Load { follow: true } => return self.tell_loads(&stream).await,
-                Message::Table(table) => self.set(Table::new(table)),
+                Message::Table(mut table) => {
+                    shared.tasks.held.replace(std::mem::take(&mut table.held));
+                    self.set(Table::new(table));
+                }
                 Message::Links => {
                     let socket = Async::new(UnixStream::from(descriptor::receive(&stream).await?))?;
                     shared.executor.spawn(links.set(socket)).detach();

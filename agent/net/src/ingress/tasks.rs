@@ -14,7 +14,10 @@ use super::{
     },
 };
 use crate::links::Visit;
-use disco_model::{limits::HEAD_BYTES_MAX, task::TaskNumber};
+use disco_model::{
+    limits::{HEAD_BYTES_MAX, HOLD_MS},
+    task::TaskNumber,
+};
 use futures_lite::FutureExt;
 use h2::client::SendRequest;
 use rustls::{ClientConnection, pki_types::ServerName};
@@ -34,8 +37,8 @@ const KEPT_MS: u64 = 1_500;
 /// A connection gets no further request at this age. It may lead through another node's `discod links`, which after an upgrade waits for its
 /// end.
 const USED_MS: u64 = 20_000;
-/// How long a request waits for a task to become available, for example while a service's only task restarts.
-const PATIENCE_MS: u64 = 5_000;
+/// How long a request waits for a task that is not being replaced, for example after a crash.
+pub(super) const PATIENCE_MS: u64 = 5_000;
 const AGAIN_MS: u64 = 100;
 
 /// Where a request should go.
@@ -100,6 +103,8 @@ pub(super) struct Tasks {
     pub links: Rc<Links>,
     /// For each service, also where the search for its least busy task begins.
     services: RefCell<BTreeMap<String, (usize, Pools)>>,
+    /// See `IngressTable::held`.
+    pub held: RefCell<Vec<(String, u16)>>,
 }
 
 impl Tasks {
@@ -135,7 +140,7 @@ impl Tasks {
         // Boxed, because each connection's future would be as large otherwise.
         Box::pin(async move {
             let visit = Visit { target: goal.service.to_owned(), port: goal.door.port, wanted: task };
-            let (found, socket) = self.find(&visit).await.map_err(NoLine::Unreachable)?;
+            let (found, socket) = self.find(&visit, goal.timeout_ms.max(HOLD_MS)).await.map_err(NoLine::Unreachable)?;
             let line = Line::open(socket, goal, executor).await?;
             let open = Open { line, opened_ms: now_ms(), host: if goal.door.is_secure { goal.host } else { "" }.into() };
             Ok(Lease { task: found, open, pool: if found == task { pool } else { self.choose(goal, found).1 }, is_wanted: found == task })
@@ -143,13 +148,22 @@ impl Tasks {
         .await
     }
 
-    async fn find(&self, visit: &Visit) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
-        let end_ms = now_ms() + PATIENCE_MS;
+    async fn find(&self, visit: &Visit, hold_ms: u64) -> io::Result<(Option<TaskNumber>, OwnedFd)> {
+        let (last_ms, mut end_ms) = (now_ms().saturating_add(hold_ms), now_ms() + PATIENCE_MS);
         loop {
-            match self.links.connect(visit).await {
-                Err(_) if now_ms() < end_ms => pause(AGAIN_MS).await,
-                found => return found,
+            if self.held.borrow().iter().any(|(service, port)| *service == visit.target && *port == visit.port) {
+                // `discod links` may hear of the new task a moment later.
+                end_ms = now_ms() + PATIENCE_MS;
+                if now_ms() >= last_ms {
+                    return Err(io::Error::other("its task is still being replaced"));
+                }
+            } else {
+                match self.links.connect(visit).await {
+                    Err(_) if now_ms() < end_ms => {}
+                    found => return found,
+                }
             }
+            pause(AGAIN_MS).await;
         }
     }
 

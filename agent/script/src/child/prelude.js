@@ -221,7 +221,7 @@
   }
 
   /** The service options that are maps whose keys the user chooses. */
-  const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, networks: (spec) => spec.networks, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "logs.headers": (spec) => spec.logs?.headers, "place.labels": (spec) => spec.place?.labels };
+  const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, networks: (spec) => spec.networks, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "logs.headers": (spec) => spec.logs?.headers, "health.headers": (spec) => spec.health?.headers, "place.labels": (spec) => spec.place?.labels };
 
   /** Converts a spec to JSON. Throws for values that JSON.stringify would silently drop or replace, but skips undefined options. */
   function spec_text(spec) {
@@ -387,6 +387,8 @@
       if (o.labels !== undefined) {
         if (typeof o.labels !== "object" || o.labels === null || Array.isArray(o.labels)) throw new TypeError(`a host's \`labels\` must be like { place: "home" }, not ${show(o.labels)}`);
         host.labels = Object.fromEntries(Object.entries(o.labels).map(([key, value]) => [key, text(`a host's label \`${key}\``, typeof value === "object" ? value : String(value))]));
+        const odd = Object.entries(host.labels).find((pair) => pair.some((part) => !/^[\w.-]{1,64}$/.test(part)));
+        if (odd) throw new TypeError(`a host's label \`${odd[0]}\` must have a name and a value of 1 to 64 letters, digits, -, _ or .`);
       }
       return host;
     });

@@ -1,8 +1,9 @@
 //! Reads the field `health` of a service's spec: how the node finds out whether a task of the service is healthy.
 
 use serde_json::Value;
+use std::collections::BTreeMap;
 
-use super::fields::{Fields, duration, integer, shown, text, texts};
+use super::fields::{Fields, cut, duration, integer, shown, text, texts};
 use disco_model::{
     health::{Check, Health, HttpCheck},
     limits::COMMAND_ARGUMENTS_MAX,
@@ -21,7 +22,7 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         spec.health = Some(Health { check: Some(Check::Off), ..Health::default() });
         return Ok(());
     }
-    let known = ["command", "http", "tcp", "every", "timeout", "failures", "grace"];
+    let known = ["command", "http", "tcp", "every", "timeout", "failures", "grace", "headers"];
     let Some(health) = fields.inner("health", &known, REPLACED)? else { return Ok(()) };
     let checks: Vec<&str> = ["command", "http", "tcp"].into_iter().filter(|field| health.get(field).is_some()).collect();
     if let [one, other, ..] = checks[..] {
@@ -43,7 +44,11 @@ pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String
         timeout_ms: health.read("timeout", positive)?,
         failures: health.read("failures", |at, value| integer(at, value, 1, FAILURES_MAX))?,
         grace_ms: health.read("grace", duration)?,
+        headers: health.read("headers", headers)?,
     };
+    if read.headers.is_some() && !matches!(read.check, Some(Check::Http(_))) {
+        return Err("`health.headers` needs `health.http`".into());
+    }
     // An image may define its own health check. If the spec names no check, these values apply to the image's check.
     let may_have_check = fields.get("image").is_some() || fields.get("build").is_some();
     if read.check.is_none() {
@@ -62,6 +67,20 @@ fn command(at: &str, value: &Value) -> Result<Check, String> {
         return Err(format!("`{at}` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));
     }
     Ok(Check::Command(command))
+}
+
+/// They become lines of the request.
+fn headers(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
+    let all = value.as_object().ok_or_else(|| format!("`{at}` must be like {{ Host: \"example.org\" }}, not {}", shown(value)))?;
+    let header = |(name, value): (&String, &Value)| {
+        let value = text(&format!("{at}.{}", cut(name)), value)?;
+        let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        if !is_name || value.chars().any(char::is_control) {
+            return Err(format!("`{at}` needs names of letters, digits, `-` and `_`, and values of one line, unlike `{}`", cut(name)));
+        }
+        Ok((name.to_ascii_lowercase(), value))
+    };
+    all.iter().map(header).collect()
 }
 
 /// Reads an HTTP check like `:8080/health` or `/health`. Without a port, the check uses the first TCP port of the service.
@@ -103,13 +122,16 @@ mod tests {
         assert_eq!(check(json!(false)), Ok(Some(Check::Off)));
         let all = read(json!({ "tcp": 80, "every": "5s", "timeout": "2s", "failures": 5, "grace": "1m" })).expect("all fields are valid");
         let check = Some(Check::Tcp(80));
-        let expected = Health { check, every_ms: Some(5_000), timeout_ms: Some(2_000), failures: Some(5), grace_ms: Some(60_000) };
+        let expected =
+            Health { check, every_ms: Some(5_000), timeout_ms: Some(2_000), failures: Some(5), grace_ms: Some(60_000), headers: None };
         assert_eq!((all.health, all.grace_ms), (Some(expected), 1_000));
         let mistakes = [
             (json!({ "tcp": 80, "http": "/" }), "`health` has both `http` and `tcp`"),
             (json!({ "http": "health" }), "`health.http` must be a path like \"/health\""),
             (json!({ "http": ":0/" }), "`health.http` must be a path like"),
             (json!({ "http": "/a b" }), "without spaces"),
+            (json!({ "tcp": 80, "headers": { "Host": "a" } }), "`health.headers` needs `health.http`"),
+            (json!({ "http": "/", "headers": { "Host": "a\r\nb: c" } }), "values of one line"),
             (json!({ "command": [] }), "`health.command` must have 1 to 128 parts"),
             (json!({ "every": "5s" }), "`health.every` needs a check"),
             (json!({ "tcp": 80, "every": 5 }), "`health.every` must be at least 100 ms, not 5"),

@@ -176,7 +176,14 @@ mod tests {
             labels: BTreeMap::from([map("disk", "ssd")]),
             avoid: vec!["db".into()],
             restart: Restart { policy: RestartPolicy::OnFailure, backoff_ms: 1_000, max: Some(5) },
-            update: Update { start_first: false, parallel: 2, rollback: true, deadline_ms: 600_000 },
+            update: Update {
+                start_first: false,
+                parallel: 2,
+                rollback: true,
+                deadline_ms: 600_000,
+                shares_data: None,
+                written_rollback: Some(true),
+            },
             ..ServiceSpec::default()
         };
         assert_eq!(parse("web", &spec), Ok(expected));

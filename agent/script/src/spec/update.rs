@@ -8,15 +8,16 @@ use disco_model::{
 };
 
 pub(super) fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    // Roll back by default only if the service declares a health check, because a failing check reliably shows that a version does not
-    // work.
     spec.update.rollback = spec.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != Check::Off);
     let Some(update) = fields.inner("update", &["order", "parallel", "rollback", "deadline", "before"], &[])? else { return Ok(()) };
-    let order = update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;
+    let order: Option<&str> = update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;
+    let written_rollback = update.read("rollback", boolean)?;
     spec.update = Update {
+        written_rollback,
+        shares_data: order.is_some_and(|order| order == "start-first").then_some(true),
         start_first: order.map_or(spec.update.start_first, |order| order == "start-first"),
         parallel: update.read("parallel", |at, value| integer(at, value, 1, TASKS_MAX as u32))?.unwrap_or(spec.update.parallel),
-        rollback: update.read("rollback", boolean)?.unwrap_or(spec.update.rollback),
+        rollback: written_rollback.unwrap_or(spec.update.rollback),
         deadline_ms: update.read("deadline", duration)?.unwrap_or(spec.update.deadline_ms),
     };
     spec.before = update.read("before", texts)?;

@@ -136,6 +136,12 @@ impl Authorizer {
         })
     }
 
+    /// The key of the caller's certificate, unless the caller is a node or has none.
+    pub(crate) fn key_of_person<T>(&self, request: &Request<T>) -> Option<Vec<u8>> {
+        let identity = Identity::read(caller(request).certificate.as_ref()?).ok()?;
+        (!matches!(identity.subject, Subject::Node(_))).then_some(identity.public_key)
+    }
+
     /// Whether this node has received the cluster's lists of nodes and administrators. Right after startup, the node does not have the
     /// lists yet. Until it does, a caller may belong to the cluster although this node has no entry for it.
     pub(crate) fn has_learned(&self) -> bool {

@@ -39,6 +39,7 @@ impl Healthcheck {
             // Unlike Disco, Docker does not stop unhealthy containers, so image authors often do not notice that their start period is too
             // short. Therefore use the image's start period only if it is longer than our default.
             grace_ms: ms(self.start_period).filter(|period| *period > GRACE_MS),
+            headers: None,
         })
     }
 }
@@ -58,6 +59,7 @@ mod tests {
             timeout_ms: Some(2),
             failures: Some(7),
             grace_ms: Some(600_000),
+            headers: None,
         };
         assert_eq!(read(full, &[]), Some(expected));
         let shell = r#"{"Test":["CMD-SHELL","a || b"],"StartPeriod":1000000000}"#;

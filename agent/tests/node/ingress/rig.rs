@@ -177,6 +177,7 @@ impl Rig {
         ];
         change(&mut routes);
         self.tell(&Message::Table(IngressTable {
+            held: Vec::new(),
             routes,
             network: None,
             ordered: None,

@@ -1,6 +1,7 @@
 //! The commands for the replicated keys and values, for secrets and for events.
 
-use super::{ALL, Command, FOLLOW, STALE, Spec, may_have, needs, switch};
+use super::{ALL, Command, FOLLOW, STALE, Spec, folder::NO_WAIT, may_have, needs, switch, valued};
+use crate::{args::spec::ParsedArguments, terminal::message::Failure};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvCommand {
@@ -24,7 +25,9 @@ pub enum KvCommand {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecretCommand {
-    Set(String),
+    Set { name: String, wait: bool },
+    SetAll { env_file: String, wait: bool },
+    Rollback { names: Vec<String>, wait: bool },
     Ls { stale: bool },
     Rm(String),
 }
@@ -72,14 +75,25 @@ pub const SPECS: &[Spec] = &[
     },
     Spec {
         words: &["secret", "set"],
-        operands: &[needs("NAME")],
-        flags: &[],
+        operands: &[may_have("NAME")],
+        flags: &[
+            valued("env-file", "FILE", "set one secret for each NAME=VALUE of this file, all at once; `-` is standard input"),
+            NO_WAIT,
+        ],
         summary: "set a secret, like a password, for the services that name it",
         about: "Asks for the value on a terminal. Otherwise reads it from standard input, and drops the trailing newline.
-cluster.js uses it as `env: { PASSWORD: secret(\"NAME\") }`. Services that use it are restarted, one task at a time.
-No command shows the value.
+cluster.js uses it as `env: { PASSWORD: secret(\"NAME\") }`. Services that use it are restarted, one task at a time,
+and the command waits for that. If one fails, the previous value comes back. No command shows the value.
 The login for an image registry is a secret, too: `disco secret set registry/ghcr.io`, with USER:PASSWORD as the value.",
-        parse: |w| Ok(Command::Secret(SecretCommand::Set(w.required(0)))),
+        parse: secret_set,
+    },
+    Spec {
+        words: &["secret", "rollback"],
+        operands: &[needs("NAME...")],
+        flags: &[NO_WAIT],
+        summary: "give secrets the values that `disco secret set` has replaced",
+        about: "A second rollback takes the first one back.",
+        parse: |w| Ok(Command::Secret(SecretCommand::Rollback { names: w.rest(0), wait: !w.switch("no-wait") })),
     },
     Spec {
         words: &["secret", "ls"],
@@ -107,6 +121,19 @@ The login for an image registry is a secret, too: `disco secret set registry/ghc
     },
 ];
 
+fn secret_set(words: &ParsedArguments) -> Result<Command, Failure> {
+    let wait = !words.switch("no-wait");
+    Ok(Command::Secret(match (words.operand(0), words.value("env-file")) {
+        (Some(name), _) if name.contains('=') => {
+            let failure = Failure::error("a value on the command line would stay in your shell's history");
+            return Err(failure.hint("`disco secret set NAME` asks for it, and `--env-file FILE` reads lines of NAME=VALUE"));
+        }
+        (Some(name), None) => SecretCommand::Set { name: name.into(), wait },
+        (None, Some(file)) => SecretCommand::SetAll { env_file: file.into(), wait },
+        _ => return Err(Failure::error("`disco secret set` needs either NAME or --env-file")),
+    }))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,7 +146,9 @@ mod tests {
             ("kv set a -- --dashed", Command::Kv(KvCommand::Set { key: "a".into(), value: Some("--dashed".into()) })),
             ("kv set a -", Command::Kv(KvCommand::Set { key: "a".into(), value: None })),
             ("kv ls", Command::Kv(KvCommand::Ls { prefix: String::new(), stale: false })),
-            ("secret set registry/ghcr.io", Command::Secret(SecretCommand::Set("registry/ghcr.io".into()))),
+            ("secret set registry/ghcr.io", Command::Secret(SecretCommand::Set { name: "registry/ghcr.io".into(), wait: true })),
+            ("secret set --env-file .env --no-wait", Command::Secret(SecretCommand::SetAll { env_file: ".env".into(), wait: false })),
+            ("secret rollback a b", Command::Secret(SecretCommand::Rollback { names: vec!["a".into(), "b".into()], wait: true })),
             ("secret ls", Command::Secret(SecretCommand::Ls { stale: false })),
             ("secret rm db", Command::Secret(SecretCommand::Rm("db".into()))),
             ("events -f", Command::Events { all: false, follow: true, stale: false }),

@@ -5,7 +5,10 @@
 use super::programs::{self, Tail};
 use crate::{
     args::Global,
-    cluster::{access::Access, version::COMMIT_VARIABLE},
+    cluster::{
+        access::Access,
+        version::{AUTHOR_VARIABLE, COMMIT_VARIABLE, SUBJECT_VARIABLE},
+    },
     compose::{
         DEFAULTS,
         reading::{Reading, stack_name},
@@ -45,9 +48,9 @@ pub async fn run(source: &Source, commit: &str, access: &Access, out: Out) -> Op
         log.push(line);
     };
     let steps = async {
-        fetch(source, commit, &mut tell).await?;
+        let about = fetch(source, commit, &mut tell).await?;
         let folder = prepare(source, access).map_err(|failure| fault(failure.in_one_line(), false))?;
-        apply(source, commit, &folder, &mut tell).await
+        apply(source, (commit, &about), &folder, &mut tell).await
     };
     let fault = steps.await.err();
     clean();
@@ -63,16 +66,17 @@ fn clean() {
     let _ = fs::remove_dir_all(WORK);
 }
 
-async fn fetch(source: &Source, commit: &str, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
+/// Returns the commit's author and subject, each on a line.
+async fn fetch(source: &Source, commit: &str, mut tell: impl FnMut(&str)) -> Result<String, DeployFault> {
     clean();
     fs::create_dir(WORK).map_err(|e| fault(format!("cannot make {WORK}: {e}"), true))?;
     let mut said = Tail::default();
-    let git = programs::run(programs::git(source, &["checkout", commit, FILES]), Stdio::null(), |line| {
+    let git = programs::run(programs::git(source, &["checkout", commit, FILES]), Stdio::piped(), |line| {
         tell(line);
         said.push(line);
     });
     let why = match with_timeout(FETCH_MAX, git).await {
-        Some(Ok(ended)) if ended.status.success() => return Ok(()),
+        Some(Ok(ended)) if ended.status.success() => return Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
         Some(Ok(_)) => said.in_one_line(),
         Some(Err(error)) => error.to_string(),
         None => format!("it took more than {} minutes", FETCH_MAX.as_secs() / 60),
@@ -113,7 +117,7 @@ fn give_away(path: &Path) -> io::Result<()> {
     std::os::unix::fs::lchown(path, Some(USER), Some(USER))
 }
 
-async fn apply(source: &Source, commit: &str, folder: &Path, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
+async fn apply(source: &Source, (commit, about): (&str, &str), folder: &Path, mut tell: impl FnMut(&str)) -> Result<(), DeployFault> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("disco").args(["apply", "--yes", "--json", "--project", &source.project]).current_dir(folder).uid(USER).gid(USER);
     let given = || env::vars().filter_map(|(name, value)| Some((name.strip_prefix(APPLY_PREFIX)?.to_owned(), value)));
@@ -122,6 +126,7 @@ async fn apply(source: &Source, commit: &str, folder: &Path, mut tell: impl FnMu
     command.env_clear().envs(given()).envs(given().next().map(|_| (ENV_FILE_VARIABLE, given().map(line).collect::<String>())));
     command.envs(script_for(source, folder).map_err(|why| fault(why, false))?.map(|script| (ENTRY_VARIABLE, script)));
     command.env("DISCO_BUILD_ON", "cluster").env(COMMIT_VARIABLE, commit);
+    command.envs([AUTHOR_VARIABLE, SUBJECT_VARIABLE].into_iter().zip(about.lines()));
     let mut error = Value::Null;
     let applying = programs::run(command, Stdio::null(), |line| match serde_json::from_str::<Value>(line) {
         Ok(mut last) if last["error"]["code"].is_string() => error = last["error"].take(),

@@ -270,7 +270,7 @@ fn a_failing_update_stops_with_the_reason_and_keeps_the_old_copies() {
         "the old tasks must still run"
     );
     let status = project.disco(&["status"]);
-    assert!(text(&status.stdout).contains("the update to version 2 stopped"), "{}", text(&status.stdout));
+    assert!(text(&status.stdout).contains("version 2 failed, so the cluster went back to version 1"), "{}", text(&status.stdout));
     assert_eq!(status.status.code(), Some(1), "`disco status` must fail while there is a problem");
     project.ok(&["apply", "--rollback", "--yes"]);
     project.wait_for_tasks("hello", 3, SOON);

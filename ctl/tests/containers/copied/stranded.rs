@@ -35,7 +35,7 @@ fn data_comes_back_after_a_failed_migration_and_a_clean_up_and_follows_a_new_nam
         said.contains("volume `data` is copied first") && !applied.status.success() && !has_photo(&folder_of(&project, "data")),
         "{said}"
     );
-    run_named_command(&project, said.rsplit("went back").next().expect("there is a last part"));
+    run_named_command(&project, said.rsplit("has failed at service").next().expect("there is a last part"));
     assert!(has_photo(&folder_of(&project, "data")));
 
     project.ok(&["service", "scale", "db", "0"]);

@@ -123,6 +123,20 @@ pub(crate) fn dead_links(state: &State, project: &Project, declaration: &Declara
     warnings
 }
 
+/// Names the services whose protected routes can be bypassed.
+pub(crate) fn unprotected_ports(project: &Project, declaration: &Declaration) -> Vec<String> {
+    let warning = |(name, spec): (&String, &ServiceSpec)| {
+        let (protected, name) = (spec.protected_ports(), project.short_name(name));
+        let port = spec.ports.iter().filter(|port| !port.udp && !port.is_local()).find(|port| protected.contains(&port.port))?;
+        match port.public {
+            Some(number) => Some(format!("service `{name}` protects its route, but port {number} answers everybody: remove that `public`")),
+            None if spec.has_own_network() || spec.network_owner().is_some() => None,
+            None => Some(format!("service `{name}` protects its route, but it is in its node's network: close its port in the firewall")),
+        }
+    };
+    declaration.services.iter().filter_map(warning).collect()
+}
+
 /// Names the services that stay on a volunteer's node only because their volume is there.
 pub(crate) fn on_volunteers(state: &State, project: &Project, declaration: &Declaration) -> Vec<String> {
     let note = |(name, spec): (&String, &ServiceSpec)| {

@@ -48,6 +48,7 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
             changes.push(PlannedChange::ClusterChanged { options, changes: texts });
         }
     }
+    let is_of_earlier_release = state.script_of(project).and_then(|script| script.in_force()).is_some_and(|set| set.kind.is_none());
     let merges = state.merges_for(project, declaration);
     let kept = KeptData::new(state, project, declaration, &merges);
     let unused: Vec<&str> =
@@ -71,7 +72,10 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
             });
             continue;
         };
-        let (options, texts): (Vec<_>, _) = differences(known, spec).into_iter().unzip();
+        // An earlier release has not stored whether `rollback` was written.
+        let mut comparable = spec.clone();
+        comparable.update.written_rollback.take_if(|is_on| is_of_earlier_release && *is_on == known.spec().update.rollback);
+        let (options, texts): (Vec<_>, _) = differences(known, &comparable).into_iter().unzip();
         if options.is_empty() {
             let held = known.held_files.iter().flatten();
             changes.extend(held.map(|held| PlannedChange::FilesHeld { path: held.path.clone(), files: held.list() }));
@@ -239,6 +243,8 @@ fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Differences {
         found.push(("replicas".into(), format!("replicas {before} -> {after}")));
     }
     found.extend(known.halt.map(|_| ("stopped".into(), "starts again".into())));
+    let keeps_image = known.changed_data.is_some() && old.image_fingerprint() == new.image_fingerprint();
+    found.extend(keeps_image.then(|| ("image".into(), "keeps its new image".into())));
     compare(&old.options(), &new.options(), &mut found);
     // Sizes are rounded, so two different specs may have the same text.
     if found.is_empty() && old.without_image_volumes() != new.without_image_volumes() {

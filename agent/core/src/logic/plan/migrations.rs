@@ -5,12 +5,10 @@
 use super::{PlanInput, standing::trouble};
 use crate::logic::state::{State, bounded};
 use disco_model::{
-    container::{LocalFiles, MountSource},
     limits::EVENT_TEXT_BYTES_MAX,
     migration::{Migration, migrated_by, migration_name},
     node::NodeState,
     project::Project,
-    service::ServiceSpec,
     service_record::{Rollout, ServiceRecord},
 };
 
@@ -54,25 +52,20 @@ pub(super) fn failure(input: &PlanInput, service: &ServiceRecord) -> Option<Stri
     Some(match input.state.tasks_of(&job).next() {
         Some(_) => {
             let (why, job) = (bounded(&why, EVENT_TEXT_BYTES_MAX / 2), Project::of(&job).short_name(&job));
-            let edited = edited_folder(service).map(|path| format!("; the old tasks may now see the new files in {path}"));
-            let edited = edited.unwrap_or_default();
+            // The job's start has brought the edits into the common volume.
+            let edited = service.completed_spec().and_then(|old| service.spec().edited_folder(old));
+            let edited =
+                edited.map(|path| format!("; the old tasks see the new files in {path} until the service goes back")).unwrap_or_default();
             format!("`update.before` failed: {why}{edited}; `disco logs {job}` shows its output")
         }
         None => format!("`update.before` did not start: {why}"),
     })
 }
 
-/// A writable `./folder` that differs from the running version's. The job's start has brought the edits into their common volume.
-fn edited_folder(service: &ServiceRecord) -> Option<&str> {
-    fn written(spec: &ServiceSpec) -> impl Iterator<Item = &LocalFiles> {
-        spec.container.iter().flat_map(|container| &container.mounts).filter_map(|mount| match &mount.source {
-            MountSource::Local(files) if files.volume.is_some() => Some(files),
-            _ => None,
-        })
-    }
-    let running = service.specs.get(&service.last_completed?)?;
-    let is_edited = |new: &&LocalFiles| written(running).any(|old| old.path == new.path && old.fingerprint != new.fingerprint);
-    written(service.spec()).find(is_edited).map(LocalFiles::written_path)
+/// Says so if the service waits for the migration of another one.
+pub(super) fn of_another(state: &State, service: &ServiceRecord) -> Option<String> {
+    let other = state.awaited_migration(service)?;
+    Some(format!("it waits for `update.before` of {}, which has the same image", Project::of(other).short_name(other)))
 }
 
 /// Says so if the service waits for a migration of which nobody knows whether it still runs.

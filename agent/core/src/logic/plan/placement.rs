@@ -12,6 +12,7 @@ use disco_model::{
     node::NodeRecord,
     project::Project,
     service::{PortSpec, Reserve, ServiceSpec},
+    service_record::Rollout,
     task::{TaskRecord, TaskState},
     units::{cores, size},
 };
@@ -192,6 +193,17 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
+    /// Frees the ports that old tasks of other services have on this node, and that their updates give up. Two services that swap their
+    /// ports would wait for each other otherwise.
+    pub(super) fn without_old_ports(&mut self, node: NodeId, service: &str) {
+        let (state, Some(slot)): (&'a State, _) = (self.state, self.slots.get_mut(&node)) else { return };
+        for task in state.tasks.on(node).filter(|task| task.service != service && !task.seen.state.ended()) {
+            let other = state.services.get(&task.service).filter(|other| other.roll == Rollout::InProgress && !state.is_held_back(other));
+            let is_given_up = |port: &&PortSpec| other.is_some_and(|other| fixed_ports(other.spec()).all(|new| !new.collides_with(port)));
+            remove_each(&mut slot.ports, state.spec_of(task).into_iter().flat_map(fixed_ports).filter(is_given_up));
+        }
+    }
+
     /// Places no more tasks on this node.
     pub(super) fn close(&mut self, node: NodeId) {
         self.slots.remove(&node);
@@ -246,10 +258,11 @@ impl<'a> FreeCapacity<'a> {
     }
 
     /// Whether a task on the node still uses a volume that a new task of the service needs. Two tasks may use one volume at the same time
-    /// only if they belong to different services, and both services still declare the volume.
+    /// only if they belong to different services, and both services still declare the volume, or if the service asks for that.
     fn is_in_use(&self, slot: &Slot, service: &str, spec: &ServiceSpec) -> bool {
         let declares = |user: &str, name: &str| self.state.services.get(user).is_some_and(|s| s.spec().data().any(|data| data == name));
-        let blocks = |(user, name): &(&str, &str)| spec.data().any(|data| data == *name) && (*user == service || !declares(user, name));
+        let is_rival = |user: &str, name: &str| if user == service { spec.update.shares_data.is_none() } else { !declares(user, name) };
+        let blocks = |(user, name): &(&str, &str)| spec.data().any(|data| data == *name) && is_rival(user, name);
         let is_merged = |(_, name): &(&str, &str)| self.state.merges_into(spec).any(|merge| merge.from == *name);
         slot.volumes.iter().any(|used| blocks(used) || is_merged(used))
     }

@@ -32,25 +32,37 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 
 /// Adds a problem for each node that the leader cannot call although it should vote, and for each node that cannot connect to the leader's advertised address.
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
-    let alive = || input.state.nodes.values().filter(|node| input.is_alive(node));
-    let odd = |count: usize| count.min(input.state.settings.managers as usize).saturating_sub(1) / 2;
-    let candidates = || alive().filter(|node| node.preference != Some(Role::Worker) && members::may_vote(input, node, node.preference));
-    let lacks_voters = odd(candidates().filter(|node| input.can_take_part(node)).count()) < odd(candidates().count());
-    let is_private = |node: &NodeRecord| node.address.parse().is_ok_and(|address: SocketAddr| is_private_caller(address.ip()));
-    // A machine behind a router does all that a worker does.
-    let is_harmless = |node: &NodeRecord, problem: &Problem| {
-        let is_at_home = is_private(node) && input.state.nodes.get(&input.me).is_some_and(|me| !is_private(me));
-        let is_needed = node.member.is_some() || lacks_voters && !is_at_home && candidates().any(|other| other.id == node.id);
-        matches!(problem, Problem::NodeUnreachable { .. }) && !is_needed
-    };
+    let (alive, is_harmless) = (|| input.state.nodes.values().filter(|node| input.is_alive(node)), is_harmless(input));
     problems.extend(alive().filter_map(|node| input.why_unreachable(node).filter(|problem| !is_harmless(node, problem))));
     problems.extend(alive().filter_map(|node| input.why_no_way_back(node)));
 }
 
-/// Returns the nodes to which the leader cannot connect. For each node, one sentence gives the reason and the remedy.
+/// A machine behind a router does all that a worker does.
+fn is_harmless<'a>(input: &'a PlanInput) -> impl Fn(&NodeRecord, &Problem) -> bool + 'a {
+    let odd = |count: usize| count.min(input.state.settings.managers as usize).saturating_sub(1) / 2;
+    let is_candidate = |node: &&NodeRecord| {
+        input.is_alive(node) && node.preference != Some(Role::Worker) && members::may_vote(input, node, node.preference)
+    };
+    let candidates = || input.state.nodes.values().filter(is_candidate);
+    let lacks_voters = odd(candidates().filter(|node| input.can_take_part(node)).count()) < odd(candidates().count());
+    let is_private = |node: &NodeRecord| node.address.parse().is_ok_and(|address: SocketAddr| is_private_caller(address.ip()));
+    move |node, problem| {
+        let is_at_home = is_private(node) && input.state.nodes.get(&input.me).is_some_and(|me| !is_private(me));
+        let is_needed = node.member.is_some() || lacks_voters && !is_at_home && is_candidate(&node);
+        matches!(problem, Problem::NodeUnreachable { .. }) && !is_needed
+    }
+}
+
+/// Returns the nodes to which the leader cannot connect. For each node, one sentence gives the reason, and the remedy if one is needed.
 pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
-    let alive = input.state.nodes.values().filter(|node| input.is_alive(node));
-    alive.filter_map(|node| Some((node.id, input.why_unreachable(node)?.to_string()))).collect()
+    let (alive, is_harmless) = (input.state.nodes.values().filter(|node| input.is_alive(node)), is_harmless(input));
+    let reason = |node: &NodeRecord| match input.why_unreachable(node)? {
+        ref problem @ Problem::NodeUnreachable { node: ref name, ref leader, ref address } if is_harmless(node, problem) => {
+            Some(format!("{leader} cannot reach {name} at {address}, as behind a router: it runs tasks, but cannot be a manager"))
+        }
+        problem => Some(problem.to_string()),
+    };
+    alive.filter_map(|node| Some((node.id, reason(node)?))).collect()
 }
 
 impl PlanInput<'_> {

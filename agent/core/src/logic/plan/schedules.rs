@@ -41,7 +41,9 @@ pub(super) fn plan<'a>(
         None
     } else if state.hold().is_some() {
         return None;
-    } else if let Some(why) = state.missing_secret(name, spec).or_else(|| service.copies().awaited()) {
+    } else if let Some(why) =
+        state.missing_secret(name, spec).or_else(|| service.copies().awaited()).or_else(|| super::migrations::of_another(state, service))
+    {
         return Some(why);
     } else {
         match room.place(name, service.version, spec, None) {

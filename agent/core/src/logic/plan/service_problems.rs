@@ -18,6 +18,7 @@ use disco_model::{
 /// The services that do not run as declared.
 pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Vec<Problem>) {
     problems.extend(input.state.port_problems());
+    problems.extend(input.state.rollback_problems());
     // Skip the services that `disco run` creates, because that command reports their problems itself.
     for service in input.state.services.values().filter(|service| single_of(&service.name).is_none()) {
         let name = &service.name;
@@ -38,6 +39,8 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
         let job_waits = service.migration.and_then(|_| unplaced.get(&migration_name(name))?.first());
         let job_waits =
             job_waits.map(|why| format!("`update.before` cannot start: {why}")).or_else(|| migrations::out_of_reach(input.state, service));
+        let lacks_secret =
+            || input.state.missing_secret(name, service.spec()).filter(|_| service.roll == Rollout::InProgress && desired > 0);
         if up < desired as usize {
             let migrates = (service.migration == Some(Migration::Running)).then(|| "`update.before` runs first".to_owned());
             let failing = || wanted().filter(|t| !t.is_up()).find_map(trouble);
@@ -47,7 +50,7 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
             problems.push(Problem::TasksMissing { service: name.clone(), up, desired, why, is_final });
         } else if let why @ Some(_) = input.state.waits_to_start(service) {
             problems.push(Problem::TasksMissing { service: name.clone(), up: 0, desired, why, is_final: false });
-        } else if let Some(why) = input.state.waits_for_others(service).or(job_waits) {
+        } else if let Some(why) = input.state.waits_for_others(service).or(job_waits).or_else(lacks_secret) {
             problems.push(Problem::UpdateWaits { service: name.clone(), version, why });
         }
         let is_lost = |task: &&TaskRecord| input.state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost);

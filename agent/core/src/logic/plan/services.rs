@@ -16,9 +16,12 @@ use super::{
     Decision, PlanInput, migrations,
     placement::FreeCapacity,
     schedules, single, spreading,
-    standing::{bound, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
+    standing::{bound, fails_slowly, has_failed, is_over, keeps_ending, lacks_next_image, trouble},
 };
-use crate::logic::state::{State, bounded};
+use crate::logic::{
+    kinds,
+    state::{State, bounded},
+};
 use disco_model::{
     command::Command,
     ids::NodeId,
@@ -111,6 +114,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
             look.member_out = member_out(input.state, service, &taken_out);
         }
         look.unplaced.extend(input.state.waits_for_others(service).or_else(|| migrations::out_of_reach(input.state, service)));
+        look.unplaced.extend(migrations::of_another(input.state, service));
         look.commands.extend(input.state.may_migrate(service).then(|| Command::ServiceMigrate(service.name.clone())));
         match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
             // New tasks would be unable to start, so keep the running ones.
@@ -204,7 +208,9 @@ impl<'a> ServicePlan<'a> {
         let stopped = matches!(service.roll, Rollout::Stopped(_)) || state.is_held_back(service);
         let tasks: Vec<&TaskRecord> = state.tasks_of(&service.name).filter(|t| t.wanted).collect();
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
-        let target = if stopped { older.or(service.last_completed).filter(|v| service.specs.contains_key(v)) } else { None };
+        let may_start_again = |_: &u64| service.completed_spec().is_some_and(|old| state.changed_volumes(&service.name, old).is_empty());
+        let earlier = || older.or_else(|| service.last_completed.filter(may_start_again));
+        let target = if stopped { earlier().filter(|v| service.specs.contains_key(v)) } else { None };
         let target = target.unwrap_or(service.version);
         // Two tasks in one network would need the same ports.
         let stops_first = !service.spec().update.start_first
@@ -352,6 +358,7 @@ impl<'a> ServicePlan<'a> {
             let among = (self.service.spec().replicas == Replicas::EveryNode).then_some(task.node);
             let mut then = room.clone();
             then.without(task);
+            then.without_old_ports(task.node, &self.service.name);
             match then.place(&self.service.name, self.target, self.spec(), among) {
                 // There is no room for the successor, but stopping the task does no harm: the task is not up, and its version is being
                 // replaced.
@@ -419,7 +426,7 @@ impl<'a> ServicePlan<'a> {
         if placed {
             coming += awaited;
         }
-        let is_coming = |task: &TaskRecord| !has_failed(task) && self.input.waited_ms(task.placed_ms) <= self.spec().update.deadline_ms;
+        let is_coming = |task: &TaskRecord| !has_failed(task) && self.input.waited_ms(task.placed_ms) <= self.spec().update_deadline_ms();
         if stays > self.desired && !self.newcomer().is_some_and(is_coming) {
             self.drop_surplus();
         }
@@ -544,8 +551,10 @@ impl<'a> ServicePlan<'a> {
                     self.end_rollout(Rollout::Stopped(bounded(&why, EVENT_TEXT_BYTES_MAX) + &service.copies().way_back()));
                     // If the update only changed the size of a volume, the current spec is already known to work. A rollback to an older
                     // spec would not help.
-                    let is_new = service.last_completed.and_then(|version| service.specs.get(&version)) != Some(service.spec());
-                    if service.spec().update.rollback && is_new && service.rollback_target().is_some() {
+                    let is_new = service.completed_spec() != Some(service.spec());
+                    // Otherwise the state itself goes back (`state/failed_updates.rs`).
+                    let is_mid_upgrade = !self.input.state.allows(kinds::FAILED_UPDATES);
+                    if is_mid_upgrade && service.spec().update.rollback && is_new && service.rollback_target().is_some() {
                         self.commands.push(Command::ServiceRollback(service.name.clone()));
                     }
                 }
@@ -557,16 +566,18 @@ impl<'a> ServicePlan<'a> {
         // Older tasks are kept while the update waits for another service. They may have failed long ago, so check only the tasks of the
         // new version.
         let new = || self.stays.iter().filter(|t| t.version == self.service.version);
-        if let Some(task) = new().find(|t| has_failed(t)) {
+        // Measure with this leader's own monotonic clock. With time stamps, a leader whose clock is ahead would stop an update that has
+        // just begun.
+        let began = self.input.observed.rolling_since(&self.service.name, self.service.version).unwrap_or(self.input.now.mono);
+        let (took_ms, deadline_ms) = (self.input.now.mono.saturating_sub(began), self.service.spec().update_deadline_ms());
+        let may_hurry = self.service.last_completed.is_some() && self.service.spec().goes_back();
+        if let Some(task) = new().find(|t| has_failed(t) || (may_hurry && fails_slowly(t, took_ms.min(self.input.waited_ms(t.placed_ms)))))
+        {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());
             let why = if task.seen.error.is_empty() { "it ended" } else { task.seen.error.as_str() };
             return Some(format!("task {}.{} on {node} did not stay up: {why}", task.service, task.number.0));
         }
-        // Measure with this leader's own monotonic clock. With time stamps, a leader whose clock is ahead would stop an update that has
-        // just begun.
-        let began = self.input.observed.rolling_since(&self.service.name, self.service.version).unwrap_or(self.input.now.mono);
-        let took_ms = self.input.now.mono.saturating_sub(began);
-        (took_ms > self.service.spec().update.deadline_ms).then(|| {
+        (took_ms > deadline_ms).then(|| {
             let unhealthy = || new().filter(|t| !t.is_up()).find_map(|t| trouble(t));
             let is_next_image = |t: &&&TaskRecord| matches!(t.seen.note, Some(TaskNote::NextImageNotFetched { .. }));
             let unfetched = self.leaves.iter().find(is_next_image).and_then(|t| trouble(t));
@@ -575,7 +586,7 @@ impl<'a> ServicePlan<'a> {
                 .or_else(unhealthy)
                 .map(|why| format!(": {why}"))
                 .unwrap_or_default();
-            format!("it was not complete after {} s{why}", self.service.spec().update.deadline_ms / 1000)
+            format!("it was not complete after {} s (`update.deadline`){why}", deadline_ms / 1000)
         })
     }
 

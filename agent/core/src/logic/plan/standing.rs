@@ -51,6 +51,11 @@ pub(super) fn has_failed(task: &TaskRecord) -> bool {
     task.seen.state == TaskState::Failed || (task.seen.restarts >= TRIES && !task.started && !task.is_up())
 }
 
+/// Whether the task has just ended a second time without ever being up, after more than twice the time of `TRIES` quick attempts.
+pub(super) fn fails_slowly(task: &TaskRecord, took_ms: u64) -> bool {
+    task.seen.restarts >= 2 && task.seen.pid == 0 && !task.started && !task.is_up() && took_ms >= 20_000
+}
+
 /// Whether the service would be down until its node has fetched the image of the new version. Returns false if the task is not running,
 /// because then the node does not fetch the image in advance, and the service is down already.
 pub(super) fn lacks_next_image(state: &State, task: &TaskRecord) -> bool {

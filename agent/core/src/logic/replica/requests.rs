@@ -6,7 +6,7 @@ use super::{
     outbox::Outbox,
     own_seat::OwnSeat,
     propose::{NOT_YET, Refusal},
-    sealed::{seal_secret, seal_version},
+    sealed::{seal_secret, seal_secrets, seal_version},
 };
 use crate::logic::{
     compat, kinds, plan,
@@ -184,7 +184,7 @@ impl Replica {
             return self.ask_again(ticket);
         }
         let mut token = None;
-        let command = match op {
+        let mut command = match op {
             // Older builds have separate commands for changes to the first project, so convert such a change to the matching command.
             Op::Command(Command::Project { project, change }) => Command::within(project, change),
             Op::Command(Command::ImageSet { name, digest, bytes, .. }) if !self.state.allows(kinds::BUILDS) => {
@@ -224,9 +224,16 @@ impl Replica {
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
             }
+            Op::SecretsSet { project, values } => {
+                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                match seal_secrets(keyring, project, values) {
+                    Ok(command) => command,
+                    Err(why) => return self.outbox.refuse(ticket, "invalid", why),
+                }
+            }
             Op::Apply { project, draft } => {
                 let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
-                match seal_version(keyring, &project, *draft) {
+                match seal_version(keyring, &self.state, &project, *draft) {
                     Ok(version) => Command::Project { project, change: ProjectChange::Apply(Box::new(version)) },
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
@@ -254,6 +261,10 @@ impl Replica {
                 Command::NodePrefer { node, role }
             }
         };
+        if let Command::ServiceSet { name, spec } | Command::Project { change: ProjectChange::ServiceSet { name, spec }, .. } = &mut command
+        {
+            self.state.keep_update_rules(self.state.script_of(&Project::of(name)).and_then(|script| script.current()), spec);
+        }
         let command = match rights {
             Some(rights) => match limited(command, rights) {
                 Some(command) => command,

@@ -2,6 +2,7 @@
 
 use super::Config;
 use crate::logic::{
+    kinds,
     seal::Sealer,
     state::{SecretRecord, State, bounded},
 };
@@ -9,12 +10,13 @@ use disco_model::{
     codec,
     command::{Command, ProjectChange},
     io::Keyring,
-    limits::{NAME_BYTES_MAX, SECRET_BYTES_MAX},
+    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, SECRET_BYTES_MAX},
     project::Project,
     secret::{PROVIDER, REGISTRY, SecretName, SecretValue, is_secret_name},
     service::is_name,
     version::{Draft, SealedSecrets, StackSecret, Version},
 };
+use std::collections::BTreeMap;
 
 /// The log command that sets a secret.
 ///
@@ -25,11 +27,22 @@ pub(super) fn seal_secret(keyring: &Keyring, key: SecretName, value: &SecretValu
     Ok(Command::Project { project: key.project, change: ProjectChange::SecretSet { name: key.name, sealed } })
 }
 
+/// Like [`seal_secret`], for several secrets.
+pub(super) fn seal_secrets(keyring: &Keyring, project: Project, values: BTreeMap<String, SecretValue>) -> Result<Command, String> {
+    let sealer = Sealer::new(&keyring.secrets_key);
+    let one = |(name, value): (String, SecretValue)| match seal(&sealer, &SecretName::new(project.clone(), &name), &value) {
+        Ok(sealed) => Ok((name, sealed.into())),
+        Err(why) => Err(format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX))),
+    };
+    let change = ProjectChange::SecretsSet(values.into_iter().map(one).collect::<Result<_, _>>()?);
+    Ok(Command::Project { project, change })
+}
+
 /// The version for the log.
 ///
 /// # Errors
 /// Which secret is not allowed, and why.
-pub(super) fn seal_version(keyring: &Keyring, project: &Project, draft: Draft) -> Result<Version, String> {
+pub(super) fn seal_version(keyring: &Keyring, state: &State, project: &Project, draft: Draft) -> Result<Version, String> {
     let (sealer, mut secrets) = (Sealer::new(&keyring.secrets_key), SealedSecrets::new());
     for (name, StackSecret { stack, value }) in draft.secrets {
         let refuse = |why: String| format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX));
@@ -40,7 +53,18 @@ pub(super) fn seal_version(keyring: &Keyring, project: &Project, draft: Draft) -
         let sealed = seal(&sealer, &SecretName::new(project.clone(), &name), &value).map_err(refuse)?;
         secrets.insert(name, StackSecret { stack, value: sealed.into() });
     }
-    Ok(Version { files: draft.files, secrets: Some(secrets), images: Some(draft.images), rights: None, commit: draft.commit })
+    let sender = draft.sender.and_then(|key| Some(state.admins.as_ref()?.find(&key)?.name.clone()));
+    let [author, subject] = [sender.or(draft.commit_author), draft.commit_subject]
+        .map(|text| text.filter(|_| state.allows(kinds::FAILED_UPDATES)).map(|text| bounded(&text, EVENT_TEXT_BYTES_MAX)));
+    Ok(Version {
+        files: draft.files,
+        secrets: Some(secrets),
+        images: Some(draft.images),
+        rights: None,
+        commit: draft.commit,
+        author,
+        subject,
+    })
 }
 
 fn seal(sealer: &Sealer, key: &SecretName, value: &SecretValue) -> Result<Vec<u8>, String> {

@@ -231,6 +231,8 @@ fn projects(state: &State) -> Vec<ProjectView> {
             applied: script.applied,
             error: script.error.clone(),
             keys: state.keys_of(project)?.len(),
+            number: script.shown_number(),
+            failed: script.failed.clone(),
         })
     };
     state.projects().filter_map(view).collect()
@@ -239,6 +241,7 @@ fn projects(state: &State) -> Vec<ProjectView> {
 fn services(state: &State) -> Vec<ServiceView> {
     let view = |record: &ServiceRecord| ServiceView {
         record: record.clone(),
+        project_version: state.version_number(&record.name),
         desired: state.desired(record),
         tasks: state.tasks_of(&record.name).cloned().collect(),
         unplaced: Vec::new(),

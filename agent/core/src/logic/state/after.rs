@@ -1,6 +1,7 @@
 //! The option `after`: which services wait for others before they start for the first time or are updated.
 
 use super::State;
+use crate::logic::kinds;
 use disco_model::{
     docker::Presence,
     health::Milestone,
@@ -14,12 +15,38 @@ use std::collections::{BTreeMap, BTreeSet};
 impl State {
     /// Whether no task of the service's newest version may start yet: it waits for another service, a copy of its data, or its migration.
     pub(crate) fn is_held_back(&self, service: &ServiceRecord) -> bool {
-        service.migration.is_some() || self.waits_for_copies_or_others(service)
+        service.migration.is_some() || self.waits_for_copies_or_others(service) || self.awaited_migration(service).is_some()
+    }
+
+    /// A service that runs the image of this one, like the `web` of a worker, and whose migration is still to succeed.
+    pub(crate) fn awaited_migration(&self, service: &ServiceRecord) -> Option<&str> {
+        let is_updated = service.roll != Rollout::Done || service.spec().schedule.is_some();
+        let is_updated = is_updated && single_of(&service.name).is_none() && self.allows(kinds::FAILED_UPDATES);
+        let image = service.spec().container.as_ref().filter(|_| is_updated).map(|container| &container.image);
+        let project = Project::of(&service.name);
+        let migrating = || {
+            image.into_iter().flat_map(|_| self.services.values()).filter(|other| other.migration.is_some() && project.owns(&other.name))
+        };
+        let has_image = |other: &&ServiceRecord| other.spec().container.as_ref().map(|container| &container.image) == image;
+        let other = migrating().filter(|other| other.name != service.name).find(has_image)?;
+        migrating().all(|other| !self.needed_services(&other.name).contains(service.name.as_str())).then_some(other.name.as_str())
+    }
+
+    /// The services that this one waits for or links to, also through further services.
+    pub(super) fn needed_services<'a>(&'a self, name: &str) -> BTreeSet<&'a str> {
+        let (mut open, mut found) = (Vec::from_iter(self.services.get(name)), BTreeSet::new());
+        while let Some(service) = open.pop() {
+            let next = service.spec().awaited().chain(service.spec().linked()).filter(|next| found.insert(*next));
+            open.extend(next.filter_map(|next| self.services.get(next)));
+        }
+        found
     }
 
     pub(super) fn waits_for_copies_or_others(&self, service: &ServiceRecord) -> bool {
         let lacks_copy = || service.copies().awaited().or_else(|| service.copies().broken_promise()).is_some();
-        (service.roll != Rollout::Done && lacks_copy()) || self.waits_for_others(service).is_some()
+        let is_being_restored = service.changed_data.as_ref().is_some_and(|data| data.is_being_restored);
+        let is_stopped = service.roll != Rollout::Done && (lacks_copy() || self.is_being_undone(service));
+        is_being_restored || is_stopped || self.waits_for_others(service).is_some()
     }
 
     /// For which service the newest version of this one waits. Once all copies of this version have been up, the service never waits

@@ -148,7 +148,7 @@ impl State {
             Command::CaAdvance { from, force } => self.ca_advance(from, force),
             Command::NodeCertificateStatus { node, certificate_status } => self.node_certificate_status(node, certificate_status),
             Command::ModulesPut(files) => self.modules_put(first, index, files),
-            Command::ModulesRollback => self.modules_rollback(first, None, None),
+            Command::ModulesRollback => self.modules_rollback(first, index, None, None),
             Command::Declare { version, declaration } => self.declare(first, index, version, *declaration),
             Command::ScriptError(error) => self.script_error(first, &error),
             Command::ScriptLed(term) => self.script_led(first, term),

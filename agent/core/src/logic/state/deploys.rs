@@ -1,6 +1,7 @@
 //! Which commit `cluster.deploy` applies next, and what follows when that ends (`disco_model::deploy`).
 
 use super::{State, apply::Outcome, events::bounded};
+use crate::logic::kinds;
 use disco_model::{
     admin::PublicKey,
     deploy::{
@@ -130,11 +131,17 @@ impl State {
             return self.event("deploy.done", project.name(), &commit);
         };
         let fault = Fault { why: bounded(&fault.why, WHY_BYTES_MAX), log: bounded(&fault.log, LOG_BYTES_KEPT), ..fault };
+        let why = fault.why.clone();
         record.failed = Some((commit.clone(), fault));
         self.event("deploy.failed", project.name(), &commit);
         // The version may have replaced some tasks already.
         if fallback.is_some() && self.script_of(project).and_then(|script| script.current()?.number) != fallback {
-            self.return_to(project, fallback, self.deploy_of(project).map(|(_, source)| source.rights()));
+            let rights = self.deploy_of(project).map(|(_, source)| source.rights());
+            if self.allows(kinds::FAILED_UPDATES) {
+                self.undo_version(project, fallback, rights, ("", &why, None));
+            } else {
+                self.return_to(project, fallback, rights);
+            }
         }
     }
 

@@ -4,7 +4,7 @@
 //! An import uses the same records. The new volume gets its name only when all data has arrived, so services never see partial data. If
 //! an import is interrupted, its data is deleted like that of any given-up volume.
 
-use super::{State, apply::Outcome, events::bounded};
+use super::{State, apply::Outcome, events::bounded, writers::writers_until};
 use crate::logic::kinds;
 use disco_model::{
     ids::NodeId,
@@ -123,6 +123,10 @@ impl State {
             );
         }
         let (present, restored_ms) = (self.volume(&name).map(|present| present.number), import.and(record.restored_ms));
+        // Imported data may come from any image that has run so far.
+        if let Some(present) = self.volume(&name).filter(|_| import.is_some()) {
+            record.writers = writers_until(present, restored_ms.unwrap_or(u64::MAX));
+        }
         record.former_names = self.volume(&name).and_then(|present| present.former_names.clone()).or(record.former_names);
         if present.is_some() {
             if !replace {
@@ -141,6 +145,7 @@ impl State {
         }
         self.gather_copies(&name, restored_ms);
         self.resume_returns(&name);
+        self.return_with_data(&name);
         // The newest copy has the data that was just given up. If no node takes a copy now, the plan asks later.
         let is_outdated = self.current_copy(number).is_none() && self.repositories_of(number).any(|(_, copies)| copies.former.is_some());
         if import.is_none() && is_outdated && self.backup_of(&name).every_ms.is_some() {

@@ -30,7 +30,18 @@ impl State {
         if !self.serves_public_names(node) {
             return IngressTable::default();
         }
-        let (mut routes, mut request_logs) = (Vec::new(), BTreeMap::new());
+        let (mut routes, mut request_logs, mut held) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        let mut listening = |service: &str, port: u16| {
+            let mut tasks = self.listening(service, port);
+            // A task that drains alone must not get further requests.
+            let is_replaced = self.services.get(service).is_some_and(|service| self.is_being_replaced(service));
+            if is_replaced && !tasks.contains(&NO_TASK) && self.tasks_of(service).all(|task| !task.wanted || !tasks.contains(&task.number))
+            {
+                tasks.clear();
+                held.insert((service.to_owned(), port));
+            }
+            tasks
+        };
         for (service, spec) in self.services.iter().map(|(name, service)| (name, service.spec())) {
             let Some(public) = &spec.public else { continue };
             if let Some(logs) = spec.logs.as_deref().filter(|logs| logs.requests == Some(true)) {
@@ -44,12 +55,12 @@ impl State {
                     |name: &String| open(&SecretName::new(Project::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()));
                 let logins = route.password.as_ref().map(logins);
                 let port = route.port.or_else(|| self.first_port(spec)).unwrap_or_default();
-                let tasks = self.listening(service, port);
+                let tasks = listening(service, port);
                 let mut options = (route.options != RouteOptions::default()).then(|| Box::new(route.options.clone()));
                 // Another project may have removed the auth service. The route then stays, and lets nobody in.
                 let auth_tasks = options.as_mut().and_then(|options| options.auth.as_mut()).map(|auth| {
                     auth.port = self.auth_port(auth).unwrap_or_default();
-                    self.listening(&auth.service, auth.port)
+                    listening(&auth.service, auth.port)
                 });
                 routes.extend(route.names.iter().map(|name| Route {
                     name: name.clone(),
@@ -67,7 +78,7 @@ impl State {
         }
         let trusted_proxies = self.settings.trusted_proxies.clone().filter(|_| !routes.is_empty());
         let network = self.addresses.as_ref().filter(|_| !routes.is_empty()).map(|book| AddressRange::of(book.range.ip().into(), 16));
-        IngressTable { routes, trusted_proxies, network, request_logs, ..IngressTable::default() }
+        IngressTable { routes, trusted_proxies, network, request_logs, held: held.into_iter().collect(), ..IngressTable::default() }
     }
 
     /// The healthy tasks that take connections at this port.

@@ -139,7 +139,7 @@ impl State {
         published.chain(self.visited_ports(spec).into_iter().map(|number| Port { number, udp: false }))
     }
 
-    fn visited_ports(&self, spec: &ServiceSpec) -> BTreeSet<u16> {
+    pub(super) fn visited_ports(&self, spec: &ServiceSpec) -> BTreeSet<u16> {
         spec.public.iter().flat_map(|public| public.ports()).filter_map(|port| port.or_else(|| self.first_port(spec))).collect()
     }
 

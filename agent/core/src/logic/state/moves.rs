@@ -112,7 +112,8 @@ impl State {
         let to = self.nodes.get(&moving.to).map(|node| format!("to {}", node.name)).unwrap_or_default();
         for MovePart { name, old, new, .. } in moving.parts {
             let volumes = self.volumes.get_or_insert_default();
-            let arrived = volumes.given_up.remove(&new).expect("`check_move` has found the new volume");
+            let mut arrived = volumes.given_up.remove(&new).expect("`check_move` has found the new volume");
+            arrived.record.writers = volumes.by_name.get(&name).and_then(|volume| volume.writers.clone());
             let left = volumes.by_name.insert(name.clone(), arrived.record).expect("`check_move` has found the old volume");
             volumes.given_up.insert(old, GivenUpVolume { is_replaced: true, ..GivenUpVolume::new(name.clone(), left, self.stamp_ms) });
             for copies in volumes.repositories.values_mut().filter(|copies| copies.volume == old) {

@@ -13,6 +13,7 @@ use disco_model::{
     problem::Problem,
     project::Project,
     service::{PortSpec, ServiceSpec},
+    service_record::{Rollout, ServiceRecord},
     task::TaskRecord,
     task_note::TaskNote,
 };
@@ -92,7 +93,10 @@ impl State {
     /// A task that has failed for a port is replaced, so that it need not wait for its next attempt.
     pub(super) fn ports_retry(&mut self, project: &Project) -> Outcome {
         let own = self.tasks.values().filter(|task| project.owns(&task.service) && fails_to_start(task));
-        let failed: BTreeSet<String> = own.filter(|task| self.port_in_use(task).is_some()).map(|task| task.service.clone()).collect();
+        let mut failed: BTreeSet<String> = own.filter(|task| self.port_in_use(task).is_some()).map(|task| task.service.clone()).collect();
+        let lacks_port = |service: &&ServiceRecord| service.ports_in_use.iter().flatten().any(|(_, found)| !found.only_ipv6);
+        let stopped = self.services_of(project).filter(lacks_port).filter(|service| matches!(service.roll, Rollout::Stopped(_)));
+        failed.extend(stopped.map(|service| service.name.clone()));
         self.services.values_mut().filter(|service| project.owns(&service.name)).for_each(|service| service.ports_in_use = None);
         failed.iter().for_each(|name| self.replace_tasks(name, "another attempt to open its ports", Cause::Restart));
         Outcome::Done
@@ -113,12 +117,12 @@ impl State {
         let all = self.services.values().flat_map(|service| service.ports_in_use.iter().flatten().map(move |one| (service, one)));
         all.filter_map(|(service, (node, PortInUse { port, only_ipv6, holder }))| {
             let declared = service.spec().ports.iter().find(|own| PublishedPort::of(&service.name, own).as_ref() == Some(port))?;
-            let has_task = || self.tasks_of(&service.name).any(|task| task.wanted && task.node == *node);
+            let has_task = self.tasks_of(&service.name).any(|task| task.wanted && task.node == *node);
             let is_repeated = *only_ipv6 && self.ports_in_use(&service.name, *node).any(|other| other.port == *port && !other.only_ipv6);
-            let is_wanted = (!declared.is_host_mode() || has_task()) && !is_repeated;
+            let is_wanted = (!declared.is_host_mode() || has_task) && !is_repeated;
             let node = self.nodes.get(node).filter(|node| node.state != NodeState::Lost && is_wanted)?.name.clone();
             let (service, only_ipv6, holder) = (service.name.clone(), *only_ipv6, holder.clone());
-            Some(Problem::PortInUse { node, service, port: port.public.into(), udp: port.udp, only_ipv6, holder })
+            Some(Problem::PortInUse { node, service, port: port.public.into(), udp: port.udp, only_ipv6, holder, has_task })
         })
     }
 

@@ -4,7 +4,7 @@
 //! them there. As long as there is only one project, the state therefore has the same encoding as in those releases.
 
 use super::{KvRecord, State, apply::Outcome};
-use disco_model::{command::ProjectChange, project::Project, refusal::Reason, script::ScriptRecord};
+use disco_model::{command::ProjectChange, project::Project, refusal::Reason, script::ScriptRecord, service_record::ServiceRecord};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
@@ -26,6 +26,10 @@ impl State {
 
     pub fn script_of(&self, project: &Project) -> Option<&ScriptRecord> {
         if project.is_first() { Some(&self.script) } else { self.record_of(project).map(|record| &record.script) }
+    }
+
+    pub(super) fn services_of<'a>(&'a self, project: &'a Project) -> impl Iterator<Item = &'a ServiceRecord> {
+        self.services.values().filter(|service| project.owns(&service.name))
     }
 
     pub fn keys_of(&self, project: &Project) -> Option<&BTreeMap<String, KvRecord>> {
@@ -92,10 +96,10 @@ impl State {
             ProjectChange::KvSet { key, value } => self.kv_set(project, index, key, value),
             ProjectChange::KvDelete(key) => self.kv_delete(project, &key),
             ProjectChange::ModulesPut(files) => self.modules_put(project, index, files),
-            ProjectChange::ModulesRollback => self.modules_rollback(project, None, None),
+            ProjectChange::ModulesRollback => self.modules_rollback(project, index, None, None),
             ProjectChange::Apply(version) => self.version_put(project, index, *version),
-            ProjectChange::ReturnTo(number) => self.modules_rollback(project, Some(number), None),
-            ProjectChange::LimitedReturn { number, rights } => self.modules_rollback(project, number, Some(rights)),
+            ProjectChange::ReturnTo(number) => self.modules_rollback(project, index, Some(number), None),
+            ProjectChange::LimitedReturn { number, rights } => self.modules_rollback(project, index, number, Some(rights)),
             ProjectChange::Declare { version, declaration } => self.declare(project, index, version, *declaration),
             ProjectChange::ScriptError(error) => self.script_error(project, &error),
             ProjectChange::ScriptLed(term) => self.script_led(project, term),
@@ -109,7 +113,11 @@ impl State {
             ProjectChange::ServicesRemove(names) => self.with_services(project, &names, State::remove_services),
             ProjectChange::PortsRetry => self.ports_retry(project),
             ProjectChange::Remove => self.project_remove(project),
-            ProjectChange::SecretSet { name, sealed } => self.secret_set(project, name, sealed),
+            ProjectChange::SecretSet { name, sealed } => self.secrets_set(project, BTreeMap::from([(name, sealed)])),
+            ProjectChange::SecretsSet(sealed) => {
+                self.secrets_set(project, sealed.into_iter().map(|(name, value)| (name, value.into())).collect())
+            }
+            ProjectChange::SecretsRollback(names) => self.secrets_rollback(project, &names),
             ProjectChange::SecretRemove(name) => self.secret_remove(project, &name),
         }
     }

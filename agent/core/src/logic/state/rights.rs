@@ -56,6 +56,11 @@ impl State {
 
     /// A hook sets a service.
     pub(super) fn service_set_by_script(&mut self, project: &Project, name: String, spec: ServiceSpec) -> Outcome {
+        // The hooks of the version that the cluster has gone back to run again.
+        let is_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
+        if let Some(volume) = self.changed_volumes(&name, &spec).first().filter(|_| is_undone && self.has_run_before(&name, &spec)) {
+            return Outcome::refused("stale", format!("a newer image of service `{name}` has run on the volume {volume}"));
+        }
         let Some(rights) = self.rights_of(project) else { return self.service_set(project, name, spec) };
         if let Err(why) =
             self.check_rights_of_service(project, &name, &spec, rights).and_then(|()| self.check_may_replace(project, &name, rights))

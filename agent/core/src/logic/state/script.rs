@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 impl State {
     /// Applies what a project's script declares. Other projects do not change.
-    pub(super) fn declare(&mut self, project: &Project, index: u64, version: u64, declaration: Declaration) -> Outcome {
+    pub(super) fn declare(&mut self, project: &Project, index: u64, version: u64, mut declaration: Declaration) -> Outcome {
         let Some(script) = self.script_of(project) else {
             return Outcome::refused("stale", format!("project `{project}` was removed"));
         };
@@ -26,7 +26,9 @@ impl State {
         let (first, new_modules) = (script.applied == 0, script.applied != version);
         let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
         let set = ModuleSet { rights: script.rights(), ..script.current().cloned().unwrap_or_default() };
-        let secrets = if new_modules { self.secret_changes(project, &set, script.is_return.is_some()) } else { SecretChanges::default() };
+        let is_undo = script.failed.is_some();
+        let mut secrets =
+            if new_modules { self.secret_changes(project, &set, script.is_return.is_some()) } else { SecretChanges::default() };
         let is_return = new_modules && script.is_return.is_some();
         let is_admins_return = script.is_return.is_some() && script.return_rights.is_none();
         if !repeated && let Err(why) = self.check_declaration(project, &declaration, &set, &secrets, is_admins_return) {
@@ -46,7 +48,15 @@ impl State {
         }
         let images: BTreeMap<String, Digest> = declaration.images().map(|(name, digest)| (name.clone(), digest)).collect();
         let images = (!images.is_empty()).then_some(images);
-        let own = self.services.keys().filter(|name| project.owns(name) && single_of(name).is_none());
+        let before = self.services_before(project);
+        if new_modules && !is_return {
+            self.note_updated_images(project);
+        }
+        let stay = if is_undo { self.limit_undo(project, &mut declaration, &mut secrets) } else { Default::default() };
+        if new_modules {
+            self.record_in_force(project, images.clone().unwrap_or_default());
+        }
+        let own = self.services.keys().filter(|name| project.owns(name) && single_of(name).is_none() && !stay.contains(*name));
         let removed: Vec<String> = own.filter(|name| !declaration.services.contains_key(*name)).cloned().collect();
         // New volumes need their options, and some are made right now.
         let sizes = self.volume_sizes();
@@ -80,15 +90,15 @@ impl State {
                 self.kv_put(project, index, key.clone(), value.clone().into_bytes());
             }
         }
-        if new_modules {
-            self.record_in_force(project, images.clone().unwrap_or_default());
-        }
         if let Some(script) = self.script_mut(project) {
             script.images = images;
             script.keys = declaration.keys;
             (script.applied, script.digest) = (version, digest);
         }
         self.replace_resized(&sizes);
+        if new_modules {
+            self.note_origins(project, &before);
+        }
         self.event(
             "script.reloaded",
             project.name(),

@@ -5,6 +5,7 @@ use crate::logic::kinds;
 use disco_model::{
     limits::NAME_BYTES_MAX,
     project::Project,
+    rollback::UpdateOrigin,
     secret,
     secret::{SecretName, is_secret_name},
     service::ServiceSpec,
@@ -23,6 +24,9 @@ pub struct SecretRecord {
     /// `None`: it was set before kind 8.
     #[n(2)]
     pub set_by: Option<SetBy>,
+    /// What a person has replaced with this value (kind 9). It has no `previous` itself.
+    #[n(3)]
+    pub previous: Option<Box<SecretRecord>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -46,36 +50,101 @@ const SEAL_BYTES: usize = 64;
 const SECRETS_MAX_BEFORE: usize = 256;
 
 impl State {
-    /// Sets a secret, and replaces the tasks of the services that use it. Setting the same value again changes nothing, because equal
+    /// Sets secrets, and replaces the tasks of the services that use them. Setting the same value again changes nothing, because equal
     /// values encrypt to the same bytes.
-    pub(super) fn secret_set(&mut self, project: &Project, name: String, sealed: Vec<u8>) -> Outcome {
-        let key = SecretName { project: project.clone(), name };
-        let is_reserved = key.is_backup_key() || key.is_reserved() && self.allows(kinds::SCRIPT_PROVIDER);
-        if !is_secret_name(&key.name) && !is_reserved {
-            let name = bounded(&key.name, NAME_BYTES_MAX);
-            return Outcome::refused(
-                "invalid",
-                format!("a secret's name has 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . : /, not `{name}`"),
-            );
-        }
-        let others = self.secrets.iter().flatten().filter(|(other, _)| **other != key);
-        let (count, bytes) = others.fold((1, sealed.len()), |(count, bytes), (_, record)| (count + 1, bytes + record.sealed.len()));
-        let (each, all, is_new) = (self.capacity().secret_bytes, self.capacity().secrets_bytes, self.allows(kinds::CAPACITY));
-        if !is_new && (sealed.len() > each + SEAL_BYTES || bytes > all || count > SECRETS_MAX_BEFORE) {
-            let most = format!("a cluster keeps at most {SECRETS_MAX_BEFORE} secrets of {all} bytes together");
-            return Outcome::refused("limit", format!("{most}, and each has at most {each}"));
-        }
-        if let Err(why) = self.check_secret_bytes(bytes) {
-            return Outcome::refused("limit", why);
-        }
-        if let Err(refused) = self.open_project(project) {
+    pub(super) fn secrets_set(&mut self, project: &Project, values: BTreeMap<String, Vec<u8>>) -> Outcome {
+        if let Err(refused) = self.check_secrets(project, &values).and_then(|()| self.open_project(project)) {
             return refused;
         }
-        let record = SecretRecord { sealed, changed_ms: self.stamp_ms, set_by: self.allows(kinds::VERSIONS).then_some(SetBy::Hand) };
-        if self.store_secret(key.clone(), record) {
-            self.replace_users_of_secrets(project, &BTreeSet::from([key.name]));
+        let (mut changed, set_by) = (BTreeSet::new(), self.allows(kinds::VERSIONS).then_some(SetBy::Hand));
+        for (name, sealed) in values {
+            let key = SecretName::new(project.clone(), &name);
+            let is_usual = is_secret_name(&name) && !key.is_reserved() && self.allows(kinds::FAILED_UPDATES);
+            // Two wrong values in a row must not push out the one that has worked.
+            let is_unproved =
+                self.services_of(project).any(|service| service.roll != Rollout::Done && new_secrets(service).contains(&name));
+            let known = self.secret(project, &name).filter(|_| is_usual).cloned();
+            let previous = known.map(|mut known| known.previous.take().filter(|_| is_unproved).unwrap_or_else(|| Box::new(known)));
+            if self.store_secret(key, SecretRecord { sealed, changed_ms: self.stamp_ms, set_by: set_by.clone(), previous }) {
+                changed.insert(name);
+            }
         }
+        self.replace_users_by_hand(project, &changed);
         Outcome::Done
+    }
+
+    fn check_secrets(&self, project: &Project, values: &BTreeMap<String, Vec<u8>>) -> Result<(), Outcome> {
+        let is_reserved = |key: SecretName| key.is_backup_key() || key.is_reserved() && self.allows(kinds::SCRIPT_PROVIDER);
+        if let Some(name) = values.keys().find(|name| !is_secret_name(name) && !is_reserved(SecretName::new(project.clone(), name))) {
+            let name = bounded(name, NAME_BYTES_MAX);
+            let why = format!("a secret's name has 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . : /, not `{name}`");
+            return Err(Outcome::refused("invalid", why));
+        }
+        let others = self.secrets.iter().flatten().filter(|(key, _)| key.project != *project || !values.contains_key(&key.name));
+        let sizes = others.map(|(_, record)| record.sealed.len()).chain(values.values().map(Vec::len));
+        let (count, bytes) = sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
+        let (each, all, is_new) = (self.capacity().secret_bytes, self.capacity().secrets_bytes, self.allows(kinds::CAPACITY));
+        if !is_new && (values.values().any(|sealed| sealed.len() > each + SEAL_BYTES) || bytes > all || count > SECRETS_MAX_BEFORE) {
+            let most = format!("a cluster keeps at most {SECRETS_MAX_BEFORE} secrets of {all} bytes together");
+            return Err(Outcome::refused("limit", format!("{most}, and each has at most {each}")));
+        }
+        self.check_secret_bytes(bytes).map_err(|why| Outcome::refused("limit", why))
+    }
+
+    /// `disco secret rollback`.
+    pub(super) fn secrets_rollback(&mut self, project: &Project, names: &[String]) -> Outcome {
+        if let Some(name) = names.iter().find(|name| self.secret(project, name).is_none_or(|known| known.previous.is_none())) {
+            let name = bounded(name, NAME_BYTES_MAX);
+            return Outcome::refused("not_found", format!("the secret `{name}` has no value that `disco secret set` has replaced"));
+        }
+        let changed = self.swap_secrets(project, names);
+        self.replace_users_by_hand(project, &changed);
+        Outcome::Done
+    }
+
+    /// Takes back values with which a service has failed. Returns false if none has a previous one.
+    pub(super) fn undo_secrets(&mut self, project: &Project, names: &[String]) -> bool {
+        let changed = self.swap_secrets(project, names);
+        self.replace_users_of_secrets(project, &changed);
+        // Another user that fails must not swap them again.
+        let own = self.services.values_mut().filter(|service| project.owns(&service.name));
+        own.filter(|service| new_secrets(service).iter().any(|name| changed.contains(name))).for_each(|service| service.origin = None);
+        !changed.is_empty()
+    }
+
+    /// Returns the names of those that had a previous value. The replaced value becomes the previous one.
+    fn swap_secrets(&mut self, project: &Project, names: &[String]) -> BTreeSet<String> {
+        let (now, mut changed) = (self.stamp_ms, BTreeSet::new());
+        for name in BTreeSet::from_iter(names) {
+            let Some(known) = self.secrets.as_mut().and_then(|secrets| secrets.get_mut(&SecretName::new(project.clone(), name))) else {
+                continue;
+            };
+            let Some(previous) = known.previous.take() else { continue };
+            known.previous = Some(Box::new(std::mem::replace(known, SecretRecord { changed_ms: now, ..*previous })));
+            changed.insert(name.clone());
+        }
+        changed
+    }
+
+    /// Like `replace_users_of_secrets`, and notes what to take back if one of them fails.
+    fn replace_users_by_hand(&mut self, project: &Project, names: &BTreeSet<String>) {
+        let unproved = |service: &ServiceRecord| if service.roll == Rollout::Done { Vec::new() } else { new_secrets(service).to_vec() };
+        let before: Vec<_> = self.services_of(project).map(|service| (service.name.clone(), service.version, unproved(service))).collect();
+        self.replace_users_of_secrets(project, names);
+        let takes_back = self.allows(kinds::FAILED_UPDATES);
+        for (name, version, unproved) in before.into_iter().filter(|_| takes_back) {
+            // An update that has placed no task yet needs no further version.
+            let waits =
+                |service: &ServiceRecord| service.roll == Rollout::InProgress && service.spec().secrets().any(|own| names.contains(own));
+            let Some(service) = self.services.get_mut(&name).filter(|service| service.version != version || waits(service)) else {
+                continue;
+            };
+            if !matches!(service.origin, Some(UpdateOrigin::Apply { .. })) {
+                service.went_back = None;
+                let all: BTreeSet<String> = names.iter().cloned().chain(unproved).collect();
+                service.origin = Some(UpdateOrigin::Secrets(all.into_iter().collect()));
+            }
+        }
     }
 
     /// `bytes`: the size that all secrets would have together.
@@ -177,4 +246,9 @@ impl State {
             move |next: &NextImage| secret::login(secrets?, &Project::of(&self.tasks.get(&next.task)?.service), next.image.registry());
         tasks.iter().filter(|task| task.wanted).flat_map(of).chain(images.iter().filter_map(next))
     }
+}
+
+/// The secrets that have begun the service's newest update.
+fn new_secrets(service: &ServiceRecord) -> &[String] {
+    if let Some(UpdateOrigin::Secrets(names)) = &service.origin { names } else { &[] }
 }

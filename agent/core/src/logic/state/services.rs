@@ -14,6 +14,7 @@ use disco_model::{
     node::{NodeRecord, NodeState},
     project::Project,
     refusal::Reason,
+    rollback::UpdateOrigin,
     service,
     service::{Replicas, ServiceSpec, single_name, single_of},
     service_record::{Rollout, ServiceRecord},
@@ -109,7 +110,7 @@ impl State {
                 if self.tasks_of(&name).all(|task| task.version != version) {
                     self.services.entry(name.clone()).and_modify(|service| service.held_files = None);
                 }
-                self.event("service.updated", &name, &format!("version {version}"));
+                self.event("service.updated", &name, &self.version_text(&name, version));
             }
             None => {
                 // Tasks of a removed service with this name may still be running. Choose a version number above theirs, so that those tasks
@@ -140,11 +141,22 @@ impl State {
                     unmigrated: None,
                     last_node: None,
                     deploy: None,
+                    origin: None,
+                    changed_data: None,
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
-                self.event("service.updated", &name, &format!("version {version}"));
+                self.event("service.updated", &name, &self.version_text(&name, version));
             }
+        }
+    }
+
+    /// For events. People know only the numbers of `disco history`, but the events of earlier kinds are part of the state's digest.
+    fn version_text(&self, name: &str, version: u64) -> String {
+        match self.version_number(name) {
+            _ if !self.allows(kinds::CODES) => format!("version {version}"),
+            Some(number) => format!("version {number}"),
+            None => "its declaration".into(),
         }
     }
 
@@ -152,12 +164,19 @@ impl State {
     /// without a restart. For any other `cause`, all tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, cause: Cause) -> u64 {
         let (remembers_restart, stops_first) = (self.allows(kinds::VERSION_HISTORY), self.allows(kinds::HAND_OVER));
+        let takes_back = self.allows(kinds::FAILED_UPDATES);
         let migration = self.next_migration(name, &spec);
         let count = spec.replica_range().zip(self.services.get(name)).map(|(range, old)| self.desired(old).clamp(range.min, range.max));
         let Some(service) = self.services.get_mut(name) else { return 0 };
         service.replicas_for_load = count;
         service.ports_in_use.iter_mut().for_each(|list| list.retain(|(_, found)| found.port.is_among(&spec.ports)));
         note_unmigrated(service);
+        let goes_on = cause != Cause::Change && service.roll == Rollout::InProgress && service.origin != Some(UpdateOrigin::WentBack);
+        service.origin.take_if(|_| !goes_on);
+        service.changed_data.take_if(|_| cause == Cause::Change);
+        // A migration has brought other files into the folder of the old tasks. Only a new task brings these back.
+        let has_other_files = takes_back && service.spec().before.is_some() && service.roll != Rollout::Done;
+        let has_other_files = has_other_files && service.spec().edited_folder(&spec).is_some();
         (service.migration, service.failed_migration) = (migration, None);
         // A restart leaves no older task to go on with. If it fails, or a change follows, the plan must not start a still older version.
         if service.roll == Rollout::Done && (*service.spec() != spec || stops_first) {
@@ -171,7 +190,7 @@ impl State {
             service.deploy.take_if(|_| spec.deploy.is_none());
             service.deploy.iter_mut().for_each(|record| record.reconsider());
         }
-        if cause == Cause::Change {
+        if cause == Cause::Change && !has_other_files {
             for task in self.tasks.values_mut().filter(|t| t.service == name && t.wanted && Some(t.version) >= service.renewed) {
                 if service.specs.get(&task.version).is_some_and(|runs| task.outlasts(runs, &spec)) {
                     task.version = next;
@@ -278,7 +297,10 @@ impl State {
         }
         let why = self.reworded("restart of all tasks".into(), "restarts".into());
         self.copy_again(name);
-        self.replace_tasks(name, &why, Cause::Restart);
+        // A task with the old value of a secret has the same spec, but must serve until one with the new value runs.
+        let renewed = self.services.get(name).and_then(|service| service.renewed).filter(|_| self.allows(kinds::FAILED_UPDATES));
+        let is_outdated = self.tasks_of(name).any(|task| task.wanted && Some(task.version) < renewed && task.hands_over.is_none());
+        self.replace_tasks(name, &why, if is_outdated { Cause::Secret } else { Cause::Restart });
         Outcome::Done
     }
 
@@ -290,7 +312,7 @@ impl State {
             return;
         }
         let version = self.add_version(name, spec, cause);
-        self.event("service.updated", name, &format!("version {version}: {why}"));
+        self.event("service.updated", name, &format!("{}: {why}", self.version_text(name, version)));
     }
 
     pub(super) fn service_rollback(&mut self, name: &str) -> Outcome {
@@ -309,7 +331,10 @@ impl State {
         let version = self.add_version(name, spec, Cause::Change);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
-        let text = self.reworded(format!("version {version}: rolled back to version {target}{because}"), before);
+        let text = match self.allows(kinds::CODES) {
+            true => format!("rolled back{because}"),
+            false => self.reworded(format!("version {version}: rolled back to version {target}{because}"), before),
+        };
         if let Some(service) = self.services.get_mut(name) {
             (service.went_back, service.migration, service.failed_migration) = (why, None, failed_migration);
             service.update_copies.iter_mut().flatten().for_each(|copy| copy.step = UpdateCopyStep::Over);
@@ -372,6 +397,8 @@ impl State {
     }
 
     pub(super) fn record_rollout(&mut self, name: &str, version: u64, roll: Rollout) -> Outcome {
+        let (attempt, shown) = (self.attempt_of(name), self.version_text(name, version));
+        let takes_back = self.allows(kinds::FAILED_UPDATES);
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
         if service.version != version {
             return Outcome::refused("stale", format!("service `{name}` is at version {}", service.version));
@@ -385,13 +412,19 @@ impl State {
             service.roll = roll.clone();
             match roll {
                 Rollout::Done => {
-                    let text = self.reworded(format!("the update to version {version} is complete"), format!("version {version} runs"));
+                    let went_back = takes_back && service.went_back.is_some();
+                    let text = self.reworded(format!("the update to {shown} is complete"), format!("{shown} runs"));
                     self.event("service.updated", name, &text);
-                    self.deploy_event("service.deployed", name, &format!("version {version}"));
+                    if !went_back {
+                        self.deploy_event("service.deployed", name, &shown);
+                    }
+                    self.forget_failure(name);
+                    self.forget_other_writers(name);
                 }
                 Rollout::Stopped(why) => {
                     self.give_up_migration(name);
-                    self.event("service.degraded", name, &format!("the update to version {version} stopped: {why}"))
+                    self.event("service.degraded", name, &format!("the update to {shown} stopped: {why}"));
+                    self.take_back(name, &why, attempt);
                 }
                 Rollout::InProgress => {}
             }

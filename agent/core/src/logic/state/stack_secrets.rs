@@ -55,7 +55,8 @@ impl State {
     pub(super) fn set_stack_secrets(&mut self, project: &Project, changes: SecretChanges) {
         let mut changed = BTreeSet::new();
         for (name, StackSecret { stack, value }) in changes.set {
-            let record = SecretRecord { sealed: value.into(), changed_ms: self.stamp_ms, set_by: Some(SetBy::Stack(stack)) };
+            let record =
+                SecretRecord { sealed: value.into(), changed_ms: self.stamp_ms, set_by: Some(SetBy::Stack(stack)), previous: None };
             if self.store_secret(SecretName::new(project.clone(), &name), record) {
                 changed.insert(name);
             }

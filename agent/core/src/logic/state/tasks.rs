@@ -15,13 +15,15 @@ use disco_model::{
 impl State {
     /// The tasks that a node must run, and those that it must stop.
     pub fn orders_of(&self, node: NodeId) -> Vec<TaskOrder> {
+        let auth_ports = self.auth_ports();
         let order = |task: &TaskRecord| {
+            let as_auth = auth_ports.get(task.service.as_str());
             let spec = self.services.get(&task.service).and_then(|s| s.specs.get(&task.version));
             // The spec of a removed service no longer exists. Its tasks only have to stop, and the node has stored how to stop them.
             let wanted = task.wanted && spec.is_some();
             let (service, spec) = (task.service.clone(), spec.cloned().unwrap_or_default().without_range());
             let (user, volumes, link_ports) = (self.user_of(&service), self.volume_numbers(&spec), self.link_ports(&spec));
-            let (number, version, hold, drains) = (task.number, task.version, self.hold_of(task), self.drains(task));
+            let (number, version, hold, drains) = (task.number, task.version, self.hold_of(task), self.drains(task, as_auth.is_some()));
             let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
             let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
             let (lingers, follows, host, merges) = (self.lingers(task), self.line_of(task), task.host, self.filled_merges_of(task));
@@ -30,6 +32,7 @@ impl State {
             let has_renamed_volume = spec.data().filter_map(|name| self.volume(name)).any(|volume| volume.former_names.is_some());
             let earlier = self.services.get(&service).and_then(|service| service.specs.get(&service.rollback_target()?));
             TaskOrder {
+                awaited_ports: self.awaited_ports(task, &spec, as_auth),
                 number,
                 service,
                 version,
@@ -58,15 +61,6 @@ impl State {
         // A new task waits for its disks.
         let is_due = |order: &TaskOrder| !order.wanted || order.disks.iter().all(|number| self.is_usable(*number));
         self.tasks.on(node).map(order).filter(is_due).collect()
-    }
-
-    /// Whether a task drains before it stops, that is, finishes serving its visitors' requests. A task drains only if another task of the
-    /// service accepts connections. Otherwise its successor may be waiting for the resources that it holds.
-    fn drains(&self, task: &TaskRecord) -> bool {
-        let is_public = || self.services.get(&task.service).is_some_and(|service| service.spec().public.is_some());
-        let node = |task: &TaskRecord| self.nodes.get(&task.node).map(|node| node.state);
-        let is_auth = || self.auth_ports().contains_key(task.service.as_str());
-        !task.wanted && (is_public() || is_auth()) && self.tasks_of(&task.service).any(|other| other.takes_connections(node(other)))
     }
 
     /// The image that a task's node must have before an update stops the task. `None`: the update need not wait for an image, for example
@@ -263,6 +257,7 @@ impl State {
             }
             self.run_ended(&service, &now);
             self.mark_volumes_of(now.number);
+            self.note_writer(now.number, &before);
             let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone());
             let is_build = self.services.get(&service).is_some_and(|service| service.spec().builds_on.is_some());
             // A build that cannot start is removed at once, so only the event keeps the reason.

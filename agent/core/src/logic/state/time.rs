@@ -79,6 +79,8 @@ impl State {
         for volumes in volumes.iter_mut() {
             volumes.standbys.iter_mut().flatten().for_each(|(_, standby)| by.correct(&mut standby.changed_ms));
             volumes.by_name.values_mut().for_each(|volume| by.correct(&mut volume.made_ms));
+            let writers = volumes.by_name.values_mut().flat_map(|volume| volume.writers.iter_mut().flatten());
+            writers.for_each(|writer| by.correct(&mut writer.since_ms));
             volumes.disks.values_mut().for_each(|disk| by.correct(&mut disk.since_ms));
             for GivenUpVolume { record, since_ms, .. } in volumes.given_up.values_mut() {
                 by.correct(&mut record.made_ms);

@@ -44,13 +44,13 @@ impl State {
             Some(_) => old.specs.get(&old.last_completed?),
             None => Some(old.spec()),
         });
-        let is_known = |volume| ran.is_some_and(|old| has_image(old, &container.image) && written(old).contains(volume));
+        let is_known = |volume| ran.is_some_and(|old| has_image(old, &container.image) && old.written().contains(volume));
         let may_stop = service.is_some_and(|old| old.roll == Rollout::Done || old.last_completed.is_some()) && spec.schedule.is_none();
         let prospect = |volume: &'a str| match self.prospect(volume, options)? {
             Prospect::Promised if !may_stop => Some((volume, Prospect::Tried)),
             prospect => Some((volume, prospect)),
         };
-        written(spec).into_iter().filter(|volume| !is_known(*volume)).filter_map(prospect).collect()
+        spec.written().into_iter().filter(|volume| !is_known(*volume)).filter_map(prospect).collect()
     }
 
     fn prospect(&self, name: &str, options: Option<&Backups>) -> Option<Prospect> {
@@ -159,10 +159,4 @@ impl State {
 
 fn has_image(spec: &ServiceSpec, image: &Image) -> bool {
     spec.container.as_ref().is_some_and(|own| own.image.digest == image.digest && (image.digest.is_some() || own.image.name == image.name))
-}
-
-/// The volumes and folders of the node that a task may change.
-fn written(spec: &ServiceSpec) -> BTreeSet<&str> {
-    let mounts = spec.container.iter().flat_map(|container| &container.mounts).filter(|mount| !mount.read_only);
-    mounts.filter_map(|mount| mount.source.volume()).chain(spec.data().filter(|name| name.starts_with('/'))).collect()
 }

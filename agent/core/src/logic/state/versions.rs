@@ -33,13 +33,15 @@ impl State {
         }
         self.open_project(project).expect("`check_version` has found room for it");
         self.adopt_rules_of_kind_8(project);
-        let Version { files, secrets, images, rights, commit } = version;
+        let Version { files, secrets, images, rights, commit, author, subject } = version;
         let is_by_hand = commit.is_none();
         let set = ModuleSet { version: index, pushed_ms: self.stamp_ms, files, secrets, images, rights, commit, ..ModuleSet::default() };
+        let set = ModuleSet { kind: self.kind_of_new_versions(), author, subject, ..set };
         let add = if self.allows(kinds::VERSIONS) { add_numbered } else { add_as_before };
         let Some(script) = self.script_mut(project) else { return no_project(project) };
         let is_new = add(script, set);
         (script.version, script.is_return, script.return_rights) = (index, None, None);
+        script.failed = None;
         // The error came from the previous modules, so clear it.
         script.error.clear();
         if is_new && is_by_hand {
@@ -49,6 +51,11 @@ impl State {
             self.call_leader_again(project);
         }
         Outcome::Done
+    }
+
+    /// See `ModuleSet::kind`.
+    pub(crate) fn kind_of_new_versions(&self) -> Option<u32> {
+        self.allows(kinds::FAILED_UPDATES).then(|| self.kinds_allowed())
     }
 
     /// Checks what can be checked without running the script. `disco plan` makes the same call.
@@ -115,9 +122,15 @@ impl State {
         }
     }
 
-    pub(super) fn modules_rollback(&mut self, project: &Project, number: Option<u32>, rights: Option<Rights>) -> Outcome {
+    pub(super) fn modules_rollback(&mut self, project: &Project, index: u64, number: Option<u32>, rights: Option<Rights>) -> Outcome {
+        let was_undone = self.script_of(project).is_some_and(|script| script.failed.is_some());
         let outcome = self.return_to(project, number, rights);
         if outcome == Outcome::Done {
+            // The cluster's own return has left some services out, so the same version must be declared anew.
+            if let Some(script) = self.script_mut(project).filter(|script| was_undone && script.applied == script.version) {
+                script.sets.iter_mut().filter(|set| set.version == script.applied).for_each(|set| set.version = index);
+                script.version = index;
+            }
             self.pin_after_rollback(project);
         }
         outcome
@@ -134,6 +147,7 @@ impl State {
             give_numbers(script);
         }
         (script.version, script.is_return, script.return_rights) = (version, is_return, rights);
+        script.failed = None;
         script.error.clear();
         self.call_leader_again(project);
         self.adopt_rules_of_kind_8(project);
@@ -170,12 +184,17 @@ impl State {
             let standing = match is_current {
                 _ if Some(set.version) == in_force => Standing::InForce,
                 true if script.error.is_empty() => Standing::Waiting,
+                false if set.failure.is_some() => Standing::Failed,
                 false if set.was_in_force.is_some() || set.number.is_none() => Standing::Earlier,
                 _ => Standing::Failed,
             };
             let previous = script.previous_of(set);
-            let [files, images, secrets] =
-                previous.and_then(|number| script.with_number(number)).map(|old| differences(project, old, set)).unwrap_or_default();
+            let [files, images, secrets] = previous
+                .filter(|previous| *previous != number)
+                .or(set.previous)
+                .and_then(|number| script.with_number(number))
+                .map(|old| differences(project, old, set))
+                .unwrap_or_default();
             VersionView {
                 number,
                 applied_ms: set.pushed_ms,
@@ -186,6 +205,9 @@ impl State {
                 images,
                 secrets,
                 commit: set.commit.clone(),
+                author: set.author.clone(),
+                subject: set.subject.clone(),
+                failure: set.failure.clone().or_else(|| Some(script.error.clone()).filter(|_| is_current && standing == Standing::Failed)),
             }
         };
         script.numbered().map(view).collect()
@@ -199,7 +221,10 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
     let same = script.sets.iter_mut().find(|known| known.version == script.version && is_same(known, &set));
     if let Some(known) = same {
         (known.version, known.files, known.rights) = (set.version, set.files, set.rights);
-        known.commit = set.commit.or(known.commit.take());
+        if set.commit.is_some() {
+            (known.commit, known.author, known.subject) = (set.commit, set.author, set.subject);
+        }
+        known.kind = set.kind;
         return false;
     }
     set.number = Some(script.sets.back().and_then(|last| last.number).unwrap_or(0) + 1);

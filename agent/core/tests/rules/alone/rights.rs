@@ -58,6 +58,7 @@ const ADMINS_MAY: &[&str] = &[
     "Project PortsRetry",
     "Project Remove",
     "Project SecretRemove",
+    "Project SecretsRollback",
     "Project ServicesStop",
     "Project ServicesStart",
     "Project ServicesRemove",

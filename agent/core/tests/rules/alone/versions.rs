@@ -10,7 +10,7 @@ use disco_model::{
     limits::{COMMAND_BYTES_MAX, SECRET_BYTES_MAX, SERVICES_MAX},
     project::Project,
     query::{Answer, Op, Plan, Principal, Query, Request, View},
-    script::{Declaration, Hook, ScriptReport},
+    script::{Declaration, Hook, ModuleSet, ScriptReport},
     secret::SecretValue,
     service::{PortSpec, ServiceSpec},
     version::{Draft, PlanOf, StackSecret, Standing},
@@ -136,9 +136,26 @@ fn a_service_that_went_back_is_in_order_once_that_is_declared() {
     broken[0].1.update.rollback = true;
     apply(&mut world, draft("b", &[("shop-KEY", "1")]), broken);
     world.advance(400_000);
+    configure(&mut world, web("a"));
     assert!(world.service("shop-web").record.went_back.is_some());
     apply(&mut world, draft("a", &[("shop-KEY", "1")]), web("a"));
     assert_eq!(world.service("shop-web").record.went_back, None);
+}
+
+#[test]
+fn the_script_of_a_release_gets_no_second_writer_by_an_upgrade() {
+    let mut world = World::new();
+    let mounts = vec![Mount::new(MountSource::Volume("data".into()), "/data".into(), false)];
+    let container = ContainerSpec { mounts, ..ContainerSpec::new(Image { name: "db".into(), digest: None }) };
+    let mut db = ServiceSpec { container: Some(container.into()), ..spec("db", 1) };
+    db.update.shares_data = Some(true);
+    apply(&mut world, draft("a", &[]), vec![("db".into(), db.clone())]);
+    let state = world.replica.state();
+    let stored = state.script.current().expect("there is a version");
+    for (kind, may_start_first) in [(stored.kind, true), (None, false)] {
+        state.keep_update_rules(Some(&ModuleSet { kind, ..stored.clone() }), &mut db);
+        assert_eq!((db.update.start_first, db.may_start_first()), (true, may_start_first));
+    }
 }
 
 #[test]

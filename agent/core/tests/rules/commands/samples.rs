@@ -196,7 +196,7 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 22] {
+fn project_changes() -> [(&'static str, ProjectChange); 25] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
@@ -224,7 +224,16 @@ fn project_changes() -> [(&'static str, ProjectChange); 22] {
             images: Some([("nginx".into(), disco_model::digest::Digest::new([1; 32]))].into()),
             rights: Some(Default::default()),
             commit: Some("c".repeat(40)),
+            ..Version::default()
         })),
+        Apply(Box::new(Version {
+            files: texts("cluster.js"),
+            author: Some("ann".into()),
+            subject: Some("Mend it".into()),
+            ..Version::default()
+        })),
+        SecretsSet([("db".into(), vec![1, 3].into())].into()),
+        SecretsRollback(vec!["db".into()]),
         ReturnTo(1),
         PortsRetry,
         DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::Fault::default()) }),
@@ -258,6 +267,8 @@ fn project_changes() -> [(&'static str, ProjectChange); 22] {
             DeployWish(_) => "ProjectChange::DeployWish",
             DeployPass(_) => "ProjectChange::DeployPass",
             ReturnTo(_) => "ProjectChange::ReturnTo",
+            SecretsSet(_) => "ProjectChange::SecretsSet",
+            SecretsRollback(_) => "ProjectChange::SecretsRollback",
             PortsRetry => "ProjectChange::PortsRetry",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",
         };

@@ -95,6 +95,8 @@ pub fn full_spec() -> ServiceSpec {
 pub fn spec_of_kind_9() -> ServiceSpec {
     let mut spec = ServiceSpec { on_volunteers: Some(true), ..full_spec() };
     spec.ports[0].scope = Some(disco_model::service::PortScope::Host);
+    (spec.update.shares_data, spec.update.written_rollback) = (Some(true), Some(true));
+    spec.health.iter_mut().for_each(|health| health.headers = Some(texts("host")));
     spec.logs.iter_mut().for_each(|logs| logs.requests = Some(true));
     let routes = spec.public.iter_mut().flat_map(|public| public.routes.iter_mut().flatten());
     routes.for_each(|route| route.options.upload_bytes_max = Some(1 << 20));
@@ -121,7 +123,7 @@ pub fn spec_of_kind_7() -> ServiceSpec {
         avoid: vec!["db".into()],
         restart: Restart { policy: RestartPolicy::Always, backoff_ms: 500, max: Some(3) },
         grace_ms: 1_000,
-        update: Update { start_first: true, parallel: 1, rollback: true, deadline_ms: 60_000 },
+        update: Update { start_first: true, parallel: 1, rollback: true, deadline_ms: 60_000, ..Update::default() },
         container: Some(Box::new(container())),
         env_secrets: Some(texts("PASSWORD")),
         health: Some(health(Check::Http(HttpCheck { port: 80, path: "/up".into() }))),
@@ -148,7 +150,7 @@ fn local_files() -> MountSource {
 }
 
 pub fn health(check: Check) -> Health {
-    Health { check: Some(check), every_ms: Some(5_000), timeout_ms: Some(1_000), failures: Some(2), grace_ms: Some(60_000) }
+    Health { check: Some(check), every_ms: Some(5_000), timeout_ms: Some(1_000), failures: Some(2), grace_ms: Some(60_000), headers: None }
 }
 
 fn public() -> Public {

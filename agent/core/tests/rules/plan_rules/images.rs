@@ -53,6 +53,8 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
         runs: None,
         renewed: None,
         went_back: None,
+        origin: None,
+        changed_data: None,
         host: None,
         held_files: None,
         update_copies: None,

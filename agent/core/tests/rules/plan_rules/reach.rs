@@ -113,6 +113,8 @@ fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_o
         runs: None,
         renewed: None,
         went_back: None,
+        origin: None,
+        changed_data: None,
         host: None,
         held_files: None,
         update_copies: None,

@@ -67,7 +67,7 @@ fn while_an_update_waits_the_old_version_keeps_all_its_copies() {
     cluster.set("web", after("b", 2, "db", Milestone::Healthy));
     cluster.plan();
     assert_eq!((cluster.spread("web"), cluster.tasks("web").iter().all(|task| task.ends_with(":a"))), (vec![1, 1], true));
-    let why = "service web is not updated to version 2 yet: it waits for db to be healthy";
+    let why = "service web is not updated yet: it waits for db to be healthy";
     assert!(cluster.problems().contains(&why.to_owned()), "{:?}", cluster.problems());
     let lost = cluster.state.tasks[&db].node.0 % 2 + 1;
     cluster.mark_lost(lost);
@@ -80,7 +80,7 @@ fn while_an_update_waits_the_old_version_keeps_all_its_copies() {
     cluster.advance(300_000);
     cluster.plan();
     match &cluster.service("web").roll {
-        Rollout::Stopped(why) => assert_eq!(why, "it was not complete after 300 s: it waits for db to be healthy"),
+        Rollout::Stopped(why) => assert_eq!(why, "it was not complete after 300 s (`update.deadline`): it waits for db to be healthy"),
         other => panic!("{other:?}"),
     }
 }

@@ -13,7 +13,9 @@ use disco_model::{
 const JOB: &str = "web~before";
 
 fn web(program: &str, copies: u32) -> ServiceSpec {
-    ServiceSpec { before: Some(vec![format!("migrate-{program}")]), ..spec(program, copies) }
+    let mut spec = ServiceSpec { before: Some(vec![format!("migrate-{program}")]), ..spec(program, copies) };
+    spec.update.written_rollback = Some(false);
+    spec
 }
 
 /// The programs of all tasks, also of those that are stopping.

@@ -3,10 +3,12 @@
 mod addresses;
 mod after;
 mod builds;
+mod callers;
 mod cluster;
 mod copies;
 mod disks;
 mod docker;
+mod failed_updates;
 mod filled;
 mod folders;
 mod hand_over;

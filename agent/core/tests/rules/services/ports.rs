@@ -86,6 +86,19 @@ fn a_node_leaves_a_port_to_its_machines_program_until_a_person_asks() {
 }
 
 #[test]
+fn two_services_on_one_node_swap_their_ports() {
+    let mut cluster = Cluster::new(1);
+    for (one, other) in [(81, 82), (82, 81)] {
+        let services = [("one".into(), with(&[port(one)])), ("other".into(), with(&[port(other)]))].into();
+        cluster.apply(Command::ModulesPut([("cluster.js".into(), one.to_string())].into()));
+        let declaration = Box::new(disco_model::script::Declaration { services, ..Default::default() });
+        cluster.apply(Command::Declare { version: cluster.state.script.version, declaration });
+        cluster.settle();
+    }
+    assert_eq!((cluster.newest("one").version, cluster.newest("other").version), (2, 2));
+}
+
+#[test]
 fn only_the_tasks_node_opens_a_port_in_host_mode() {
     let mut cluster = rented();
     cluster.run("git", with(&[PortSpec { scope: Some(PortScope::Host), ..port(22) }]));

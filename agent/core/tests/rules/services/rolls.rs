@@ -178,7 +178,7 @@ fn a_version_that_keeps_failing_stops_the_rollout_and_the_old_one_is_kept() {
     cluster.settle();
     assert!(stopped(&cluster).contains("did not stay up: exit code 1"), "{}", stopped(&cluster));
     assert_eq!((count(&cluster, "a"), count(&cluster, "broken")), (3, 0));
-    assert!(cluster.problems().iter().any(|p| p.contains("the update to version 2 stopped")));
+    assert!(cluster.problems().iter().any(|p| p.contains("the update stopped")));
 
     cluster.mark_lost(1);
     cluster.advance(6_000);
@@ -312,7 +312,7 @@ fn a_rollout_that_takes_too_long_fails() {
     assert_eq!(cluster.service("web").roll, Rollout::InProgress, "the update must wait for room for a new copy");
     cluster.advance(10_001);
     cluster.settle();
-    assert_eq!(stopped(&cluster), "it was not complete after 10 s: no node has 2 GiB free (most is 1 GiB, on n3)");
+    assert_eq!(stopped(&cluster), "it was not complete after 10 s (`update.deadline`): no node has 2 GiB free (most is 1 GiB, on n3)");
     assert_eq!(count(&cluster, "a"), 3);
 }
 

@@ -20,6 +20,7 @@ fn update(cluster: &mut Cluster, program: &str) -> String {
     let mut spec = with(program, &["data"]);
     spec.container.as_mut().expect("it has an image").image.name = program.into();
     spec.update.rollback = program != "stays";
+    spec.update.written_rollback = Some(spec.update.rollback);
     spec.before = (program == "migrates").then(|| vec!["migrate".into()]);
     let backups = cluster.state.script.backups.clone();
     let declaration = Declaration { services: [("db".into(), spec.clone())].into(), backups, ..Declaration::default() };

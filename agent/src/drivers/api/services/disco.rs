@@ -28,7 +28,15 @@ impl Disco for DiscoService {
     async fn write(&self, request: Request<v1::WriteRequest>) -> Result<Response<v1::WriteReply>, Status> {
         let principal = self.0.authorizer.admin_manager_or_deployer(&request, "change the cluster")?;
         self.0.activity.note(Work::Asked);
-        match self.0.settle(principal, Wire::Write(request.into_inner())).await? {
+        let sender = self.0.authorizer.key_of_person(&request);
+        let mut write = request.into_inner();
+        if let Some(v1::write_request::Op::Project(v1::ProjectWrite { change: Some(v1::project_write::Change::Apply(apply)), .. })) =
+            &mut write.op
+        {
+            // A manager that passes a request on has filled it in.
+            apply.sender = sender.unwrap_or(std::mem::take(&mut apply.sender));
+        }
+        match self.0.settle(principal, Wire::Write(write)).await? {
             Reply::Write(reply) => Ok(Response::new(reply)),
             _ => Err(wrong_reply()),
         }

@@ -112,10 +112,12 @@ impl Replica {
             why: "the leader has no keys yet".into(),
             reason: None,
         })?;
-        let version = seal_version(keyring, project, draft).map_err(|why| Outcome::Refused { code: "invalid", why, reason: None })?;
+        let version =
+            seal_version(keyring, &self.state, project, draft).map_err(|why| Outcome::Refused { code: "invalid", why, reason: None })?;
         self.state.check_version(project, &version)?;
-        let Version { files, secrets, images, rights, commit: _ } = version;
-        Ok(ModuleSet { pushed_ms: self.state.stamp_ms, files, secrets, images, rights, ..ModuleSet::default() })
+        let Version { files, secrets, images, rights, .. } = version;
+        let kind = self.state.kind_of_new_versions();
+        Ok(ModuleSet { pushed_ms: self.state.stamp_ms, files, secrets, images, rights, kind, ..ModuleSet::default() })
     }
 
     pub(in crate::logic::replica) fn handle_eval(&mut self, ticket: Ticket, project: Project, expression: String) {
@@ -161,6 +163,7 @@ impl Replica {
         let local_files = missing_files(project, &declared, state);
         let mut declared = declared.with_full_names(project);
         state.complete(project, &mut declared, true);
+        declared.services.values_mut().for_each(|spec| state.keep_update_rules(Some(set), spec));
         let secrets = state.secret_changes(project, set, question.is_return);
         let checked = state.check_declaration(project, &declared, set, &secrets, question.is_return && question.is_admin);
         let checked = checked.and_then(|()| state.with_settings(&declared.settings)).and_then(|_| check_room(state, &self.seat));
@@ -182,6 +185,8 @@ impl Replica {
                 report.warnings,
                 plan::dead_links(state, project, &declared),
                 plan::on_volunteers(state, project, &declared),
+                plan::unprotected_ports(project, &declared),
+                plan::interruptions(state, project, &declared, &secrets),
                 of_return,
             ]
             .concat(),

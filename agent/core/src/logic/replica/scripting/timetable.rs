@@ -253,6 +253,7 @@ impl Replica {
         }
         let mut declared = report.declared.unwrap_or_default().with_full_names(&timetable.project);
         self.state.complete(&timetable.project, &mut declared, false);
+        declared.services.values_mut().for_each(|spec| self.state.keep_update_rules(timetable.loaded.as_deref(), spec));
         self.declare(timetable, version, declared);
     }
 
