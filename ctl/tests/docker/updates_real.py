@@ -60,7 +60,8 @@ print("worker", VERSION, flush=True)
 while not time.sleep(1):
     connection.cursor().execute("select count(*) from visits")
 """
-APP = """const app = { image: "./app.tar", cwd: "/app", init: true, env: { DJANGO_SETTINGS_MODULE: "shop.settings", TOKEN: secret("token") } };
+APP = """const app = { image: "./app.tar", cwd: "/app", init: true,
+        env: { DJANGO_SETTINGS_MODULE: "shop.settings", TOKEN: secret("token") } };
     const web = { ...app, command: ["python3", "start.py"], ports: [8000], public: true,
         update: { before: ["python3", "-m", "django", "migrate"], deadline: "30s" } };"""
 WITH_POSTGRES = """cluster.service("db", { image: "./db.tar", env: { POSTGRES_PASSWORD: "password" }, health: { tcp: 5432 } });

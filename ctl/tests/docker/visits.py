@@ -63,7 +63,8 @@ def attempt(command: Callable[[], object]) -> str:
 
 def disco(lan: Lan, *words: str, stdin: str = "") -> str:
     """Returns also what it says to people. A failure must have the exit code 1."""
-    done = subprocess.run([programs() / "disco", *words], cwd=lan.project, input=stdin, capture_output=True, text=True, timeout=600, check=False)
+    command = [programs() / "disco", *words]
+    done = subprocess.run(command, cwd=lan.project, input=stdin, capture_output=True, text=True, timeout=600, check=False)
     if done.returncode not in (0, 1):
         raise RuntimeError(f"`disco {words[0]}` has ended with {done.returncode}: {done.stderr}")
     if done.returncode:
