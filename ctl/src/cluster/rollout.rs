@@ -320,8 +320,10 @@ impl Reported {
             }
         }
         let still = self.moved.map_or(Duration::ZERO, |moved| now - moved);
-        // A task that is stopping will soon make room for another one, so the short limit does not apply to its service.
-        let is_ending = |service: &v1::Service| status.ending_tasks > 0 || service.tasks.iter().any(|task| task.state == "stopping");
+        // A task that drains or stops will soon make room for another one, so the short limit does not apply to its service.
+        let is_stopping = |service: &v1::Service| service.tasks.iter().any(|task| task.state == "stopping");
+        let is_ending =
+            |service: &v1::Service| status.ending_tasks > 0 || is_stopping(service) || Progress::of(service, &status.nodes).ending > 0;
         // A service that has run as declared and now restarts must not delay the news about the others.
         let is_new = |service: &&v1::Service| !self.services[&service.name].has_settled;
         let mut first_time = late.iter().map(|(service, _)| *service).filter(is_new).peekable();
@@ -599,6 +601,10 @@ mod tests {
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
         let line = reported.compare(&status, &names(), Instant::now()).failure.expect("a rollout without progress fails").in_one_line();
         assert_eq!(line, "service `web` does not run as declared: web 1/2 running; no progress for 5 s: no node has 512 MiB free");
+        status.services[0].tasks[0].wanted = false;
+        reported.compare(&status, &names(), Instant::now());
+        reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
+        assert_eq!(reported.compare(&status, &names(), Instant::now()).failure, None, "a task that drains will make room");
     }
 
     #[test]

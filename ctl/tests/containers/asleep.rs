@@ -31,7 +31,9 @@ const PAIR: &str = r#"
 /// Programs without an image. `slow` starts, answers and ends only while no file forbids that.
 const PROGRAMS: &str = r#"
   const wait = (file) => `print "at ${file}\\n"; select(undef, undef, undef, 0.02) while -e "FOLDER/${file}";`;
-  const slow = server.replace("my $listener", wait("start") + "$&").replace("my $body", wait("answer") + "$&").replace("exit 0", wait("end") + "$&");
+  // The connection that finds its port open has no request.
+  const answer = "next unless $request;" + wait("answer");
+  const slow = server.replace("my $listener", wait("start") + "$&").replace("my $body", answer + "$&").replace("exit 0", wait("end") + "$&");
   const program = (text) => ({ command: ["perl", "-e", text], env: { GREETING: "first" }, ports: [80], sleep: "1s" });
   cluster.service("slow", { ...program(slow), public: "slow.test", stop: { timeout: "5m" }, links: ["needed"] });
   cluster.service("needed", { ...program(server), sleep: "3s" });

@@ -19,7 +19,7 @@ from scene import becomes, same, says
 from servers import Lan
 from sites import TOOLS
 from visits import Visitors, attempt, declare, set_secret
-from witness import get
+from world import run
 
 ROUNDS = int(os.environ.get("DISCO_ROUNDS", "20"))
 FAULTS = ["ends", "deaf", "migration", "secret"]
@@ -63,7 +63,7 @@ while not time.sleep(1):
 APP = """const app = { image: "./app.tar", cwd: "/app", init: true,
         env: { DJANGO_SETTINGS_MODULE: "shop.settings", TOKEN: secret("token") } };
     const web = { ...app, command: ["python3", "start.py"], ports: [8000], public: true,
-        update: { before: ["python3", "-m", "django", "migrate"], deadline: "30s" } };"""
+        update: { before: ["python3", "-m", "django", "migrate"], deadline } };"""
 WITH_POSTGRES = """cluster.service("db", { image: "./db.tar", env: { POSTGRES_PASSWORD: "password" }, health: { tcp: 5432 } });
     cluster.service("web", { ...web, links: ["db"], after: { db: "healthy" } });
     cluster.service("worker", { ...app, command: ["python3", "worker.py"], links: ["db"] });"""
@@ -87,14 +87,20 @@ def write_image(lan: Lan, version: int, fault: str) -> None:
     (lan.project / "app.tar").write_bytes(tar({name: (0o644, 0, data) for name, data in parts.items()}, {}))
 
 
+def page(lan: Lan) -> str:
+    """It waits behind the visitors who were held during the update."""
+    return run("curl", "-sS", "--noproxy", "*", "--max-time", "60", f"http://{lan.addresses()[0]}/")
+
+
 def update(lan: Lan, services: str, after_failure: Callable[[int, str], None]) -> tuple[Visitors, list[tuple[float, float]]]:
     """Returns the visitors, and when each sound update ran. `after_failure` gets the last sound version, and the fault."""
 
     def apply(version: int, fault: str = "") -> str:
         write_image(lan, version, fault)
-        return declare(lan, APP + services)
+        return declare(lan, f'const deadline = "{30 if fault == "deaf" else 300}s"; {APP}{services}')
 
-    server, sound = lan.add(3000), []
+    sound = []
+    lan.add(3000)
     set_secret(lan, "token", "right")
     apply(0)
     with Visitors(lan) as visitors:
@@ -108,7 +114,7 @@ def update(lan: Lan, services: str, after_failure: Callable[[int, str], None]) -
             began = time.monotonic()
             apply(version)
             sound.append((began, time.monotonic()))
-            same("the page after a sound update", get(server.address), str(version))
+            same("the page after a sound update", page(lan), str(version))
             becomes("the problems", lan.problems, set())
     print(f"{len(visitors.failures)} of {visitors.requests} requests have failed in {ROUNDS} updates")
     return visitors, sound
@@ -117,7 +123,7 @@ def update(lan: Lan, services: str, after_failure: Callable[[int, str], None]) -
 def a_real_django_with_a_worker_loses_no_request(lan: Lan) -> None:
     def after_failure(version: int, fault: str) -> None:
         code = lan.disco("exec", "worker", "--", "python3", "-c", "import shop; print(shop.VERSION)").strip()
-        same(f"the page and the worker after `{fault}`", (get(lan.addresses()[0]), code), (str(version), str(version)))
+        same(f"the page and the worker after `{fault}`", (page(lan), code), (str(version), str(version)))
 
     shutil.copy(TOOLS / "images/postgres.tar", lan.project / "db.tar")
     same("failed requests", update(lan, WITH_POSTGRES, after_failure)[0].failures, [])
@@ -128,7 +134,7 @@ def a_real_app_with_sqlite_loses_no_request_in_a_sound_update(lan: Lan) -> None:
         if fault != "secret":
             says(str(lan.status()["problems"]), "does not go back", "There is no backup")
             lan.disco("apply", "--rollback", "--yes")
-        same(f"the page after `{fault}`", get(lan.addresses()[0]), str(version))
+        same(f"the page after `{fault}`", page(lan), str(version))
 
     visitors, sound = update(lan, WITH_SQLITE, after_failure)
     same("failed requests", [failure for failure in visitors.failures if any(began <= failure[0] <= end for began, end in sound)], [])

@@ -154,7 +154,7 @@ impl State {
     /// For events. People know only the numbers of `disco history`, but the events of earlier kinds are part of the state's digest.
     fn version_text(&self, name: &str, version: u64) -> String {
         match self.version_number(name) {
-            _ if !self.allows(kinds::CODES) => format!("version {version}"),
+            _ if !self.allows(kinds::FAILED_UPDATES) => format!("version {version}"),
             Some(number) => format!("version {number}"),
             None => "its declaration".into(),
         }
@@ -331,7 +331,7 @@ impl State {
         let version = self.add_version(name, spec, Cause::Change);
         let before = format!("version {version}: as version {target} was");
         let because = why.as_ref().map(|why| format!(", because {why}")).unwrap_or_default();
-        let text = match self.allows(kinds::CODES) {
+        let text = match self.allows(kinds::FAILED_UPDATES) {
             true => format!("rolled back{because}"),
             false => self.reworded(format!("version {version}: rolled back to version {target}{because}"), before),
         };
