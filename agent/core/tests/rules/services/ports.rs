@@ -50,7 +50,8 @@ fn a_public_port_has_one_owner() {
         (PortSpec { udp: true, ..port(25) }, ""),
         (PortSpec { udp: true, ..port(443) }, ""),
     ] {
-        let why = cluster.state.check_ports(&blog, &[("blog/web".into(), with(&[wanted.clone()]))].into()).err().unwrap_or_default();
+        let why =
+            cluster.state.check_ports(&blog, &[("blog/web".into(), with(std::slice::from_ref(&wanted)))].into()).err().unwrap_or_default();
         assert!(why.contains(refusal) && why.is_empty() == refusal.is_empty(), "{wanted}: {why}");
     }
     let check = |services: &[(&str, PortSpec)]| {
