@@ -108,7 +108,7 @@ fn declaration(text: &str) -> Declaration {
         let replicas = copies.parse().map_or(Replicas::EveryNode, Replicas::Count);
         // Only the service `all` has a fixed port, because it never has two copies on one node.
         let ports =
-            if name == "all" { vec![PortSpec { port: 80, public: Some(80), udp: false, at: None, scope: None }] } else { Vec::new() };
+            if name == "all" { vec![PortSpec { port: 80, public: Some(8080), udp: false, at: None, scope: None }] } else { Vec::new() };
         let update = Update {
             shares_data: None,
             written_rollback: None,
