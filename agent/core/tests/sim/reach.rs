@@ -133,7 +133,7 @@ pub fn play_in(world: &mut World) {
     settle(world);
 }
 
-/// True unless the leader's status reports this machine's node as unreachable.
+/// True unless the leader's status reports this machine's node as unreachable, and for a manager as a problem too.
 fn is_green(world: &mut World, host: usize) -> bool {
     let node = world.machines[host].identity.node;
     let Some(Answer::Read { view: View::Status(status), .. }) =
@@ -142,5 +142,7 @@ fn is_green(world: &mut World, host: usize) -> bool {
         return true;
     };
     let why = status.unreachable.get(&node);
-    why.is_none_or(|why| !status.problem_texts().contains(why))
+    let state = world.leader().and_then(|leader| world.replica(leader)).map(|replica| replica.state());
+    let is_member = state.is_none_or(|state| state.nodes.get(&node).is_some_and(|node| node.member.is_some()));
+    why.is_none_or(|why| is_member && !status.problem_texts().contains(why))
 }
