@@ -92,7 +92,7 @@ fn a_password_that_is_not_set_lets_no_visitor_in() {
 }
 
 #[test]
-fn during_an_update_visitors_always_have_a_task_and_the_old_one_runs_on_for_a_moment() {
+fn during_an_update_visitors_have_a_task_or_wait_and_the_old_one_runs_on_for_a_moment() {
     let mut cluster = Cluster::new(1);
     cluster.set("web", public(&["example.org"], None));
     cluster.plan();
@@ -109,9 +109,11 @@ fn during_an_update_visitors_always_have_a_task_and_the_old_one_runs_on_for_a_mo
     cluster.plan();
     let orders: Vec<_> = cluster.state.orders_of(NodeId(1)).iter().map(|order| (order.number.0, order.wanted, order.drains)).collect();
     assert_eq!(orders, [(1, false, true), (2, true, false)]);
-    assert_eq!(visited(&cluster), [1], "visitors must go to the old task until the new one listens");
+    // Its health check has passed before its port is open. The end of the drain would cut off what the old task gets now.
+    let held = |cluster: &Cluster| cluster.state.ingress_of(NodeId(1), |_| None).held;
+    assert_eq!((visited(&cluster), held(&cluster)), (vec![], vec![("web".into(), 8080)]), "visitors must wait until the new task listens");
     report(&mut cluster, 2, &[8080]);
-    assert_eq!(visited(&cluster), [2]);
+    assert_eq!((visited(&cluster), held(&cluster)), (vec![2], vec![]));
     // If no other task can take over its visitors, the last task must stop at once, because a new task may be waiting for its port.
     cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 0 });
     cluster.plan();
