@@ -58,7 +58,8 @@ impl Headers {
         all.extend(self.public_name.iter().filter(|_| is_public).flat_map(|name| [("host", &**name), ("x-forwarded-proto", "https")]));
         all.extend(self.declared.iter().map(|(name, value)| (&**name, &**value)));
         let line = |(name, value): (&str, &str)| format!("{}{}: {value}\r\n", name[..1].to_ascii_uppercase(), &name[1..]);
-        all.into_iter().map(line).collect()
+        // RFC 9112, section 3.2: `Host` should be the first field.
+        all.remove_entry("host").into_iter().chain(all).map(line).collect()
     }
 }
 
