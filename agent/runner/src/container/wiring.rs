@@ -34,7 +34,7 @@ use std::{
 pub(super) fn plug_in(switch: &SharedSwitch, stage: &Stage, order: &TaskOrder, plug: Plug, host: IpAddr) -> Result<Switched, String> {
     let (mut switch, address) = (switch.lock(), plug.address);
     let hint = switch.plug_in(order.number, plug, &options_of(order), host).map_err(cannot("connect its network"))?;
-    hint.into_iter().for_each(|hint| stage.note(&hint));
+    note_firewall(stage, hint);
     for (port, at) in order.spec.ports.iter().filter_map(|port| port.public.zip(port.address())) {
         // The kernel translates neither between the families nor from ::1.
         if at.is_ipv6() && (at.is_loopback() || !switch.has_ipv6()) {
@@ -74,8 +74,14 @@ pub(super) fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Res
     let Some(link) = link else { return Ok(()) };
     let name = end::table_of(task);
     tables::make(&name, link, &doors(task), None, &[]).map_err(cannot("connect its network (nftables)"))?;
-    firewall::let_through(&name_of(link.number), &name).into_iter().for_each(|hint| stage.note(&hint));
+    note_firewall(stage, firewall::let_through(&name_of(link.number), &name));
     Ok(())
+}
+
+fn note_firewall(stage: &Stage, trouble: Option<String>) {
+    if let Some(trouble) = trouble {
+        stage.note(&format!("the containers of this node have trouble with the network: {trouble}"));
+    }
 }
 
 /// Does `connect` again where a firewall's reload has undone it, or everywhere if it `renews`. `folder`: the runner's.

@@ -20,6 +20,8 @@ use testkit::wait::{BOUND, until};
 /// The address of a simulated second machine, which is directly connected to the node.
 const OTHER: &str = "198.51.100.2";
 const NODE: &str = "198.51.100.1";
+/// The second machine's address as a private caller.
+const PRIVATE: &str = "192.168.9.2";
 
 /// Connects the node with another machine.
 fn neighbour(ground: &Ground) -> Network {
@@ -81,9 +83,12 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else(way: Way) {
         let answer = answer(network, address, port);
         assert!(answer.contains(&format!("{visitor}] at web-{task}")), "{answer} instead of {visitor} at web-{task}");
     };
-    seen(&other, NODE, ports[&80], OTHER, 1);
     seen(&other, NODE, 8080, OTHER, 2);
     seen(&ground.network, NODE, ports[&80], NODE, 1);
+    assert_eq!(other.page(at(NODE, ports[&80])), None, "a non-public port must not answer the internet");
+    other.text(&format!("ip addr add {PRIVATE}/32 dev wire && ip route add {NODE} dev wire src {PRIVATE}"));
+    ground.network.text(&format!("ip route add {PRIVATE} dev wire"));
+    seen(&other, NODE, ports[&80], PRIVATE, 1);
     // A public port is open at all addresses. A container cannot send replies to the node's loopback address, so for connections from
     // there, the client's address is translated to 169.254.77.1.
     seen(&ground.network, "127.0.0.1", 8080, "169.254.77.1", 2);
@@ -98,10 +103,11 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else(way: Way) {
     let inside = inside.trim();
     other.text(&format!("ip route add {inside} via {NODE}"));
     assert_eq!(other.page(at(inside, 80)), None);
-    // Another container reaches the port only at the node's address. A container can also reach its own port at the node's address.
+    // Containers reach only public ports, their own too, and only at the node's address.
     let from = |task, address, port| ground.exec(task, &["sh", "-c", &visit(address, port)], None).expect("the process runs").0;
     assert!(!from(2, inside, 80).contains("visitor"));
-    assert!(from(1, NODE, ports[&80]).contains("at web-1") && from(2, NODE, ports[&80]).contains("at web-1"));
+    assert!(!from(2, NODE, ports[&80]).contains("visitor"));
+    assert!(from(1, NODE, 8080).contains("at web-2") && from(2, NODE, 8080).contains("at web-2"));
     for number in [1, 2] {
         rig.stop(number, 9, 0);
     }
@@ -253,7 +259,7 @@ fn several_runners_share_a_machine_and_a_strict_firewall(way: Way) {
     // log.
     ground.network.text("nft 'table inet mine { chain routed { type filter hook forward priority 0; policy drop; }; }'");
     let output = way.connect(&ground, HOST).script(&shell(3, "true"), &image);
-    assert!(output.first().is_some_and(|line| line.contains("`routed`") && line.contains("disco*")), "{output:?}");
+    assert!(output.first().is_some_and(|line| line.contains("inet mine routed") && line.contains("disco*")), "{output:?}");
 }
 
 fn containers_on_a_node_with_only_ipv6_reach_others_and_can_be_reached(way: Way) {
