@@ -245,6 +245,8 @@ impl Cluster {
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(self.bin().join("disco"));
         command.args(args).current_dir(self.dir()).env_remove("DISCO_DIR").env_remove("DISCO_DISCOD");
+        // The nodes stand for servers, which get copies of mounted files.
+        command.env("DISCO_UPLOAD", "1");
         command
     }
 

@@ -1,17 +1,35 @@
-//! Answers one small request in HTTP/1.1, for callers like curl.
+//! Answers requests in HTTP/1.1 on a Unix socket, for callers like curl.
 
 use crate::io::HyperIo;
 use bytes::Bytes;
+use futures_lite::{Stream, StreamExt};
 use http::{Response, request::Parts};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::{body::Incoming, server::conn::http1::Builder, service::service_fn};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
+use hyper::{
+    body::{Frame, Incoming},
+    server::conn::http1::Builder,
+    service::service_fn,
+};
 use smol::Async;
-use std::os::unix::net::UnixStream;
+use std::{convert::Infallible, os::unix::net::UnixStream, pin::Pin};
 
 /// The least that hyper accepts.
 const HEAD_BYTES_MAX: usize = 8192;
 
-/// `answer` gets `None` for a body that is too long. It is not called for a request that breaks off.
+pub type Chunks = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
+
+/// For requests without a body, whose answers may go on until the caller leaves.
+pub async fn serve_streams<F: Future<Output = Response<Chunks>>>(stream: Async<UnixStream>, answer: impl Fn(Parts) -> F) {
+    let answer = &answer;
+    let service = service_fn(move |request: http::Request<Incoming>| async move {
+        let frames = |chunks: Chunks| StreamBody::new(chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk))));
+        Ok::<_, Infallible>(answer(request.into_parts().0).await.map(frames))
+    });
+    // An error concerns only this caller.
+    let _ = Builder::new().max_buf_size(HEAD_BYTES_MAX).serve_connection(HyperIo(stream), service).await;
+}
+
+/// For one small request. `answer` gets `None` for a body that is too long. It is not called for a request that breaks off.
 pub async fn serve<F>(stream: Async<UnixStream>, body_bytes_max: usize, answer: impl Fn(Parts, Option<Bytes>) -> F)
 where
     F: Future<Output = Response<Bytes>>,

@@ -103,6 +103,27 @@ pub enum ProjectChange {
     /// These secrets get their previous values.
     #[n(25)]
     SecretsRollback(#[n(0)] Vec<String>),
+    /// The leader makes this change from `Op::Run`.
+    #[n(26)]
+    Run(#[n(0)] Box<Run>),
+    /// These services get new containers.
+    #[n(27)]
+    ServicesRecreate(#[n(0)] Vec<String>),
+}
+
+/// `disco run` with a declaration of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Run {
+    #[n(0)]
+    pub service: String,
+    #[n(1)]
+    pub spec: ServiceSpec,
+    /// Encrypted. They have names that no other secret has, and end with the run.
+    #[n(2)]
+    pub secrets: BTreeMap<String, ByteVec>,
+    /// The task opens the public ports of the service.
+    #[n(3)]
+    pub has_ports: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -121,14 +142,14 @@ impl ProjectChange {
             KvSet { .. } | KvDelete(_) => Topic::Keys(project),
             ModulesPut(_) | ModulesRollback | ReturnTo(_) | PortsRetry => Topic::Modules(project),
             ServiceSet { .. } => Topic::Service(project),
-            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => Topic::Cluster,
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => Topic::Cluster,
             DeployReport(_) => Topic::Modules(project),
             // A git server also has commits that nobody has accepted, like those of forks.
             DeployWish(_) => Topic::Cluster,
             DeployPass(_) => Topic::Leader,
             Declare { .. } => Topic::Declaration(project),
             Remove | SecretRemove(_) | SecretsRollback(_) | Links { .. } => Topic::Cluster,
-            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } => Topic::Leader,
+            ScriptError(_) | ScriptLed(_) | SecretSet { .. } | SecretsSet(_) | Apply(_) | LimitedReturn { .. } | Run(_) => Topic::Leader,
         }
     }
 
@@ -143,7 +164,7 @@ impl ProjectChange {
             SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
             Apply(version) if version.author.is_some() || version.subject.is_some() => 9,
             Apply(_) | ReturnTo(_) | LimitedReturn { .. } => 8,
-            PortsRetry | SecretsSet(_) | SecretsRollback(_) => 9,
+            PortsRetry | SecretsSet(_) | SecretsRollback(_) | Run(_) | ServicesRecreate(_) => 9,
         }
     }
 
@@ -151,8 +172,8 @@ impl ProjectChange {
         use self::ProjectChange::*;
         match self {
             KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } | Apply(_) => true,
-            SecretsSet(_) => true,
-            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) => false,
+            SecretsSet(_) | Run(_) => true,
+            ServicesStop(_) | ServicesStart(_) | ServicesRemove(_) | ServicesRecreate(_) => false,
             DeployReport(_) | DeployWish(_) | DeployPass(_) | PortsRetry | SecretsRollback(_) => false,
             KvDelete(_)
             | ModulesRollback

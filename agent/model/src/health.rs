@@ -148,10 +148,21 @@ pub enum Milestone {
     /// All copies have ended with exit code 0.
     #[n(2)]
     Done,
+    /// Like `Healthy`, or a copy has failed (kind 9).
+    #[n(3)]
+    HealthyOrFailed,
+    /// Like `Done`, or a copy has failed (kind 9).
+    #[n(4)]
+    DoneOrFailed,
 }
 
 impl Milestone {
-    pub const ALL: [Milestone; 3] = [Milestone::Started, Milestone::Healthy, Milestone::Done];
+    pub const ALL: [Milestone; 5] =
+        [Milestone::Started, Milestone::Healthy, Milestone::Done, Milestone::HealthyOrFailed, Milestone::DoneOrFailed];
+
+    pub fn accepts_failure(self) -> bool {
+        matches!(self, Milestone::HealthyOrFailed | Milestone::DoneOrFailed)
+    }
 
     /// The word for it in cluster.js.
     pub fn as_str(self) -> &'static str {
@@ -159,6 +170,8 @@ impl Milestone {
             Milestone::Started => "started",
             Milestone::Healthy => "healthy",
             Milestone::Done => "done",
+            Milestone::HealthyOrFailed => "healthy-or-failed",
+            Milestone::DoneOrFailed => "done-or-failed",
         }
     }
 }

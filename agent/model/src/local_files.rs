@@ -5,11 +5,11 @@
 //! new leader and a rollback all get exactly the files that belong to that version.
 
 use super::{
-    container::{Agreement, FILES_SUFFIX, Image, Mount, MountSource, Packed, Part, image_name},
+    container::{Agreement, ContainerSpec, FILES_SUFFIX, Image, Mount, MountSource, Packed, Part, contains, image_name},
     digest::Digest,
     image,
     limits::NAME_BYTES_MAX,
-    local_volumes::{LocalVolumes, Roots},
+    local_volumes::{LocalVolumes, Roots, below},
     project::Project,
     service::ServiceSpec,
 };
@@ -57,6 +57,10 @@ pub struct FileList {
     pub fingerprints: BTreeMap<String, Digest>,
     /// See `Part::overwrite`.
     pub overwrite: BTreeMap<String, Agreement>,
+    /// Where the nodes themselves have a path, because they run on the machine of the project folder. It is not packed then.
+    pub on_node: BTreeMap<String, String>,
+    /// The folders with keys below those of `on_node`. Containers find them empty.
+    pub hidden: BTreeSet<String>,
 }
 
 impl FileList {
@@ -75,6 +79,8 @@ impl FileList {
             "file" => _ = self.found.insert(path, Found::File(packed()?)),
             "folder" if image == "-" => _ = self.found.insert(path, Found::Folder(None)),
             "folder" => _ = self.found.insert(path, Found::Folder(Some(packed()?))),
+            "on-node" => _ = path.split_once('\t').map(|(path, there)| self.on_node.insert(path.to_owned(), there.to_owned())),
+            "hidden" => _ = self.hidden.insert(path),
             "fingerprint" => _ = self.fingerprints.insert(path, layer.parse().ok()?),
             "overwrite" => _ = self.overwrite.insert(path, Agreement { id: image.parse().ok()?, newest_volume: layer.parse().ok()? }),
             _ => {}
@@ -103,7 +109,20 @@ impl FileList {
         let fingerprints = self.fingerprints.iter().map(|(path, digest)| format!("fingerprint - {digest} {path}\n"));
         let overwrite =
             self.overwrite.iter().map(|(path, Agreement { id, newest_volume })| format!("overwrite {id} {newest_volume} {path}\n"));
-        self.found.iter().map(line).chain(fingerprints).chain(overwrite).collect()
+        let on_node = self.on_node.iter().map(|(path, there)| format!("on-node - - {path}\t{there}\n"));
+        let hidden = self.hidden.iter().map(|path| format!("hidden - - {path}\n"));
+        self.found.iter().map(line).chain(fingerprints).chain(overwrite).chain(on_node).chain(hidden).collect()
+    }
+
+    /// Lets the container mount the paths of `on_node` themselves.
+    fn mount_on_node(&self, container: &mut ContainerSpec) {
+        for mount in &mut container.mounts {
+            let MountSource::Local(files) = &mount.source else { continue };
+            let Some(there) = self.on_node.get(&files.path) else { continue };
+            let hidden = self.hidden.iter().filter(|hidden| contains(there, hidden));
+            container.tmpfs.extend(hidden.map(|hidden| format!("{}/{}", mount.path, below(there, hidden))));
+            mount.source = MountSource::Node(there.clone());
+        }
     }
 
     /// Adds the packed content from this list to the mounts of one declaration's services, and gives volumes to those that are written
@@ -120,6 +139,7 @@ impl FileList {
         roaming: &BTreeSet<String>,
     ) -> Result<(), FolderError> {
         let mut services: Vec<_> = services.into_iter().collect();
+        services.iter_mut().flat_map(|(_, spec)| &mut spec.container).for_each(|container| self.mount_on_node(container));
         let written = written(services.iter().map(|(_, spec)| &**spec));
         let roots = existing.map(|existing| Roots::new(services.iter().map(|(_, spec)| &**spec), existing));
         let mut names: BTreeMap<String, String> = BTreeMap::new();
@@ -215,10 +235,7 @@ impl From<FolderError> for String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        container::{ContainerSpec, LocalFiles},
-        service::Replicas,
-    };
+    use crate::{container::LocalFiles, service::Replicas};
     use alloc::string::ToString;
 
     const ONE: Packed = Packed { image: Digest::new([1; 32]), layer: Digest::new([2; 32]) };
@@ -232,7 +249,8 @@ mod tests {
         ];
         let (fingerprints, overwrite) =
             ([("./data".into(), ONE.layer)].into(), [("./a b.conf".into(), Agreement { id: 1, newest_volume: 2 })].into());
-        FileList { found: found.map(|(path, found)| (path.to_owned(), found)).into(), fingerprints, overwrite }
+        let (on_node, hidden) = ([("./src".into(), "/home/a b/src".into())].into(), ["/home/a b/src/.disco".into()].into());
+        FileList { found: found.map(|(path, found)| (path.to_owned(), found)).into(), fingerprints, overwrite, on_node, hidden }
     }
 
     /// The services `a`, `b` and so on, each with one mount: `SOURCE` or `SOURCE:ro`.

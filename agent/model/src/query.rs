@@ -177,6 +177,12 @@ pub enum Op {
         project: Project,
         draft: Box<Draft>,
     },
+    /// The leader encrypts `secrets` into `run`.
+    Run {
+        project: Project,
+        run: Box<super::change::Run>,
+        secrets: BTreeMap<String, SecretValue>,
+    },
 }
 
 impl Op {
@@ -185,7 +191,7 @@ impl Op {
             Op::Command(command) => command.topic(),
             Op::Apply { project, .. } => Topic::Modules(project.clone()),
             Op::TokenCreate { .. } | Op::NodeRemove(_) | Op::NodeDrain { .. } | Op::NodePrefer { .. } => Topic::Cluster,
-            Op::CaRotate(_) | Op::UpgradeFinish | Op::SecretSet { .. } | Op::SecretsSet { .. } => Topic::Cluster,
+            Op::CaRotate(_) | Op::UpgradeFinish | Op::SecretSet { .. } | Op::SecretsSet { .. } | Op::Run { .. } => Topic::Cluster,
         }
     }
 }
@@ -227,6 +233,8 @@ pub enum Query {
     /// The stored versions of a project, oldest first.
     History(Project),
     Deploy(Project),
+    /// For Docker's API.
+    Containers,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -330,6 +338,8 @@ pub struct Plan {
     pub disks: WantedDisks,
     /// The images for `Draft::images`. `None`: the upgrade is not finished, so the cluster takes no `Op::Apply`.
     pub images: Option<BTreeMap<String, Digest>>,
+    /// The services of `Scope::only`, by their full names. `None`: the upgrade is not finished, so a `Scope` has no effect.
+    pub chosen: Option<BTreeMap<String, super::service::ServiceSpec>>,
 }
 
 /// Where a node can get an image without a registry.
@@ -409,6 +419,7 @@ pub enum View {
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
     History(Vec<VersionView>),
+    Containers(Vec<super::docker_api::ContainerView>),
     /// `None`: no `cluster.deploy` names the project.
     Deploy(Option<alloc::boxed::Box<super::deploy::DeployView>>),
 }

@@ -145,6 +145,9 @@ impl Rights {
             let other = project.short_name(other);
             self.need(Permission::Projects, || format!("service `{name}` is in the network `{other}` of another project"))?;
         }
+        if let Some(other) = spec.container.iter().flat_map(|container| container.volumes()).find(|other| !project.owns(other)) {
+            self.need(Permission::Projects, || format!("service `{name}` uses the volume `{other}` of another project"))?;
+        }
         // The node asks these servers for the container.
         if let Some(server) =
             spec.network_options().iter().flat_map(|options| &options.dns).find(|ip| ip.parse().ok().is_none_or(is_of_node))

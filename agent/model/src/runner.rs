@@ -67,6 +67,9 @@ pub struct ExecOrder {
     /// The secrets that the task uses. They are needed because the program gets the task's whole environment.
     #[n(4)]
     pub secrets: TaskSecrets,
+    /// The task's process gets this signal, and no program runs.
+    #[n(5)]
+    pub signal: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]

@@ -8,6 +8,7 @@ use super::{
     project::Project,
     rights::Rights,
     rollback::FailedVersion,
+    scope::Untouched,
     service::ServiceSpec,
     settings::SettingsChange,
     version::SealedSecrets,
@@ -67,6 +68,9 @@ pub struct ModuleSet {
     /// By service: the newer images that `disco service update` had chosen when another version came.
     #[n(14)]
     pub updated_images: Option<BTreeMap<String, Digest>>,
+    /// Set when it first takes effect, if its `Scope` leaves services as they are.
+    #[n(15)]
+    pub untouched: Option<Box<Untouched>>,
 }
 
 /// The replicated record of one project's script.
@@ -186,6 +190,9 @@ pub struct Declaration {
     /// `cluster.builds()`, in the first project (kind 8).
     #[n(5)]
     pub builds: Option<Box<BuildOptions>>,
+    /// Those of `services` that do not come from the script, but stay as they are (`Scope`, kind 9).
+    #[n(6)]
+    pub untouched: Option<BTreeSet<String>>,
 }
 
 impl Declaration {
@@ -194,7 +201,12 @@ impl Declaration {
         let is_new = self.backups.is_some() || self.settings.kind() >= 7;
         let of_settings = if is_new { self.settings.kind().max(7) } else { 2 };
         let of_volumes = self.backups.iter().filter(|backups| backups.has_volumes_of_kind_8() || backups.own_bucket().is_some()).map(|_| 8);
-        self.services.values().map(ServiceSpec::kind).chain(of_volumes).chain(self.builds.as_ref().map(|_| 8)).fold(of_settings, u32::max)
+        let of_rest = [self.builds.as_ref().map(|_| 8), self.untouched.as_ref().map(|_| 9)].into_iter().flatten();
+        self.services.values().map(ServiceSpec::kind).chain(of_volumes).chain(of_rest).fold(of_settings, u32::max)
+    }
+
+    pub fn leaves(&self, service: &str) -> bool {
+        self.untouched.as_ref().is_some_and(|names| names.contains(service))
     }
 
     /// See [`Backups::own_bucket`].
@@ -204,7 +216,7 @@ impl Declaration {
 
     /// The images of the services, by their names.
     pub fn images(&self) -> impl Iterator<Item = (&String, Digest)> {
-        let containers = self.services.values().filter_map(|spec| spec.container.as_ref());
+        let containers = self.services.iter().filter(|(name, _)| !self.leaves(name)).filter_map(|(_, spec)| spec.container.as_ref());
         containers.filter_map(|container| Some((&container.image.name, container.image.digest?)))
     }
 

@@ -12,6 +12,7 @@ use super::{
     log_drain::LogDrain,
     public::Public,
     schedule::Schedule,
+    surroundings::Surroundings,
     units::{self, option},
 };
 use alloc::{
@@ -224,6 +225,9 @@ impl ServiceSpec {
     pub fn kind(&self) -> u32 {
         let mut routes = self.public.iter().flat_map(|public| public.routes.iter().flatten());
         if self.on_volunteers.is_some()
+            || self.surroundings().is_some_and(Surroundings::is_of_kind_9)
+            || self.after.iter().flatten().any(|(_, milestone)| milestone.accepts_failure())
+            || self.shares_volumes_among_tasks()
             || self.update.shares_data.or(self.update.written_rollback).is_some()
             || self.health.as_ref().is_some_and(|health| health.headers.is_some())
             || self.ports.iter().any(|port| port.scope.is_some())
@@ -279,9 +283,19 @@ impl ServiceSpec {
         matches!(self.replicas, Replicas::Count(0 | 1))
     }
 
+    /// As with Docker, all copies of a Compose service use its volumes, and so run on one node.
+    pub fn shares_volumes_among_tasks(&self) -> bool {
+        let has_volume = self.container.iter().any(|container| container.volumes().next().is_some());
+        has_volume && self.is_of_compose() && matches!(self.replicas, Replicas::Count(2..))
+    }
+
+    pub fn surroundings(&self) -> Option<&Surroundings> {
+        self.container.as_ref()?.surroundings.as_deref()
+    }
+
     /// What its tasks may do with the keys of their project.
     pub fn key_access(&self) -> Option<KeyAccess> {
-        self.container.as_ref()?.surroundings.as_ref()?.keys
+        self.surroundings()?.keys
     }
 
     /// The names of the secrets that a node needs for each task.
@@ -337,7 +351,10 @@ impl ServiceSpec {
         // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
         let (after, schedule, public, restart_with) = (None, None, None, None);
         let networks = self.networks.as_ref().map(|networks| networks.keys().map(|network| (network.clone(), Vec::new())).collect());
+        let mut container = self.container.clone();
+        container.iter_mut().flat_map(|container| &mut container.surroundings).for_each(|around| around.post_start = None);
         ServiceSpec {
+            container,
             networks,
             replicas,
             restart,
@@ -530,6 +547,11 @@ impl ServiceSpec {
     /// Whether the service has no tasks, and stands for an address or for a container of Docker.
     pub fn is_external(&self) -> bool {
         self.external.is_some() || self.docker.is_some()
+    }
+
+    /// See `Surroundings::docker_api`.
+    pub fn chooses_docker_api(&self) -> bool {
+        self.surroundings().is_some_and(|around| around.docker_api.is_some())
     }
 
     pub fn mounts_docker_socket(&self) -> bool {

@@ -69,6 +69,54 @@ pub struct Surroundings {
     pub network: Option<NetworkOptions>,
     #[n(16)]
     pub keys: Option<KeyAccess>,
+    /// The options of mounts of the node's folders that have any, by their paths in the container (kind 9).
+    #[n(17)]
+    pub binds: Option<BTreeMap<String, Vec<BindOption>>>,
+    /// The path in the container of each device that has another one there, by its path on the node (kind 9).
+    #[n(18)]
+    pub device_paths: Option<BTreeMap<String, String>>,
+    /// These run in the container after each start, before it counts as running (kind 9).
+    #[n(19)]
+    pub post_start: Option<Vec<Hook>>,
+    /// `Some(true)`: a mount of Docker's socket gets Disco's, even on a node with Docker (kind 9).
+    #[n(20)]
+    pub docker_api: Option<bool>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum BindOption {
+    /// A missing folder is an error, and is not made.
+    #[n(0)]
+    NoCreate,
+    /// An empty folder gets the image's files and owner, like a new volume.
+    #[n(1)]
+    Copy,
+    /// What the node mounts below it later appears in the container.
+    #[n(2)]
+    Slave,
+}
+
+impl BindOption {
+    pub const ALL: [BindOption; 3] = [BindOption::NoCreate, BindOption::Copy, BindOption::Slave];
+
+    /// The word for it in `volumes`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            BindOption::NoCreate => "nocreate",
+            BindOption::Copy => "copy",
+            BindOption::Slave => "rslave",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Hook {
+    #[n(0)]
+    pub command: Vec<String>,
+    /// `None`: the task's.
+    #[n(1)]
+    pub user: Option<String>,
 }
 
 /// `None`: no limit.
@@ -107,6 +155,15 @@ impl Default for FileRights {
 }
 
 impl Surroundings {
+    /// Whether the mount at this path in the container has the option.
+    pub fn binds_with(&self, path: &str, option: BindOption) -> bool {
+        self.binds.as_ref().and_then(|binds| binds.get(path)).is_some_and(|options| options.contains(&option))
+    }
+
+    pub(super) fn is_of_kind_9(&self) -> bool {
+        self.binds.is_some() || self.device_paths.is_some() || self.post_start.is_some() || self.docker_api.is_some()
+    }
+
     /// See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose. The container shows `tmpfs` together with its folders.
@@ -123,6 +180,10 @@ impl Surroundings {
             files,
             network,
             keys,
+            binds,
+            device_paths,
+            post_start,
+            docker_api,
         } = self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
@@ -133,7 +194,14 @@ impl Surroundings {
             option("groups", groups.clone()),
             flag("no_new_privileges", no_new_privileges),
             option("seccomp", unconfined.then(|| "false".into())),
+            option("docker_api", docker_api.map(|is_on| is_on.to_string())),
         ];
+        let words = |all: &[BindOption]| all.iter().map(|one| one.as_str().into()).collect::<Vec<_>>();
+        options.extend(binds.iter().flatten().map(|(path, all)| option(&format!("volumes.{path}"), words(all))));
+        options.extend(device_paths.iter().flatten().map(|(device, path)| option(&format!("devices.{device}"), [path.clone()])));
+        for (at, Hook { command, user }) in post_start.iter().flatten().enumerate() {
+            options.extend([option(&format!("post_start.{at}"), command.clone()), option(&format!("post_start.{at}.user"), user.clone())]);
+        }
         options.extend(network.clone().unwrap_or_default().options());
         options.extend(sysctls.iter().map(|(name, value)| option(&format!("sysctls.{name}"), [value.clone()])));
         options.extend(limits.iter().map(|(name, limit)| option(&format!("limits.{name}"), [limit.to_string()])));

@@ -16,6 +16,7 @@ use disco_model::{
     health::{Check, HealthLimits, HealthPlan},
     runner::ExecOrder,
     secret::TaskSecrets,
+    surroundings::Hook,
     task::{AwaitedPorts, Exit, TaskEvent, TaskNumber},
 };
 use disco_os::helpers;
@@ -33,6 +34,8 @@ const REST: u32 = 2;
 /// How many bytes are kept from the end of a program's output.
 const OUTPUT_BYTES: usize = 200;
 
+/// How long a command of `post_start` may take.
+const HOOK_MAX: Duration = Duration::from_secs(600);
 /// How long a connection to an awaited port may take.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 
@@ -47,6 +50,8 @@ enum Plan {
 /// The checks of one running task.
 pub(super) struct Checks {
     plan: Plan,
+    /// They must succeed before the first check.
+    hooks: Vec<Hook>,
     /// The task's secrets, which a check command needs. `None` if an earlier runner started the task. The daemon must then send the secrets
     /// again.
     secrets: Option<TaskSecrets>,
@@ -73,14 +78,28 @@ impl Checks {
     ) -> Option<Checks> {
         let spec = &task.order.spec;
         let health = HealthPlan::of(spec.health.as_ref(), task.image.as_ref().and_then(|image| image.health.as_ref()));
-        let needs_none = !health.as_ref().is_some_and(|plan| matches!(plan.check, Check::Command(_))) || spec.secrets().next().is_none();
+        let hooks = spec.surroundings().and_then(|around| around.post_start.clone()).unwrap_or_default();
+        let runs_program = health.as_ref().is_some_and(|plan| matches!(plan.check, Check::Command(_))) || !hooks.is_empty();
+        let needs_none = !runs_program || spec.secrets().next().is_none();
         let plan = health
             .map(|plan| Plan::Health(plan, probe::Headers::of(spec)))
-            .or_else(|| task.order.awaited_ports.clone().map(Plan::Ports))?;
+            .or_else(|| task.order.awaited_ports.clone().map(Plan::Ports))
+            .or_else(|| (!hooks.is_empty()).then(|| Plan::Ports(AwaitedPorts::All(Default::default()))))?;
         let secrets = if needs_none { Some(TaskSecrets::new()) } else { secrets };
         let (messages, spawner) = (messages.clone(), spawner.clone());
         let pid = task.has_own_network().then_some(task.pid);
-        Some(Checks { plan, secrets, passed, going_on: None, task: task.number(), pid, first_pause: task.first_pause(), messages, spawner })
+        Some(Checks {
+            plan,
+            hooks,
+            secrets,
+            passed,
+            going_on: None,
+            task: task.number(),
+            pid,
+            first_pause: task.first_pause(),
+            messages,
+            spawner,
+        })
     }
 
     /// Takes the result of a check. The first pass is recorded on the disk.
@@ -115,15 +134,15 @@ impl Checks {
     /// Starts the checks, unless they are already running.
     pub(crate) fn go_on(&mut self) {
         let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else { return };
-        let checking =
-            keep_checking(self.plan.clone(), (self.task, self.pid), self.first_pause, secrets, self.passed, self.messages.clone());
+        let plan = (self.plan.clone(), if self.passed { Vec::new() } else { self.hooks.clone() });
+        let checking = keep_checking(plan, (self.task, self.pid), self.first_pause, secrets, self.passed, self.messages.clone());
         self.going_on = Some(self.spawner.spawn(checking));
     }
 }
 
 /// Reports every failed check. Reports a passed check only if it is the first success since a failure or since the task started.
 async fn keep_checking(
-    plan: Plan,
+    (plan, mut hooks): (Plan, Vec<Hook>),
     (task, pid): (TaskNumber, Option<u32>),
     first_pause: Duration,
     secrets: TaskSecrets,
@@ -138,7 +157,7 @@ async fn keep_checking(
     while !(ends && passed) {
         async_io::Timer::after(pause.min(every)).await;
         let began = Instant::now();
-        if let Some(result) = check(&plan, (task, pid), &secrets, &messages).await {
+        if let Some(result) = check((&plan, &mut hooks), (task, pid), &secrets, &messages).await {
             let works = result.is_ok();
             // Report the task's ports before reporting that it is healthy. Services that wait for this task connect as soon as it is
             // healthy, and their connections are forwarded only to ports that have been reported.
@@ -158,9 +177,9 @@ async fn keep_checking(
     }
 }
 
-/// Runs one check. Returns `None` if no check can run now.
+/// Runs the hooks that have yet to succeed, and then one check. Returns `None` if no check can run now.
 async fn check(
-    plan: &Plan,
+    (plan, hooks): (&Plan, &mut Vec<Hook>),
     (task, pid): (TaskNumber, Option<u32>),
     secrets: &TaskSecrets,
     messages: &Sender<Message>,
@@ -169,6 +188,20 @@ async fn check(
     messages.send(Message::Exec { task, answer }).await.ok()?;
     let _over = ExecOver(messages);
     let beside = beside.recv().await.ok()?.ok()?;
+    let order = |command: &[String]| ExecOrder {
+        task,
+        command: command.to_vec(),
+        terminal: None,
+        terminal_kind: String::new(),
+        secrets: secrets.clone(),
+        signal: None,
+    };
+    while let Some(Hook { command, user }) = hooks.first() {
+        if let Err(why) = run(beside.clone().with_user(user.clone()).ok()?, order(command), HOOK_MAX).await? {
+            return Some(Err(format!("`post_start` has failed: {why}")));
+        }
+        hooks.remove(0);
+    }
     let (plan, headers) = match plan {
         Plan::Health(plan, headers) => (plan, headers),
         Plan::Ports(awaited) => return accept(awaited, pid, beside).await,
@@ -176,11 +209,7 @@ async fn check(
     let patience = Duration::from_millis(plan.timeout_ms);
     match &plan.check {
         Check::Off => None,
-        Check::Command(command) => {
-            let order =
-                ExecOrder { task, command: command.clone(), terminal: None, terminal_kind: String::new(), secrets: secrets.clone() };
-            run(beside, order, patience).await
-        }
+        Check::Command(command) => run(beside, order(command), patience).await,
         Check::Tcp(port) => probe::tcp(beside, *port, patience).await,
         Check::Http(request) => probe::http(beside, request, headers, patience).await,
     }

@@ -83,7 +83,7 @@ impl Beside {
     }
 
     /// Replaces the user in this copy of the task's declaration. So the same rules apply as for a user that a service declares.
-    fn with_user(mut self, user: Option<String>) -> Result<Beside, String> {
+    pub(crate) fn with_user(mut self, user: Option<String>) -> Result<Beside, String> {
         if self.task.image.is_none() && user.as_ref().is_some_and(|user| user.contains(':')) {
             return Err("a group can be chosen only in a container: name the user alone".into());
         }
@@ -101,6 +101,17 @@ pub(super) async fn serve(
     user: Option<String>,
 ) -> io::Result<()> {
     let beside = beside.and_then(|beside| if beside.has_begun { Ok(beside) } else { Err("the task has not started yet".into()) });
+    if let Some(signal) = order.signal {
+        let send = |beside: Beside| {
+            let sent = beside.task.process().hold().and_then(|held| held.map_or(Ok(false), |process| process.signal(signal.into())));
+            sent.map_err(|error| format!("cannot send the signal {signal}: {error}"))
+        };
+        if let Err(why) = beside.and_then(send) {
+            return frame::send(&mut &*stream, &ExecOutput::Refused(why)).await;
+        }
+        frame::send(&mut &*stream, &ExecOutput::Started).await?;
+        return frame::send(&mut &*stream, &ExecOutput::Ended(Exit::Code(0))).await;
+    }
     let started = match beside.and_then(|beside| beside.with_user(user)) {
         Ok(beside) => helpers::unblock(move || start(&beside, &order).map(|running| (running, Box::new(beside)))).await,
         Err(why) => Err(why),

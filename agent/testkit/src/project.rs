@@ -67,7 +67,8 @@ impl Project {
 
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(programs::disco());
-        command.arg("--dir").arg(self.path()).args(args).env("NO_COLOR", "1").stdin(Stdio::null());
+        // The local nodes stand for servers, which get copies of mounted files.
+        command.arg("--dir").arg(self.path()).args(args).env("NO_COLOR", "1").env("DISCO_UPLOAD", "1").stdin(Stdio::null());
         command
     }
 

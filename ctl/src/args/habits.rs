@@ -3,11 +3,12 @@
 /// The habits, separated by `,`, and their hint. A flag follows its command.
 const HINTS: &[(&str, &str)] = &[
     ("compose,docker,stack,container", "leave this word out: `disco up`, `disco ps`, `disco down`"),
-    ("build,create,watch", "`disco up` builds and sends what has changed"),
-    ("config,up --dry-run", "`disco plan` checks the files, and shows what would change"),
-    ("kill,pause", "`disco stop` stops services"),
+    ("create,up --no-start,up --no-recreate", "`disco up SERVICE` starts one service, and leaves the others as they are"),
+    ("up --dry-run", "`disco plan` checks the files, and shows what would change"),
+    ("run -d,run --detach,run --name", "the task lasts as long as the command; for one that stays, use `disco up SERVICE`"),
+    ("run -p,run --publish", "`--service-ports` opens the ports of the service"),
+    ("pause", "`disco stop` stops services"),
     ("unpause", "`disco start` starts stopped services"),
-    ("rm", "`disco down SERVICE` removes a service"),
     ("ls", "`disco ps` lists the tasks, `disco project ls` the projects"),
     ("port", "`disco ps` shows the ports, and `disco forward` brings one to this machine"),
     ("stats", "`disco top` shows what tasks use"),
@@ -19,22 +20,9 @@ const HINTS: &[(&str, &str)] = &[
     ("inspect", "`disco service inspect SERVICE` shows a service"),
     ("attach", "`disco logs -f` follows the output, and `disco exec` opens a shell"),
     ("info", "`disco status` shows the cluster"),
-    ("version", "`disco --version` prints it"),
     ("rollback", "`disco apply --rollback` brings back the previous version"),
-    ("-f,--file,--env-file", "write it after the command: `disco up -f FILE`; cluster.js remembers it for all later commands"),
-    ("-p,--project-name,up -p", "COMPOSE_PROJECT_NAME names a new stack, and --project chooses a project of the cluster"),
-    ("--profile,up --profile", "set COMPOSE_PROFILES, for example in .env"),
-    ("up --force-recreate", "`disco down SERVICE` and then `disco up` make a new container"),
-    ("up --pull", "`disco up` always looks for newer images"),
-    ("up --scale", "`disco service scale SERVICE N` sets the number of tasks"),
-    (
-        "up SERVICE,up --no-deps",
-        "`disco up` takes the whole project and changes only what differs; `disco start SERVICE` starts a stopped service",
-    ),
     ("stop -t,stop --timeout,down -t,down --timeout,restart -t,restart --timeout", "set `stop_grace_period` in the Compose file"),
-    ("ps --format,ps --services", "`disco ps --json` prints JSON, and `disco service ls` lists the services"),
     ("exec -d,exec --detach", "a program in the background stays: `disco exec web sh -c 'PROGRAM >/dev/null 2>&1 &'`"),
-    ("run -e,run --env", "put `env` before the program: `disco run web env NAME=VALUE PROGRAM`"),
 ];
 
 pub fn hint(typed: &str) -> Option<&'static str> {

@@ -13,11 +13,11 @@ const EXIT: &str = "Exit status: 0 done, 1 negative answer, 2 error.";
 /// Each group's title, and the first words of its commands. The last group also gets the commands that none names.
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Every day", &["up", "down", "ps", "logs", "exec", "restart", "stop", "start", "status", "ui"]),
-    ("Projects", &["init", "add", "plan", "apply", "pull", "history", "deploy", "connect", "project"]),
-    ("Services", &["run", "cp", "forward", "service", "link", "image"]),
+    ("Projects", &["init", "add", "config", "plan", "apply", "build", "pull", "history", "deploy", "connect", "project"]),
+    ("Services", &["run", "watch", "kill", "rm", "cp", "forward", "service", "link", "image"]),
     ("Data", &["backup", "restore", "volume", "secret", "kv"]),
     ("Watching", &["list", "top", "events", "metrics", "doctor"]),
-    ("The cluster", &["bootstrap", "scale", "upgrade", "recover", "destroy", "node-id", "node", "instance", "token", "ca"]),
+    ("The cluster", &["bootstrap", "autostart", "scale", "upgrade", "recover", "destroy", "node-id", "node", "instance", "token", "ca"]),
     ("Other", &[]),
 ];
 
@@ -35,6 +35,8 @@ pub fn manual() -> String {
     page.section("Synopsis");
     page.text(&format!("`disco COMMAND [flags]`\n\n{EXIT} {TIME_HELP}\n\nEvery command takes these flags:"));
     table::GLOBAL.iter().for_each(|flag| page.item(&spelled(flag), flag.help));
+    page.text("These flags of Compose stand before the command:");
+    table::COMPOSE.iter().for_each(|flag| page.item(&spelled(flag), flag.help));
     for (title, specs) in groups() {
         page.section(title);
         for spec in specs {
@@ -118,6 +120,7 @@ fn of_group(words: &[String]) -> String {
 fn footer() -> String {
     let mut text = String::from("\nflags of every command:\n");
     list(&mut text, table::GLOBAL);
+    text.push_str("\nflags of Compose, before the command: -f FILE, --env-file FILE, --profile NAME, -p NAME\n");
     format!("{text}\n`disco COMMAND --help` explains a command. {EXIT}\n")
 }
 

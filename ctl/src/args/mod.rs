@@ -12,7 +12,7 @@ pub mod units;
 
 pub use table::Command;
 
-use crate::terminal::message::Failure;
+use crate::{compose::reading::Adjustments, terminal::message::Failure};
 use disco_model::spelling::nearest;
 use spec::ParsedArguments;
 use std::{ffi::OsString, path::PathBuf};
@@ -27,6 +27,30 @@ pub struct Global {
     pub binaries: Option<PathBuf>,
     pub project: Option<String>,
     pub json: bool,
+    /// Only some commands have this flag.
+    pub no_color: bool,
+    pub compose: ComposeFlags,
+}
+
+/// Compose's flags before the command. They hold for one call (`folder/call.rs`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ComposeFlags {
+    pub files: Vec<String>,
+    pub env_files: Vec<String>,
+    pub name: Option<String>,
+    pub adjustments: Adjustments,
+}
+
+impl ComposeFlags {
+    pub fn choose_files(&self) -> bool {
+        !self.files.is_empty() || !self.env_files.is_empty() || self.name.is_some()
+    }
+
+    /// Adds the flags that stand after the command.
+    pub fn add(&mut self, files: &table::ComposeFiles) {
+        self.files.extend([&files.first].into_iter().filter(|first| !first.is_empty()).chain(files.merge.iter().flatten()).cloned());
+        self.env_files.extend(files.env_files.iter().cloned());
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -44,7 +68,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
     let mut parser = lexopt::Parser::from_args(arguments);
     let mut typed: Vec<String> = Vec::new();
     let mut spec: Option<&'static Spec> = None;
-    let mut words = ParsedArguments::default();
+    let (mut words, mut before) = (ParsedArguments::default(), ParsedArguments::default());
     let mut help = false;
     let mut version = false;
     while let Some(argument) = parser.next().map_err(usage)? {
@@ -53,6 +77,9 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
             typed.push("add".into());
             spec = table::find(&typed);
         }
+        let is_before = typed.is_empty();
+        let find =
+            |is: &dyn Fn(&spec::Flag) -> bool| table::COMPOSE.iter().find(|flag| is_before && is(flag)).or_else(|| table::flag(spec, is));
         let (shown, flag) = match argument {
             Value(word) => {
                 let word = word.into_string().map_err(|w| Failure::error(format!("`{}` is not UTF-8", w.to_string_lossy())))?;
@@ -81,8 +108,13 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
                 version = true;
                 continue;
             }
-            Long(name) => (format!("--{name}"), table::flag(spec, |f| f.long == name)),
-            Short(letter) => (format!("-{letter}"), table::flag(spec, |f| f.short == Some(letter))),
+            Long(name) => (format!("--{name}"), find(&|f| f.long == name)),
+            Short(letter) => (format!("-{letter}"), find(&|f| f.short == Some(letter))),
+        };
+        let words = if flag.is_some_and(|flag| typed.is_empty() && table::COMPOSE.iter().any(|own| own.long == flag.long)) {
+            &mut before
+        } else {
+            &mut words
         };
         let Some(flag) = flag else { return if help { continue } else { Err(unknown_flag(&shown, spec)) } };
         let value = match flag.value {
@@ -111,7 +143,7 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
         }
         None => Command::Help(typed),
     };
-    Ok(Invocation { global: global(&words), command })
+    Ok(Invocation { global: global(&words, &before), command })
 }
 
 /// Takes all remaining words, even those that look like flags.
@@ -126,14 +158,21 @@ fn take_rest(words: &mut ParsedArguments, parser: &mut lexopt::Parser) -> Result
     Ok(())
 }
 
-fn global(words: &ParsedArguments) -> Global {
+fn global(words: &ParsedArguments, before: &ParsedArguments) -> Global {
     Global {
-        dir: words.value("dir").map(PathBuf::from),
+        dir: words.value("dir").or(before.value("project-directory")).map(PathBuf::from),
         socket: words.value("socket").map(PathBuf::from),
         discod: words.value("discod").map(PathBuf::from),
         binaries: words.value("binaries").map(PathBuf::from),
         project: words.value("project").map(str::to_owned),
         json: words.switch("json"),
+        no_color: words.switch("no-color"),
+        compose: ComposeFlags {
+            files: before.values("file").to_vec(),
+            env_files: before.values("env-file").to_vec(),
+            name: before.value("project-name").map(str::to_owned),
+            adjustments: Adjustments { profiles: [before, words].map(|words| words.values("profile")).concat(), ..Adjustments::default() },
+        },
     }
 }
 
@@ -146,8 +185,7 @@ fn check_operands(spec: &Spec, words: &ParsedArguments) -> Result<(), Failure> {
     if let Some(extra) =
         words.operands.get(spec.operands.len()).filter(|_| !spec.operands.iter().any(|o| o.takes_rest || o.name.ends_with("...")))
     {
-        let hint = habits::hint(&format!("{name} SERVICE")).map_or_else(|| format!("usage: {}", help::usage(spec)), str::to_owned);
-        return Err(Failure::error(format!("`disco {name}` does not take `{extra}`")).hint(hint));
+        return Err(Failure::error(format!("`disco {name}` does not take `{extra}`")).hint(format!("usage: {}", help::usage(spec))));
     }
     Ok(())
 }
@@ -161,6 +199,9 @@ fn unknown_flag(shown: &str, spec: Option<&'static Spec>) -> Failure {
     let failure = Failure::error(format!("`{of}` has no flag `{shown}`"));
     if let Some(hint) = habits::hint(&[spec.map_or(&[][..], |s| s.words), &[shown]].concat().join(" ")) {
         return failure.hint(hint);
+    }
+    if spec.is_some() && ["-f", "--file", "--env-file", "--profile", "-p", "--project-name"].contains(&shown) {
+        return failure.hint(format!("write it before the command: `disco {shown} …`"));
     }
     match nearest(shown, table::flags(spec).map(|f| format!("--{}", f.long))) {
         Some(near) => failure.hint(format!("did you mean `{near}`?")),

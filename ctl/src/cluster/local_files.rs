@@ -2,24 +2,34 @@
 //!
 //! The cluster says which paths it wants. `disco` packs them once per command, and sends a list of their digests along with the modules
 //! (cluster.js and its imports). With these digests, `disco plan` can report a changed file without sending it, and `disco apply` sends
-//! only what the cluster lacks.
+//! only what the cluster lacks. If the nodes run on this machine, nothing is sent: they mount the paths themselves.
 
 use super::{archive::Archive, client::Client};
 use crate::{
     folder::{
         context::Context,
+        guard,
         modules::{ENTRY, Modules},
         packed::{PackedFiles, place},
     },
     terminal::{message::Failure, out::Out},
 };
 use disco_model::{
+    builds::PlannedBuilds,
+    codec,
     container::image_name,
-    local_files::{FileList, Found},
+    local_files::{FileList, Found, volume_name},
     project::Project,
 };
 use proto::v1;
-use std::{path::Path, sync::Arc};
+use std::{fs, io::ErrorKind, net::SocketAddr, path::Path, sync::Arc};
+
+/// If it is set, nodes on this machine get copies too, like those of a server.
+const UPLOAD_VARIABLE: &str = "DISCO_UPLOAD";
+/// The endings of files that people mount. Any other missing path is taken for a folder, like `conf.d` or `example.org`.
+const ENDINGS: &str = "alloy bak bash cfg cnf conf config crt css csv db env gif gz hcl htaccess htm html htpasswd ico ini jar jpg js json jsonc \
+    key log lua md mjs pem php pid png properties pub py rb rules secret sh sock sql sqlite sqlite3 svg tar template tmpl toml tpl ts txt \
+    vcl xml yaml yml zip";
 
 /// The packed files and folders, each with its path in cluster.js.
 pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);
@@ -29,9 +39,21 @@ impl LocalFiles {
     ///
     /// # Errors
     /// A file is missing, cannot be read, or is too large.
-    pub async fn pack(context: &Context, out: Out, wanted: Vec<v1::WantedFiles>, modules: &mut Modules) -> Result<LocalFiles, Failure> {
+    pub async fn pack(context: &Context, out: Out, planned: &v1::PlanReply, modules: &mut Modules) -> Result<LocalFiles, Failure> {
         let (mut list, mut all) = (FileList::default(), Vec::new());
-        for v1::WantedFiles { path, written, has_volume } in wanted {
+        let is_here = are_nodes_here(context, planned)?;
+        for v1::WantedFiles { path, written, has_volume } in planned.local_files.iter().cloned() {
+            let (mounted_at, is_above) = (modules.mounts.get(&path).map_or(ENTRY, String::as_str), path.starts_with("./.."));
+            if is_here && (!has_volume || is_above) {
+                name_on_node(context, &path, mounted_at, &mut list)?;
+                continue;
+            } else if is_above {
+                let failure = Failure::negative(format!("{mounted_at}: `{}` is outside of the project folder", &path[2..]));
+                return Err(failure.hint("only files in it are sent to the nodes: run `disco` in a folder that has both, with -f"));
+            } else if is_here {
+                let (volume, how) = (volume_name(&path), "copy the data out with `disco cp`, run `disco down`, and put it into the folder");
+                out.say(format!("{path} stays a volume; to mount the folder itself, {how}, after `disco volume rm {volume}`"));
+            }
             let (folder, name) = (context.folder.clone(), path.clone());
             let packed = match smol::unblock(move || PackedFiles::of(&folder, &name)).await {
                 // The folder may hold the large or foreign files of a trial on this machine. The service has its own.
@@ -80,14 +102,10 @@ impl LocalFiles {
             };
             list.found.insert(path, found);
         }
-        if !list.found.is_empty() {
+        if list != FileList::default() {
             modules.name_files(&list);
         }
         Ok(LocalFiles(all))
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 
     /// Each archive, with the name of its image in the project.
@@ -100,7 +118,7 @@ impl LocalFiles {
     /// # Errors
     /// The cluster refuses a file, or a file has changed since it was packed.
     pub async fn send(self, client: &mut Client, out: Out, project: &Project) -> Result<(), Failure> {
-        if self.is_empty() {
+        if self.0.is_empty() {
             return Ok(());
         }
         let there = client.status(false).await.map_err(|e| e.failure("cannot see which files the cluster has"))?.images;
@@ -116,10 +134,51 @@ impl LocalFiles {
     }
 }
 
+/// Whether the nodes run on this machine, and the client may give them its folders.
+fn are_nodes_here(context: &Context, planned: &v1::PlanReply) -> Result<bool, Failure> {
+    let is_admin = codec::decode::<PlannedBuilds>(&planned.node_builds).is_ok_and(|builds| builds.is_admin);
+    if !planned.knows_scopes
+        || !is_admin
+        || context.socket.is_some()
+        || std::env::var_os(UPLOAD_VARIABLE).is_some_and(|value| !value.is_empty())
+    {
+        return Ok(false);
+    }
+    let is_loopback = |address: &String| address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback());
+    Ok(context.cluster()?.is_some_and(|cluster| cluster.provider == "local") && context.addresses()?.iter().all(is_loopback))
+}
+
+/// Lets the nodes mount a path themselves. They make a missing folder.
+fn name_on_node(context: &Context, path: &str, mounted_at: &str, list: &mut FileList) -> Result<(), Failure> {
+    let there = crate::compose::plain_path(&context.folder.join(path));
+    let refuse = || Failure::negative(format!("{mounted_at}: cannot mount {path}"));
+    match guard::outside(&context.folder, &there) {
+        Err(error) if error.kind() == ErrorKind::NotFound && is_named_like_a_file(path) => return Err(missing(path, true, mounted_at)),
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(refuse().caused_by(&error)),
+        _ => {}
+    }
+    // Only a folder around the project's own is searched for other projects.
+    let beside =
+        fs::read_dir(&there).into_iter().filter(|_| context.folder.starts_with(&there)).flatten().flatten().map(|entry| entry.path());
+    let folders = beside.chain([there.clone(), context.folder.clone()]);
+    let keys = folders
+        .flat_map(|folder| [guard::OWN, guard::IMAGE].map(|name| folder.join(name)))
+        .filter(|keys| keys.is_dir() && guard::has_keys(keys));
+    list.hidden.extend(keys.filter(|keys| keys.starts_with(&there)).map(|keys| keys.display().to_string()));
+    let there =
+        there.to_str().filter(|text| !text.contains(char::is_control)).ok_or_else(|| refuse().because("its path is no plain text"))?;
+    list.on_node.insert(path.to_owned(), there.to_owned());
+    Ok(())
+}
+
 /// Whether a missing path is probably a file, like `nginx.conf` or `Caddyfile`. For such a path, `disco` reports an error. Docker, in
 /// contrast, would create a folder there, and the program in the container would fail for no obvious reason.
 fn is_named_like_a_file(path: &str) -> bool {
-    Path::new(path).extension().is_some() || path.ends_with("file")
+    let ending = Path::new(path)
+        .file_name()
+        .and_then(|name| Some(name.to_str()?.rsplit_once('.')?))
+        .filter(|(stem, ending)| !stem.is_empty() || !["config", "log"].contains(ending));
+    ending.is_some_and(|(_, ending)| ENDINGS.split_whitespace().any(|known| known == ending)) || path.ends_with("file")
 }
 
 /// `place`: the file that mounts it.
@@ -138,6 +197,9 @@ mod tests {
     #[test]
     fn a_missing_file_is_recognized_by_its_name() {
         let table = [("./Caddyfile", true), ("./conf/nginx.conf", true), ("./data", false), ("./blog/uploads", false)];
+        let table =
+            [&table[..], &[("./.env", true), ("./conf.d", false), ("./.config", false), ("./example.org", false), ("./v1.12", false)]]
+                .concat();
         assert!(table.iter().all(|(path, expected)| is_named_like_a_file(path) == *expected));
     }
 }

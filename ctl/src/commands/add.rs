@@ -5,9 +5,10 @@ use super::init;
 use crate::args::{Global, table::ComposeFiles};
 use crate::compose::{
     Stack, is_compose,
-    reading::{Naming, Reading, SEPARATOR},
+    reading::{Naming, Reading},
     script,
 };
+use crate::folder::call::{from_project, inside};
 use crate::folder::cluster_js::with_lines;
 use crate::folder::context::{Context, replace_file};
 use crate::folder::modules::{self, ENTRY};
@@ -65,18 +66,10 @@ pub fn init(global: &Global, out: Out, provider: &str, given: &ComposeFiles, eje
     write_with_stack(global, out, files, next, given, eject)
 }
 
-/// Whether cluster.js imports exactly these files.
-pub fn is_declared(context: &Context, given: &ComposeFiles) -> Result<bool, Failure> {
-    let text = fs::read_to_string(context.folder.join(ENTRY)).unwrap_or_default();
-    let wanted = reading(context, given)?;
-    let found = modules::reading_of(&text, &inside(context, &given.first)?);
-    Ok(found.is_some_and(|found| (found.merge, found.env_files) == (wanted.merge, wanted.env_files)))
-}
-
 fn reading(context: &Context, given: &ComposeFiles) -> Result<Reading, Failure> {
     let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
     let (merge, env_files) = (given.merge.as_deref().map(paths).transpose()?, paths(&given.env_files)?);
-    Ok(Reading { name: Naming::New, merge, env_files, traefik: true, at_localhost: given.at_localhost })
+    Ok(Reading { name: Naming::New, merge, env_files, traefik: true, at_localhost: given.at_localhost, ..Reading::default() })
 }
 
 /// Writes the files of an example, with the services of the Compose file.
@@ -117,7 +110,8 @@ impl Addition {
         if let Some((_, why)) = stack.unprotected.first() {
             return Err(Failure::negative(format!("cannot use {file}")).because(why.clone()).hint(modules::DO_WITHOUT));
         }
-        stack.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
+        // `disco up` goes on, and says them then.
+        stack.warnings.iter().filter(|_| !given.at_localhost).for_each(|warning| out.say(format!("warning: {}", plain(warning))));
         let mut name: String = stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
         // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is reserved by JavaScript or Disco.
         if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name) {
@@ -145,35 +139,6 @@ fn is_free(name: &str) -> bool {
         extends false finally for function if implements import in instanceof interface let new null package private protected public \
         return static super switch this throw true try typeof undefined var void while with yield";
     !OF_DISCO.split(' ').chain(OF_JAVASCRIPT.split(' ')).any(|word| word == name)
-}
-
-/// Returns the way from the project folder to a file, which may be outside of it. The file is looked up as in `inside`.
-fn from_project(context: &Context, file: &str) -> Result<String, Failure> {
-    let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
-    let path = if Path::new(file).exists() { Path::new(".").join(file) } else { context.folder.join(file) };
-    // The file itself may be a link that is changed later, like `.env.current`.
-    let folder = fs::canonicalize(path.parent().unwrap_or(&path)).map_err(|e| cannot().caused_by(&e))?;
-    let path = folder.join(path.file_name().unwrap_or_default());
-    let way = |(up, folder): (usize, &Path)| Some("../".repeat(up) + path.strip_prefix(folder).ok()?.to_str()?);
-    let found = if file.starts_with('/') && !path.starts_with(&context.folder) {
-        Some(file.to_owned())
-    } else {
-        context.folder.ancestors().enumerate().find_map(way)
-    };
-    found.filter(|path| !path.contains(SEPARATOR)).ok_or_else(|| cannot().because(format!("its path must be UTF-8, without `{SEPARATOR}`")))
-}
-
-/// Returns the path of a Compose file, relative to the project folder. A relative `file` is looked up in the current folder first, then in
-/// the project folder.
-fn inside(context: &Context, file: &str) -> Result<String, Failure> {
-    let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
-    let found = fs::canonicalize(file).or_else(|_| fs::canonicalize(context.folder.join(file))).map_err(|e| cannot().caused_by(&e))?;
-    let inside = found.strip_prefix(&context.folder).ok().and_then(Path::to_str);
-    let inside = inside.ok_or_else(|| {
-        let failure = cannot().because(format!("it is not in the project folder {}", context.folder.display()));
-        failure.hint("it must be there, with the files it uses: run this in the Compose file's folder, or name that folder with --dir")
-    })?;
-    Ok(inside.to_owned())
 }
 
 fn write_new(path: &Path, text: &str) -> Result<(), Failure> {

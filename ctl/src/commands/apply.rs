@@ -13,39 +13,64 @@ use crate::{
         text::Paint,
     },
 };
-use disco_model::{problem::Problem, project::Project, service::single_of};
+use disco_model::{planned::PlannedChange, problem::Problem, project::Project, service::single_of};
 use proto::v1::{self, project_write::Change, write_request::Op};
 use std::collections::BTreeSet;
 
 const CANNOT: &str = "cannot apply";
 
-pub async fn run(session: ClusterSession, yes: bool, wait: bool, overwrite: bool) -> Result<Exit, Failure> {
-    run_with(session, Manner { asks: |_| true, retries: false }, yes, wait, overwrite).await
+pub async fn run(mut session: ClusterSession, yes: bool, waits: bool, overwrites: bool) -> Result<Exit, Failure> {
+    let modules = Modules::collect(&session.context)?;
+    run_with(&mut session, modules, Manner { waits, overwrites, ..Manner::default() }, yes).await.map(|_| Exit::Done)
 }
 
-/// What differs between `disco apply` and `disco up`.
+/// What differs between `disco apply` and the commands of Compose.
+#[derive(Clone, Copy)]
 pub struct Manner {
     /// Which changes need a question.
     pub asks: fn(&v1::PlannedChange) -> bool,
     /// An update that has stopped earlier gets another attempt, because its cause may be gone.
     pub retries: bool,
+    pub waits: bool,
+    pub overwrites: bool,
+    /// It is a step of another command: it prints no document, and stores no version that changes nothing.
+    pub is_step: bool,
 }
 
-pub async fn run_with(
-    mut session: ClusterSession,
-    Manner { asks, retries }: Manner,
-    yes: bool,
-    wait: bool,
-    overwrite: bool,
-) -> Result<Exit, Failure> {
-    let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
-    modules.warn(session.out);
+impl Default for Manner {
+    fn default() -> Manner {
+        Manner { asks: |_| true, retries: false, waits: true, overwrites: false, is_step: false }
+    }
+}
+
+pub struct Applied {
+    /// Of the version; 0: none was stored.
+    pub index: u64,
+    pub modules: Modules,
+}
+
+/// Like `is_weighty`, for a person who has asked to remove services.
+pub fn loses_data(change: &v1::PlannedChange) -> bool {
+    let read = change.coded.as_ref().and_then(|coded| PlannedChange::read(&coded.into()));
+    difference::is_weighty(change) && !matches!(read, Some(PlannedChange::ServiceRemoved { lost: None, .. }))
+}
+
+pub async fn run_with(session: &mut ClusterSession, mut modules: Modules, manner: Manner, yes: bool) -> Result<Applied, Failure> {
+    let (project, Manner { asks, retries, waits: wait, overwrites: overwrite, is_step }) = (session.project()?, manner);
+    if !is_step {
+        modules.warn(session.out);
+    }
     let mut planned = plan::ask_with_logins(&mut session.client, session.out, &project, &modules).await?;
-    let files = LocalFiles::pack(&session.context, session.out, std::mem::take(&mut planned.local_files), &mut modules).await?;
-    if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned, yes).await? || !files.is_empty() {
+    let files = LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await?;
+    if send_changed(&mut session.client, &session.context, session.out, &project, &modules, &planned, yes).await?
+        || !planned.local_files.is_empty()
+    {
         planned = plan::ask(&mut session.client, &project, &modules).await?;
     }
     let changes = std::mem::take(&mut planned.changes);
+    if is_step && changes.is_empty() {
+        return Ok(Applied { index: 0, modules });
+    }
     plan::warn(session.out, &planned);
     modules.check_protections(session.out, |service| !plan::is_added(&changes, service))?;
     let ports = planned.open_ports.as_ref();
@@ -86,26 +111,28 @@ pub async fn run_with(
     let is_commit = std::env::var_os(version::COMMIT_VARIABLE).is_some();
     if !wait {
         if !is_commit && let Ok(status) = session.client.status(false).await {
-            retry_ports(&mut session, &project, &status).await?;
+            retry_ports(session, &project, &status).await?;
         }
         provider::change_ports(&session.context, session.out, ports);
         provider::repair_or_warning(&session.context, session.out);
-        return done(&session, &document, &format!("sent {} to the cluster", modules.summary()));
+        return done(session, &document, &format!("sent {} to the cluster", modules.summary())).map(|_| Applied { index, modules });
     }
     let progress = Progress::new(session.out);
     let status = rollout::until_loaded(&mut session.client, &project, index).await?;
     session.remember(&status).await;
     progress.line(format!("loaded {}", modules.summary()));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
+    let is_concerned = |name: &String| modules.concerns(&project.short_name(name));
     let mut names = awaited(&project, &changes, &status);
+    names.retain(|name| !changes.is_empty() || is_concerned(name));
     names.extend(unfinished(&project, &status).into_iter().filter(|name| is_commit && !names.contains(name)).collect::<Vec<_>>());
-    for name in stalled(&project, &changes, &status).into_iter().filter(|_| retries) {
+    for name in stalled(&project, &changes, &status).into_iter().filter(|name| retries && is_concerned(name)) {
         progress.line(format!("trying the update of {name} again"));
         session.client.write(Op::ServiceRestart(v1::ServiceName { name: name.clone() })).await.map_err(|e| e.failure(CANNOT))?;
         names.extend(Some(name).filter(|name| !names.contains(name)));
     }
     if !is_commit {
-        let retried = retry_ports(&mut session, &project, &status).await?;
+        let retried = retry_ports(session, &project, &status).await?;
         names.extend(retried.into_iter().filter(|name| !names.contains(name)).collect::<BTreeSet<_>>());
     }
     let rolled = rollout::until_applied(&mut session.client, Some((&project, index)), &names, |words| progress.line(words)).await;
@@ -127,14 +154,17 @@ pub async fn run_with(
         session.out.say(format!("warning: {}", failure.in_one_line()));
     }
     let status =
-        if held.is_empty() { rolled? } else { held_files::settle(&mut session, &project, &mut modules, &planned, held, overwrite).await? };
+        if held.is_empty() { rolled? } else { held_files::settle(session, &project, &mut modules, &planned, held, overwrite).await? };
     ports_in_use(&project, &status).for_each(|problem| session.out.say(format!("warning: {problem}")));
     let names = unfinished(&project, &status);
     if !names.is_empty() {
         let names = names.join(", ");
         session.out.say(format!("warning: other services do not run as declared: {names}; see `disco status`"));
     }
-    done(&session, &document, "applied")
+    if !is_step {
+        done(session, &document, "applied")?;
+    }
+    Ok(Applied { index, modules })
 }
 
 fn ports_in_use(project: &Project, status: &v1::Status) -> impl Iterator<Item = Problem> {

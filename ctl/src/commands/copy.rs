@@ -23,6 +23,7 @@ const WAITING_BYTES: usize = 256 * 1024;
 ///
 /// The script first unpacks the archive into an empty folder, because a hostile sender could add files that were not requested.
 const UNPACK: &str = r#"set -eu
+if [ "$2" = . ]; then mkdir -p "$1"; exec tar -xf - --no-same-owner --no-same-permissions -C "$1"; fi
 if [ -d "$1" ]; then folder=$1 to=$1/$2; else folder=$(dirname "$1") to=$1; fi
 new=$(mktemp -d "$folder/.disco-cp.XXXXXX")
 trap 'rm -rf "$new"' EXIT
@@ -54,12 +55,21 @@ impl Place {
     }
 }
 
-pub async fn run(mut session: ClusterSession, from: &str, to: &str) -> Result<Exit, Failure> {
+pub async fn run(session: ClusterSession, from: &str, to: &str) -> Result<Exit, Failure> {
+    copy(session, (from, to), (Place::parse(from), Place::parse(to))).await
+}
+
+pub async fn into_task(session: ClusterSession, file: &Path, task: &str, path: &Path) -> Result<Exit, Failure> {
+    let places = (Place::Here(file.into()), Place::Beside { task: task.into(), path: path.into() });
+    copy(session, (&file.to_string_lossy(), task), places).await
+}
+
+async fn copy(mut session: ClusterSession, (from, to): (&str, &str), places: (Place, Place)) -> Result<Exit, Failure> {
     let cannot = format!("cannot copy `{from}` to `{to}`");
     let start = |task: String, command: Vec<String>| Input::Start(v1::ExecStart { task, command, ..Default::default() });
     let (meter, label) = (Meter::default(), format!("copying {from}"));
     let failed = |why: String| Failure::negative(cannot.as_str()).because(why);
-    match (Place::parse(from), Place::parse(to)) {
+    match places {
         (Place::Here(file), Place::Beside { task, path }) => {
             let (folder, name) = parts(&file).map_err(failed)?;
             let packed = pack(&folder, &name);
@@ -101,8 +111,11 @@ pub async fn run(mut session: ClusterSession, from: &str, to: &str) -> Result<Ex
     Ok(Exit::Done)
 }
 
-/// Splits a path into its parent folder and its last component.
+/// Splits a path into its parent folder and its last component. `folder/.` means the content of the folder.
 fn parts(path: &Path) -> Result<(String, String), String> {
+    if path.to_string_lossy().ends_with("/.") {
+        return Ok((path.to_string_lossy().into_owned(), ".".into()));
+    }
     let name = path.file_name().ok_or_else(|| format!("{} does not end with the name of a file or folder", path.display()))?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     Ok((folder.to_string_lossy().into_owned(), name.to_string_lossy().into_owned()))

@@ -18,10 +18,11 @@ use std::time::Duration;
 
 pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
-    if !context.disco().exists() {
+    if !context.disco().exists() || context.node.is_some() {
         out.say(format!("there is no cluster in {}: nothing to destroy", context.folder.display()));
         return Ok(Exit::Done);
     }
+    let unit = super::autostart::unit_of(&context);
     let mut project = Project::open(context.clone(), out, spawner, site_of)?;
     let name = project.settled.as_ref().map(|site| site.cluster.name.clone());
     let mut left = Vec::new();
@@ -58,6 +59,9 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Res
     let project = ops.into_project();
     let progress = project.progress;
     project.remove()?;
+    if let Some(Err(failure)) = unit.as_deref().map(super::autostart::remove) {
+        out.say(format!("warning: {}", failure.in_one_line()));
+    }
     let Some(name) = name else { return Ok(Exit::Done) };
     if left.is_empty() {
         progress.line(format!("cluster {name} is destroyed"));

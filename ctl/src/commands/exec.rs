@@ -53,7 +53,7 @@ pub async fn attach(
 ) -> Result<Exit, Failure> {
     let terminal = raw::size().filter(|_| terminal).map(size);
     let kind = std::env::var("TERM").unwrap_or_else(|_| "xterm".into());
-    let start = v1::ExecStart { task, command, terminal, terminal_kind: kind };
+    let start = v1::ExecStart { task, command, terminal, terminal_kind: kind, signal: None };
     let (input, inputs) = async_channel::bounded(AHEAD);
     let has_user = user.is_some();
     let start = match user {
@@ -95,6 +95,26 @@ pub async fn attach(
     let ended = printed.or(resized).or(unreadable).await;
     drop(raw);
     ended
+}
+
+/// Runs a program that reads nothing.
+///
+/// # Errors
+/// It cannot run, or has failed.
+pub async fn without_input(mut session: ClusterSession, task: &str, command: Vec<String>) -> Result<(), Failure> {
+    let what = format!("`{}` has failed in {task}", command.join(" "));
+    let start = v1::ExecStart { task: session.service_name(task).await?, command, ..Default::default() };
+    let (input, inputs) = async_channel::bounded(1);
+    let _ = input.try_send(Input::End(v1::Done {}));
+    let mut outputs = session.client.exec(Input::Start(start), inputs).await.map_err(|error| error.failure(what.as_str()))?;
+    while let Ok(Some(v1::ExecOutput { output: Some(output) })) = outputs.message().await {
+        match print(output)? {
+            Some(Exit::Program(0)) => return Ok(()),
+            Some(_) => break,
+            None => {}
+        }
+    }
+    Err(Failure::negative(what))
 }
 
 /// Prints the output in this message. If the message reports the end of the program, returns the exit status instead.

@@ -3,6 +3,7 @@
 pub mod add;
 pub mod admins;
 pub mod apply;
+mod autostart;
 mod backup;
 mod backup_file;
 pub mod bootstrap;
@@ -12,6 +13,7 @@ pub mod connect;
 pub mod copy;
 mod deploy;
 pub mod destroy;
+mod destroy_projects;
 mod doctor;
 mod doctor_ports;
 pub mod eval;
@@ -57,10 +59,12 @@ pub mod volume;
 
 use crate::{
     args::{Command, Invocation, completions, help},
+    folder::context::Context,
     project::take_over::Consent,
     terminal::{
         message::{Exit, Failure},
         out::Out,
+        text::Paint,
     },
 };
 use proto::Spawner;
@@ -69,12 +73,19 @@ use session::ClusterSession;
 pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Failure> {
     let Invocation { global, command } = invocation;
     let out = Out::new(global.json);
+    let out = if global.no_color { Out { paint: Paint::off(), ..out } } else { out };
     let session = || ClusterSession::open(&global, out, spawner);
+    if let Some(done) = everyday::before_first_up(&global, out, &command)? {
+        return Ok(done);
+    }
     match command {
         Command::Help(words) => out.data(help::text(&words)).map(|()| Exit::Done),
         Command::Version => out.data(format!("disco {}\n", env!("DISCO_VERSION"))).map(|()| Exit::Done),
         Command::Manual => out.data(help::manual()).map(|()| Exit::Done),
         Command::Up(wish) => everyday::up::run(&global, out, spawner, wish).await,
+        Command::Build(wish) => everyday::build::run(&global, out, spawner, wish).await,
+        Command::Config(wish) => everyday::config::run(&global, out, wish),
+        Command::Autostart(wish) => autostart::run(&global, out, spawner, wish).await,
         Command::Everyday(command) => everyday::run(session()?, command).await,
         Command::LogsOfMany(services, wanted) => everyday::all_logs::run(session()?, spawner, &services, wanted).await,
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),
@@ -82,10 +93,16 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Init { compose: Some(files), provider, eject, .. } => add::init(&global, out, &provider, &files, eject),
         Command::Init { provider, .. } => init::run(&global, out, &provider),
         Command::Add { files, eject } => add::run(&global, out, &files, eject),
+        Command::Bootstrap { yes, .. } if Context::new(&global)?.node.is_some() => {
+            everyday::up::run(&global, out, spawner, crate::args::table::Up { detach: true, yes, ..Default::default() }).await
+        }
         Command::Bootstrap { yes, take_over } => bootstrap::run(&global, out, spawner, Consent { yes, take_over }).await,
         Command::Backup(file) => backup_file::run(session()?, &file).await,
         Command::Restore { file, yes } => restore::run(&global, out, spawner, &file, yes).await,
-        Command::Destroy { yes } => destroy::run(&global, out, spawner, yes).await,
+        Command::Destroy { yes } => match &destroy_projects::of(&Context::new(&global)?)[..] {
+            [] => destroy::run(&global, out, spawner, yes).await,
+            projects => destroy_projects::run(&global, out, spawner, projects, yes).await,
+        },
         Command::Status { watch, stale } => status::run(session()?, spawner, watch, stale).await,
         Command::Doctor => doctor::run(&global, out, spawner).await,
         Command::Scale { nodes, yes } => scale::run(&global, out, spawner, nodes, yes).await,
@@ -112,7 +129,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Copy { from, to } => copy::run(session()?, &from, &to).await,
         Command::Forward { service, port, local } => forward::run(session()?, spawner, &service, port, local).await,
         Command::Exec { task, command, terminal, user } => exec::run(session()?, &task, command, terminal, user).await,
-        Command::Run { service, command, terminal } => run::run(session()?, &service, command, terminal).await,
+        Command::Run(wish) => run::run(&global, out, spawner, wish).await,
         Command::Eval(expression) => eval::run(session()?, &expression).await,
         Command::Repl => repl::run(session()?).await,
         Command::Names(kind) => names::run(session()?, &kind).await,

@@ -9,7 +9,7 @@ use crate::{
     render::{json, plan as difference},
     script::{hooks::Script, rehearsal},
     terminal::{
-        message::{Exit, Failure},
+        message::{ErrorCode, Exit, Failure},
         out::Out,
         prompt,
         text::plain,
@@ -21,6 +21,7 @@ use std::{collections::BTreeSet, io::IsTerminal as _};
 
 /// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as a change of a service's Unix user.
 pub const LATER: &str = "!";
+const NO_SCOPES: &str = "too_old";
 
 /// Shows what `disco apply` would change. If there is no cluster yet, shows what `disco bootstrap` would create.
 pub async fn before_or_after(global: &Global, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
@@ -36,7 +37,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     modules.warn(session.out);
     let mut reply = ask_for_all(&mut session.client, &project, &modules).await?;
     if !reply.local_files.is_empty() {
-        LocalFiles::pack(&session.context, session.out, reply.local_files, &mut modules).await.map_err(Failure::into_no)?;
+        LocalFiles::pack(&session.context, session.out, &reply, &mut modules).await.map_err(Failure::into_no)?;
         reply = ask_for_all(&mut session.client, &project, &modules).await?;
     }
     modules.check_protections(session.out, |service| !is_added(&reply.changes, service))?;
@@ -121,8 +122,13 @@ async fn send(client: &mut Client, project: &Project, modules: &Modules) -> Resu
 }
 
 fn checked(reply: v1::PlanReply, modules: &Modules) -> Result<v1::PlanReply, Failure> {
+    if !modules.scope.only.is_empty() && !reply.knows_scopes {
+        let failure = Failure::negative("this cluster takes only all services at once").coded(ErrorCode::own(NO_SCOPES));
+        return Err(failure.hint("name none, or run `disco upgrade` and `disco upgrade --finish`"));
+    }
     if reply.error.is_empty() {
-        return Ok(reply);
+        let is_unknown = |name: &&String| !reply.chosen.keys().any(|full| Project::of(full).short_name(full) == **name);
+        return modules.scope.only.iter().find(is_unknown).map_or(Ok(()), |name| Err(modules.no_service(name))).map(|()| reply);
     }
     let failure = Failure::negative("the script failed").because(reply.error);
     // An earlier release does not know the options into which Compose files are turned.

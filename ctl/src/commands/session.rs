@@ -37,10 +37,14 @@ impl ClusterSession {
 
     /// What this folder declares for the command's project. Empty if that cannot be read: most commands must work while a file is broken.
     pub fn declared(&self) -> Modules {
+        Modules::collect(&self.context).ok().filter(|_| self.is_about_folder()).unwrap_or_default()
+    }
+
+    /// False if `--project` names another project than that of the folder's files.
+    pub fn is_about_folder(&self) -> bool {
         let mut folder = self.context.clone();
         folder.project = None;
-        let is_own = modules::project(&folder) == self.project();
-        Modules::collect(&self.context).ok().filter(|_| is_own).unwrap_or_default()
+        self.context.call.flags.choose_files() && self.context.call.project.is_some() || modules::project(&folder) == self.project()
     }
 
     /// The full name of a service or task. `web` also means the `web` of a Compose file, like `blog-web`, unless a service has that name.

@@ -25,11 +25,6 @@ impl Files<'_> {
         path.strip_prefix(self.project).unwrap_or(path).display().to_string()
     }
 
-    /// A file that a container gets as it is.
-    pub fn exact(&self, path: &Path) -> io::Result<String> {
-        String::from_utf8(self.bytes(path)?).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8 text"))
-    }
-
     /// A Compose file or a file with variables. It may be UTF-16, which begins with a byte order mark. As in Compose, bytes that are not
     /// UTF-8 become U+FFFD, which does no harm in a comment.
     pub fn text(&self, path: &Path) -> io::Result<String> {
@@ -51,7 +46,7 @@ impl Files<'_> {
         })
     }
 
-    fn bytes(&self, path: &Path) -> io::Result<Vec<u8>> {
+    pub fn bytes(&self, path: &Path) -> io::Result<Vec<u8>> {
         self.budget.spend(FILE_BYTES).map_err(io::Error::other)?;
         let bytes = (self.read)(path)?;
         self.budget.spend(bytes.len() * BYTES_A_BYTE).map_err(io::Error::other)?;

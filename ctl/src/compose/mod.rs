@@ -3,8 +3,10 @@
 //! `disco` reads the file; nodes get only the result. The services of one Compose file are called a stack. A stack `blog` with the service
 //! `db` declares the service `blog-db`. The other services of the stack reach it under the name `db`.
 
+mod adjust;
 mod budget;
 mod compat;
+pub mod config;
 mod env_file;
 mod fields;
 mod files;
@@ -27,13 +29,15 @@ mod yaml;
 mod tests;
 
 pub use env_file::read_env_file;
-pub use load::DEFAULTS;
-pub use service::full_name;
+pub use files::ReadFile;
+pub use load::{DEFAULTS, plain_path};
+pub use secrets::secrets_of;
+pub use service::{WatchRule, full_name};
 
 use budget::{Budget, VALUE_BYTES};
 use disco_model::limits::{NAME_BYTES_MAX, SERVICES_MAX};
-use files::{Files, ReadFile};
-use load::{Loader, PROJECT_NAME, plain_path};
+use files::Files;
+use load::{Loader, PROJECT_NAME};
 use names::Names;
 use notes::Notes;
 use reading::Reading;
@@ -46,7 +50,7 @@ use std::{
 };
 use traefik::Traefik;
 use variables::Variables;
-use yaml::{Entry, Map, Value};
+use yaml::{Entry, Map, Node, Value};
 
 /// What a Compose file declares.
 #[derive(Clone, Debug, PartialEq)]
@@ -56,12 +60,26 @@ pub struct Stack {
     pub file: String,
     /// Each service's name in the project, and its declaration in the form that `cluster.service` expects.
     pub services: Vec<(String, Options<String, Json>)>,
+    /// The names in the project of the services whose profiles are not active.
+    pub inactive: Vec<String>,
+    /// The names of all profiles.
+    pub profiles: BTreeSet<String>,
+    /// See `config::document`.
+    pub document: Json,
+    /// See `Scope`.
+    pub shared_networks: BTreeSet<String>,
+    pub shared_volumes: BTreeSet<String>,
+    pub descriptions: BTreeMap<String, String>,
+    pub watched: Vec<WatchRule>,
+    /// Whether a service has a `restart` with which Docker starts it at boot.
+    pub restarts: bool,
+    pub runs_traefik: bool,
     /// For services without ports: the port that visitors reach if `cluster.stack()` adds `public`.
     pub exposed: BTreeMap<String, u16>,
     /// The volumes of the section `volumes` that no other stack can mean: those without `external` and `name`.
     pub private_volumes: Vec<String>,
     /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
-    pub secrets: BTreeMap<String, String>,
+    pub secrets: BTreeMap<String, Vec<u8>>,
     /// The private values that builds need, by the names that `{ env: NAME }` has in the declarations. They stay on this machine.
     pub build_values: BTreeMap<String, String>,
     /// The file and line of each mount of a path in the project folder, by that path.
@@ -92,6 +110,13 @@ fn private_volumes(top: &Map, stack: &str) -> Vec<String> {
     volumes.0.iter().filter(|entry| !is_shared(entry)).map(|entry| full_name(stack, &entry.name)).collect()
 }
 
+/// Splits a command line as Compose does.
+pub fn words(line: &str) -> Vec<String> {
+    let place = yaml::Place { file: yaml::File { name: String::new(), folder: PathBuf::new() }.into(), line: 1 };
+    let words = Node { place, value: Value::Text(yaml::Text::new(line)), tag: None }.words();
+    words.map_or_else(|_| vec![line.to_owned()], |(words, _)| words.into_iter().map(|word| word.text).collect())
+}
+
 /// Whether a module with this name is a Compose file.
 pub fn is_compose(name: &str) -> bool {
     [".yaml", ".yml"].iter().any(|end| name.ends_with(end))
@@ -106,21 +131,11 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let (notes, budget) = (Notes::default(), Budget::default());
     let files = Files { project, read, budget: &budget, notes: &notes };
     let loader = Loader { files: &files };
-    let path = project.join(file);
-    let in_project = |paths: &[String]| paths.iter().map(|path| plain_path(&project.join(path))).collect::<Vec<_>>();
-    let variables =
-        loader.with_env(&Variables::of_shell(environment), &in_project(&reading.env_files), path.parent().unwrap_or(project))?;
-    let paths = match &reading.merge {
-        Some(more) => [vec![path.clone()], in_project(more)].concat(),
-        None => loader.paths(&path, &variables),
-    };
-    if reading.merge.is_none() && matches!(reading.name, reading::Naming::Earlier) {
-        compat::warn_of_other_files(&loader, &path, &paths);
-    }
-    let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;
-    let names = Names::of(&loader, &path, &documents, &reading.name, &variables)?;
+    let (documents, names, variables) = open(&loader, file, reading, environment)?;
     let variables = variables.with(PROJECT_NAME, &names.variable);
-    let top = loader.stack(documents, &variables)?;
+    let mut top = loader.stack(documents, &variables)?;
+    adjust::override_fields(&mut top, &names.stack, &reading.adjustments, &budget)?;
+    adjust::warn_of_misplaced_options(&top, &notes);
     names.check(file, &reading.name, &variables, &notes)?;
     let name = names.stack;
     check_sections(&top, file)?;
@@ -131,10 +146,10 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     if let Some(entry) = services.0.get(SERVICES_MAX) {
         return Err(entry.place.error(format!("the stack has {} services, but a cluster has at most {SERVICES_MAX}", services.0.len())));
     }
-    let started: Vec<&Entry> =
-        services.0.iter().filter_map(|entry| is_active(entry, &variables, &notes).transpose()).collect::<Result<_, _>>()?;
+    let (started, inactive) = adjust::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
+    let document = config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
     let (started, left_out) = sides::split(&started, &budget, &notes)?;
-    let (secrets, traefik) = (Secrets::new(&name), Traefik::of(&started, &left_out, reading.traefik, &|service| full_name(&name, service)));
+    let (secrets, traefik) = (Secrets::new(&name), Traefik::of(&started, &left_out, reading, &|service| full_name(&name, service)));
     let [active, left_out] = [&started, &left_out].map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
     let shared = Shared {
         project,
@@ -146,6 +161,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
         left_out,
         traefik,
         at_localhost: reading.at_localhost,
+        is_on_machine: reading.adjustments.is_on_machine,
         notes: &notes,
         secrets: &secrets,
     };
@@ -155,6 +171,15 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let build_values = declared.iter().flat_map(|service| service.build_values.clone()).collect();
     let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
     let exposed = declared.iter().filter_map(|service| Some((full(service), service.exposed()?))).collect();
+    let shared_networks = declared.iter().flat_map(|service| service.shared_networks.clone()).collect();
+    let shared_volumes = declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
+    let watched = declared.iter().flat_map(|service| service.watched.clone()).collect();
+    let descriptions = services.0.iter().map(|entry| (full_name(&name, &entry.name), service::description(&name, entry))).collect();
+    let restart_of = |entry: &&Entry| entry.value.field("restart")?.string().ok();
+    let restarts = started.iter().filter_map(restart_of).any(|restart| ["always", "unless-stopped"].contains(&&*restart));
+    let (runs_traefik, profiles) =
+        (started.iter().any(|entry| sides::is_traefik(entry)), services.0.iter().flat_map(adjust::profiles_of).flatten().collect());
+    let inactive = inactive.iter().map(|entry| full_name(&name, &entry.name)).collect();
     let services = declared.into_iter().map(|service| (full(&service), service.options)).collect();
     let (shell_variables, outside_files) = (variables.used_of_shell(), BTreeSet::new());
     let (file, secrets, warnings) = (file.to_owned(), secrets.into_values(), notes.into_texts());
@@ -163,6 +188,15 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
         name,
         file,
         services,
+        inactive,
+        profiles,
+        document,
+        shared_networks,
+        shared_volumes,
+        descriptions,
+        watched,
+        restarts,
+        runs_traefik,
         exposed,
         private_volumes,
         secrets,
@@ -175,6 +209,42 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     };
     stack.drop_unused_secrets();
     Ok(stack)
+}
+
+/// The name that the files or their variables give to the stack. The arguments are those of [`read`].
+pub fn wanted_name(
+    project: &Path,
+    file: &str,
+    reading: &Reading,
+    environment: BTreeMap<String, String>,
+    read: ReadFile,
+) -> Result<Option<String>, String> {
+    let files = Files { project, read, budget: &Budget::default(), notes: &Notes::default() };
+    open(&Loader { files: &files }, file, reading, environment).map(|(_, names, _)| names.wanted)
+}
+
+/// Reads the documents, with their variables still in them.
+fn open(
+    loader: &Loader,
+    file: &str,
+    reading: &Reading,
+    environment: BTreeMap<String, String>,
+) -> Result<(Vec<Node>, Names, Variables), String> {
+    let project = loader.files.project;
+    let path = project.join(file);
+    let in_project = |paths: &[String]| paths.iter().map(|path| plain_path(&project.join(path))).collect::<Vec<_>>();
+    let variables =
+        loader.with_env(&Variables::of_shell(environment), &in_project(&reading.env_files), path.parent().unwrap_or(project))?;
+    let paths = match &reading.merge {
+        Some(more) => [vec![path.clone()], in_project(more)].concat(),
+        None => loader.paths(&path, &variables),
+    };
+    if reading.merge.is_none() && matches!(reading.name, reading::Naming::Earlier) {
+        compat::warn_of_other_files(loader, &path, &paths);
+    }
+    let documents = loader.documents(&paths, paths[0].parent().unwrap_or(project))?;
+    let names = Names::of(loader, &path, &documents, &reading.name, &variables)?;
+    Ok((documents, names, variables))
 }
 
 fn declare<'a>(shared: &'a Shared<'a>, entries: &[&'a Entry]) -> Result<Vec<Service<'a>>, String> {
@@ -207,17 +277,4 @@ fn check_sections(top: &Map, file: &str) -> Result<(), String> {
         Some(_) => Ok(()),
         None => Err(format!("{file}: it has no `services`")),
     }
-}
-
-/// Returns the service if it should be started, which means that it has no profiles or that one of its profiles is active.
-fn is_active<'a>(entry: &'a Entry, variables: &Variables, notes: &Notes) -> Result<Option<&'a Entry>, String> {
-    let Value::Map(fields) = &entry.value.value else { return Ok(Some(entry)) };
-    let profiles = fields.get("profiles").map_or(Ok(Vec::new()), |node| node.strings())?;
-    let active: Vec<&str> = variables.get("COMPOSE_PROFILES").unwrap_or_default().split(',').map(str::trim).collect();
-    if profiles.is_empty() || profiles.iter().any(|profile| active.contains(&"*") || active.contains(&profile.as_str())) {
-        return Ok(Some(entry));
-    }
-    let why = format!("`{}` is left out: start it with COMPOSE_PROFILES={} in .env", entry.name, profiles[0]);
-    notes.warn(&entry.place, why);
-    Ok(None)
 }

@@ -16,7 +16,7 @@ pub struct Names {
     /// The value of `${COMPOSE_PROJECT_NAME}`.
     pub variable: String,
     /// The name that the variables or files ask for.
-    wanted: Option<String>,
+    pub wanted: Option<String>,
 }
 
 impl Names {
@@ -30,7 +30,7 @@ impl Names {
         let wanted = wanted.map(|name| stack_name(&name));
         let both = |name: String| (name.clone(), name);
         let (stack, variable) = match naming {
-            Naming::Given(name) => both(name.clone()),
+            Naming::Given(name) | Naming::Chosen(name) => both(name.clone()),
             Naming::New => both(wanted.clone().unwrap_or(fallback)),
             Naming::Earlier => {
                 let (name, variable) = compat::names(loader, path, variables, &fallback)?;
@@ -48,6 +48,7 @@ impl Names {
         }
         let say = format!("end its import in cluster.js with `with {{ name: \"{stack}\" }}`");
         match (wanted.as_ref().filter(|wanted| *wanted != stack), naming) {
+            (_, Naming::Chosen(_)) => {}
             (Some(wanted), Naming::Earlier) => {
                 notes.warn(
                     &file,

@@ -18,6 +18,22 @@ pub struct Reading {
     pub traefik: bool,
     /// Whether published ports that name no address are open at 127.0.0.1 alone.
     pub at_localhost: bool,
+    pub adjustments: Adjustments,
+}
+
+/// What one command adds. No attribute has it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Adjustments {
+    /// Instead of `COMPOSE_PROFILES`, unless it is empty.
+    pub profiles: Vec<String>,
+    /// The services that the command names. Their profiles are active.
+    pub named: Vec<String>,
+    /// Fields that are merged into a service, or into all with the name `*`. `build` changes only a service that has it.
+    pub overrides: Vec<(String, Json)>,
+    /// It runs on the machine's node, where, as in Docker, names of networks and volumes hold for all projects.
+    pub is_on_machine: bool,
+    /// Another stack of the project runs Traefik.
+    pub has_traefik: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,6 +44,8 @@ pub enum Naming {
     /// The stack is new, and gets the name that Compose would give it.
     New,
     Given(String),
+    /// By the flags of this command, whatever the files say.
+    Chosen(String),
 }
 
 impl Reading {

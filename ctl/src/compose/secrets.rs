@@ -16,7 +16,7 @@ use std::{
 #[derive(Debug)]
 pub struct Secrets {
     stack: String,
-    values: RefCell<BTreeMap<String, String>>,
+    values: RefCell<BTreeMap<String, Vec<u8>>>,
 }
 
 impl Secrets {
@@ -24,7 +24,7 @@ impl Secrets {
         Secrets { stack: stack.to_owned(), values: RefCell::default() }
     }
 
-    pub fn into_values(self) -> BTreeMap<String, String> {
+    pub fn into_values(self) -> BTreeMap<String, Vec<u8>> {
         self.values.into_inner()
     }
 
@@ -51,7 +51,8 @@ impl Secrets {
 
     /// Stores a private value as a secret, and returns a reference to that secret for the declaration. Services that use the same variable
     /// with the same value share one secret.
-    pub fn keep(&self, name: &str, owner: &str, value: &str) -> Value {
+    pub fn keep(&self, name: &str, owner: &str, value: impl AsRef<[u8]>) -> Value {
+        let value = value.as_ref();
         // A secret cannot be empty, and an empty text reveals nothing.
         if value.is_empty() {
             return json!("");
@@ -97,6 +98,13 @@ impl Stack {
             secrets_below(option, visit);
         }
     }
+}
+
+/// The names of the secrets in a service's options.
+pub fn secrets_of(options: &serde_json::Map<String, Value>) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    options.values().for_each(|option| secrets_below(&mut option.clone(), &mut |name| _ = names.insert(name.clone())));
+    names
 }
 
 /// An option itself is never a secret: `env: { secret: "a" }` sets the variable `secret`.

@@ -1,7 +1,7 @@
 //! Leaves out the side services whose work Disco does itself.
 //!
-//! A service that mounts Docker's socket sees no task there. Many stacks have one that only routes, updates or shows logs, and the others work
-//! without it.
+//! Many stacks have a service with Docker's socket that only routes, updates or shows logs, and the others work without it. It runs if it
+//! is what the stack is for, and only reads.
 
 use super::{
     budget::Budget,
@@ -10,7 +10,7 @@ use super::{
 };
 use disco_model::docker::is_socket;
 
-pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";
+pub const NO_DOCKER: &str = "it changes containers through the Docker API, of which Disco has only the calls that read";
 
 const TRAEFIK: &str = "traefik";
 const UPDATES: &str = "`disco service update --all` gets newer images";
@@ -29,6 +29,8 @@ const SIDES: [(&str, &str); 10] = [
     ("autoheal", "Disco restarts a task whose health check keeps failing"),
 ];
 
+const WRITERS: [&str; 2] = ["watchtower", "autoheal"];
+
 /// Returns the services that stay, and those that are left out.
 ///
 /// # Errors
@@ -41,6 +43,9 @@ pub fn split<'a>(services: &[&'a Entry], budget: &Budget, notes: &Notes) -> Resu
         if !others.iter().any(|other| calls(other, &side.name)) {
             left_out.push(side);
         }
+    }
+    if left_out.len() == services.len() {
+        left_out.retain(|side| program(side).is_some_and(|program| WRITERS.contains(&program)));
     }
     let kept: Vec<&Entry> = services.iter().copied().filter(|service| left_out.iter().all(|side| side.name != service.name)).collect();
     for (side, instead) in left_out.iter().filter_map(|side| Some((side, replacement(side)?))) {
@@ -77,6 +82,9 @@ fn program(service: &Entry) -> Option<&str> {
 }
 
 fn replacement(service: &Entry) -> Option<&'static str> {
+    if service.value.field("x-disco").is_some_and(|options| options.field("docker_api").is_some()) {
+        return None;
+    }
     let (_, instead) = SIDES.iter().find(|(name, _)| program(service) == Some(name))?;
     texts_in(service, &["volumes"]).iter().any(|mount| mount.split(':').next().is_some_and(is_socket)).then_some(instead)
 }

@@ -9,6 +9,8 @@
 //! - `stopped`: the ids of the instances that an administrator has stopped on purpose
 //! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
 //! - `pushed`: the digest of the modules that this folder most recently sent to the cluster
+//! - `build-args.PROJECT`: the arguments of the last `disco build`
+//! - `machine`: the only file in a folder of the machine's node (`machine.rs`), whose own `.disco/` has all the others
 //! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
 //! - `instances/` for the provider `local`; for other providers, a file named after the provider: `hosts.json`, `aws.json`
 //!
@@ -17,7 +19,10 @@
 use crate::{
     args::Global,
     folder::{
+        call::{self, Call},
         files::read_whole,
+        machine::{Machine, Owner},
+        modules,
         programs::{Places, own_folder},
     },
     terminal::message::Failure,
@@ -30,6 +35,7 @@ use disco_os::{lock_file, lock_file::LockError, process};
 use proto::v1;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
@@ -56,7 +62,13 @@ pub struct Context {
     binaries: Option<PathBuf>,
     /// The value of `--project`.
     pub project: Option<String>,
+    pub call: Call,
+    /// The folder of the machine's node, if that has this folder's project. Its `.disco/` counts then.
+    pub node: Option<PathBuf>,
 }
+
+/// By service.
+pub type BuildArguments = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The content of `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,19 +112,80 @@ impl Context {
     /// The folder does not exist, or it is a file.
     pub fn new(global: &Global) -> Result<Context, Failure> {
         let variable = |name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
-        let folder = global.dir.clone().or_else(|| variable("DISCO_DIR")).unwrap_or_else(|| PathBuf::from("."));
+        let folder = global
+            .dir
+            .clone()
+            .or_else(|| variable("DISCO_DIR"))
+            .or_else(|| call::folder_of(&global.compose))
+            .unwrap_or_else(|| PathBuf::from("."));
         let absolute =
             fs::canonicalize(&folder).map_err(|e| Failure::error(format!("there is no folder {}", folder.display())).caused_by(&e))?;
         if !absolute.is_dir() {
             return Err(Failure::error(format!("{} is not a folder", folder.display())));
         }
-        Ok(Context {
+        let mut context = Context {
             folder: absolute,
             socket: global.socket.clone(),
             discod: global.discod.clone().or_else(|| variable("DISCO_DISCOD")),
             binaries: global.binaries.clone().or_else(|| variable("DISCO_BINARIES")),
             project: global.project.clone(),
-        })
+            call: Call::default(),
+            node: None,
+        };
+        context.call = Call::new(&context, &global.compose, context.has_own_cluster())?;
+        if !context.has_own_cluster() {
+            context.find_on_machine();
+        }
+        Ok(context)
+    }
+
+    /// Whether the folder describes a cluster, or has access to one.
+    fn has_own_cluster(&self) -> bool {
+        let own = |name: &str| self.folder.join(name).exists();
+        self.socket.is_some() || own("client.js") || own(&format!(".disco/{CLUSTER}")) || own(&format!(".disco/{JOURNAL}"))
+    }
+
+    fn find_on_machine(&mut self) {
+        let Ok(machine) = Machine::of_user() else { return };
+        let is_plain = !self.call.flags.choose_files();
+        let is_own = |owner: &Owner| Some(&owner.directory) == self.call.directory.as_ref() || is_plain && owner.is(&self.folder);
+        let own: Vec<String> = machine.owners().into_iter().filter(|(_, owner)| is_own(owner)).map(|(project, _)| project).collect();
+        let is_found = match modules::project(self) {
+            Ok(project) if self.project.is_none() && !project.is_first() => own.iter().any(|name| name == project.name()),
+            _ => !own.is_empty(),
+        };
+        // Only `-f` finds its Compose file.
+        if let ([only], None, false) = (&own[..], &self.call.directory, modules::Modules::are_there(self)) {
+            self.project.get_or_insert(only.clone());
+        }
+        self.node = is_found.then_some(machine.folder);
+    }
+
+    /// Whether `disco up` runs the folder on the machine's node. A cluster.js must say that it was written for that.
+    pub fn is_for_machine(&self) -> bool {
+        let is_local = |script: String| modules::stacks_of(&script).iter().any(|(_, reading)| reading.at_localhost);
+        let has_project = || modules::project(self).is_ok_and(|project| !project.is_first());
+        let fits = || fs::read_to_string(self.folder.join(modules::ENTRY)).map_or(true, |script| is_local(script) && has_project());
+        !self.has_own_cluster() && (self.node.is_some() || fits())
+    }
+
+    /// The folder that has made the cluster, if that is the machine's.
+    pub fn of_cluster(self) -> Context {
+        let Some(folder) = self.node.clone() else { return self };
+        Context { folder, node: None, project: None, call: Call::default(), ..self }
+    }
+
+    /// Those of the last `disco build` of each service.
+    pub fn build_arguments(&self) -> Result<BuildArguments, Failure> {
+        Ok(self.json(&format!("build-args.{}", modules::project(self).unwrap_or_default().name()))?.unwrap_or_default())
+    }
+
+    pub fn write_build_arguments(&self, all: &BuildArguments) -> Result<(), Failure> {
+        if self.build_arguments()? == *all {
+            Ok(())
+        } else {
+            self.write_secret_json(&format!("build-args.{}", modules::project(self)?.name()), all)
+        }
     }
 
     pub fn file(&self, name: &str) -> PathBuf {
@@ -120,7 +193,7 @@ impl Context {
     }
 
     pub fn disco(&self) -> PathBuf {
-        self.folder.join(".disco")
+        self.node.as_ref().unwrap_or(&self.folder).join(".disco")
     }
 
     /// Makes `.disco/`, which only its owner can read.

@@ -1,11 +1,13 @@
 //! The project folder: the state in `.disco/`, the modules of cluster.js, and the `discod` programs for the machines. Nothing
 //! here uses the network.
 
+pub mod call;
 pub mod cluster_js;
 pub mod context;
 pub mod files;
 pub mod guard;
 pub mod journal;
+pub mod machine;
 pub mod modules;
 pub mod packed;
 pub mod programs;

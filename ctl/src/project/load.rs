@@ -58,10 +58,9 @@ pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Mo
     let client = folder.cluster_client()?;
     let cannot = |error: CallError| error.failure("the cluster cannot run cluster.js");
     let mut planned = client.plan(modules.request(project)).await.map_err(cannot)?;
-    let files = std::mem::take(&mut planned.local_files);
-    let is_complete = planned.local_images.is_empty() && files.is_empty();
+    let is_complete = planned.local_images.is_empty() && planned.local_files.is_empty();
     let is_any_new = send_changed(client, &context, out, project, modules, &planned, true).await?;
-    LocalFiles::pack(&context, out, files, modules).await?.send(client, out, project).await?;
+    LocalFiles::pack(&context, out, &planned, modules).await?.send(client, out, project).await?;
     if !is_complete || is_any_new {
         planned = client.plan(modules.request(project)).await.map_err(cannot)?;
     }

@@ -119,6 +119,7 @@ pub fn query(request: v1::ReadRequest) -> Result<Query, Status> {
         Wire::Member(v1::MemberQuery {}) => Query::Member,
         Wire::Project(read) => projects::query(read)?,
         Wire::Admins(v1::AdminList {}) => Query::Admins,
+        Wire::Containers(v1::Done {}) => Query::Containers,
     })
 }
 

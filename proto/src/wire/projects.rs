@@ -4,7 +4,8 @@ use super::refusal::{invalid, refuse};
 use crate::v1;
 use disco_model::{
     admin::PublicKey,
-    change::LinkTarget,
+    change::{LinkTarget, Run},
+    codec,
     command::{Command, ProjectChange},
     project::Project,
     query::{Op, ProjectView, Query, Request, SecretView},
@@ -35,6 +36,12 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         Wire::ServicesStop(services) => ProjectChange::ServicesStop(services.names),
         Wire::ServicesStart(services) => ProjectChange::ServicesStart(services.names),
         Wire::ServicesRemove(services) => ProjectChange::ServicesRemove(services.names),
+        Wire::ServicesRecreate(services) => ProjectChange::ServicesRecreate(services.names),
+        Wire::Run(v1::RunTask { service, spec, secrets, has_ports }) => {
+            let spec = codec::decode(&spec).map_err(|_| invalid("spec", "unreadable"))?;
+            let secrets = secrets.into_iter().map(|one| (one.name, SecretValue::new(one.value))).collect();
+            return Ok(Op::Run { project, run: Box::new(Run { service, spec, secrets: Default::default(), has_ports }), secrets });
+        }
         Wire::PortsRetry(_) => ProjectChange::PortsRetry,
         Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
         Wire::SecretSet(set) => return Ok(Op::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),

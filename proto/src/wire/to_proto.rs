@@ -67,6 +67,7 @@ pub fn read_reply(index: u64, view: View) -> v1::ReadReply {
         }
         View::Tokens(records) => Wire::Tokens(v1::Tokens { tokens: records.into_iter().map(tokens::info).collect() }),
         View::Admins(admins) => Wire::Admins(admins::listing(admins)),
+        View::Containers(all) => Wire::Containers(disco_model::codec::encode(&all)),
         View::History(versions) => Wire::History(projects::history(versions)),
         View::Deploy(view) => Wire::Deploy(view.map(|view| super::deploys::view(*view)).unwrap_or_default()),
         View::Secrets(secrets) => Wire::Secrets(projects::secrets(secrets)),
@@ -437,12 +438,15 @@ pub fn plan_reply(plan: Plan) -> v1::PlanReply {
         disks,
         images,
         nodes_max,
+        chosen,
     } = plan;
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
     let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
     v1::PlanReply {
         knows_compose: true,
+        knows_scopes: chosen.is_some(),
+        chosen: chosen.into_iter().flatten().map(|(name, spec)| (name, disco_model::codec::encode(&spec))).collect(),
         nodes_max,
         knows_versions: images.is_some(),
         images: images.into_iter().flatten().map(|(name, digest)| (name, digest.to_string())).collect(),

@@ -98,3 +98,5 @@ pub(crate) const VOLUNTEERS: u32 = 9;
 pub(crate) const FAILED_UPDATES: u32 = 9;
 /// The nodes answer ACME challenges only for open orders. An earlier leader would not wait until they know of one.
 pub(crate) const OWN_CHALLENGES: u32 = 9;
+/// A version may leave services as they are, and a service may use a volume of another project.
+pub(crate) const SCOPES: u32 = 9;

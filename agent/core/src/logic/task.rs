@@ -244,7 +244,8 @@ impl Entry {
     /// Whether the task is about to reach the milestone. A power cut counts as one restart; a task with more is not waited for.
     pub(super) fn is_on_its_way_to(&self, milestone: Milestone) -> bool {
         let is_coming = match (self.phase, milestone) {
-            (Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting, _) | (Phase::Up { .. }, Milestone::Done) => true,
+            (Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Starting, _) => true,
+            (Phase::Up { .. }, Milestone::Done) => true,
             (Phase::Up { ready, .. }, Milestone::Healthy) => !ready,
             _ => false,
         };

@@ -1,5 +1,6 @@
 //! Decides what the name server answers. A task sees only the names of the services that it may call.
 
+use disco_model::project::Project;
 use disco_model::{
     network::{Address, Member, NetworkTable, Seat},
     task::TaskNumber,
@@ -152,7 +153,11 @@ impl<'a> Asker<'a> {
         let is_common = |network: &str| self.member.networks.contains_key(network) && only.is_none_or(|only| only == network);
         let among_first = |count: usize| {
             let is_named = |(network, names): (&String, &Vec<String>)| has(&names[..count.min(names.len())], name) && is_common(network);
-            unless_empty(self.table.members.values().filter(|member| member.networks.iter().any(is_named)).collect())
+            let named = || self.table.members.iter().filter(|(_, member)| member.networks.iter().any(is_named));
+            // Two projects in one network often both have a `db`.
+            let own = Project::of(self.service);
+            let has_own = named().any(|(service, _)| own.owns(service));
+            unless_empty(named().filter(|(service, _)| !has_own || own.owns(service)).map(|(_, member)| member).collect())
         };
         let own = || short(self.service).eq_ignore_ascii_case(name).then(|| vec![self.member]);
         among_first(1).or_else(|| among_first(usize::MAX)).or_else(own)

@@ -9,6 +9,7 @@ use rustix::{
     mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount_remount, move_mount, open_tree},
 };
 use std::{
+    collections::BTreeMap,
     fs,
     os::{
         fd::OwnedFd,
@@ -38,19 +39,18 @@ pub(super) struct Device {
 
 /// Opens the devices of the node.
 pub(super) fn open(root: &Root) -> Result<Vec<Device>, String> {
-    let mut paths: Vec<String> = USUAL.iter().map(|path| (*path).to_owned()).chain(root.devices.iter().cloned()).collect();
-    if root.privileged {
-        paths.extend(all());
-    }
-    paths.sort();
-    paths.dedup();
-    paths.into_iter().map(|path| open_one(path).map_err(|error| format!("cannot attach a device of the node: {error}"))).collect()
+    let inside = |device: &String| root.surroundings.device_paths.as_ref().and_then(|paths| paths.get(device)).unwrap_or(device).clone();
+    let of_node = root.privileged.then(all).into_iter().flatten();
+    let mut paths: BTreeMap<String, String> =
+        USUAL.map(str::to_owned).into_iter().chain(of_node).map(|path| (path.clone(), path)).collect();
+    paths.extend(root.devices.iter().map(|device| (inside(device), device.clone())));
+    paths.into_iter().map(|one| open_one(one).map_err(|error| format!("cannot attach a device of the node: {error}"))).collect()
 }
 
-fn open_one(path: String) -> Result<Device, String> {
+fn open_one((path, on_node): (String, String)) -> Result<Device, String> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let tree = open_tree(CWD, &*path, flags).map_err(cannot(format!("open {path}")))?;
-    Ok(Device { tree, is_folder: Path::new(&path).is_dir(), path })
+    let tree = open_tree(CWD, &*on_node, flags).map_err(cannot(format!("open {on_node}")))?;
+    Ok(Device { tree, is_folder: Path::new(&on_node).is_dir(), path })
 }
 
 /// The paths of the node's devices and device folders in /dev, except those in `OWN`.

@@ -12,10 +12,10 @@ use super::{
     volumes::{self, First, Unfilled},
 };
 use crate::{layers, record::HELD};
-use disco_model::{codec, container::CONTENT, key_socket, task::HeldFiles};
+use disco_model::{codec, container::CONTENT, docker::is_socket, docker_api, key_socket, surroundings::BindOption, task::HeldFiles};
 use disco_os::syscall::restrict_mounts;
 use rustix::{
-    fs::{CWD, Mode, OFlags, ResolveFlags, openat2},
+    fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, openat2, statat},
     io::Errno,
     mount::{MoveMountFlags, OpenTreeFlags, mount_bind, move_mount, open_tree},
 };
@@ -25,7 +25,7 @@ use std::{
     io::{self, Write},
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::fs::MetadataExt,
+        unix::fs::{MetadataExt, symlink},
     },
     path::{Path, PathBuf},
 };
@@ -46,17 +46,23 @@ pub(super) struct Opened<'a> {
 
 pub(super) struct Open<'a> {
     mount: &'a Attached,
-    /// `None`: the image's own folder, or a part that [`fill`] has not prepared yet.
+    /// `None`: the image's own folder, a link to the daemon's socket, or a part that [`fill`] has not prepared yet.
     tree: Option<OwnedFd>,
     /// Parts that the container must not see, relative to the source.
     hidden: Vec<PathBuf>,
     part: Option<OpenPart<'a>>,
+    /// A further mount of a folder of the node that gets the image's files if it is empty.
+    to_fill: Option<OwnedFd>,
 }
 
 impl Open<'_> {
     /// Where it will be in the container.
     pub(super) fn path(&self) -> &str {
         &self.mount.path
+    }
+
+    pub(super) fn is_folder_of_node(&self) -> bool {
+        matches!(self.mount.source, Source::Node(_)) && self.tree.is_some()
     }
 }
 
@@ -97,21 +103,34 @@ pub(super) fn open<'a>(root: &'a Root, before: Option<&OwnedFd>) -> Result<Opene
             volumes.insert(source, volume);
         }
     }
+    let sockets =
+        mounts.iter().find_map(|mount| if let Source::KeySocket(task) = mount.source { key_socket_of(places, task).ok() } else { None });
+    let has_docker_api = sockets.as_ref().is_some_and(|folder| statat(folder, docker_api::NAME, AtFlags::SYMLINK_NOFOLLOW).is_ok());
     let open = |mount: &'a Attached| {
-        let mut open = Open { mount, tree: None, hidden: Vec::new(), part: open_part(root, mount)? };
+        let mut open = Open { mount, tree: None, hidden: Vec::new(), part: open_part(root, mount)?, to_fill: None };
+        let has = |option| root.surroundings.binds_with(&mount.path, option);
         match &mount.source {
             Source::Volume { .. } if open.part.is_none() => open.tree = Some(tree(&folders[&mount.source])?),
+            Source::Node(path)
+                if is_socket(path) && has_docker_api && (root.surroundings.docker_api.is_some() || !Path::new(path).exists()) => {}
+            Source::Node(path) if has(BindOption::NoCreate) && !Path::new(path).exists() => {
+                return Err(format!("this node has no {path}, and it must not be made: mount its disk, or make the folder"));
+            }
             Source::Node(path) => {
-                (open.tree, open.hidden) = of_node(Path::new(path), &places.own).map(|(tree, hidden)| (Some(tree), hidden))?
+                (open.tree, open.hidden) = of_node(Path::new(path), &places.own).map(|(tree, hidden)| (Some(tree), hidden))?;
+                open.to_fill = has(BindOption::Copy).then(|| of_node(Path::new(path), &places.own)).transpose()?.map(|(tree, _)| tree);
             }
             Source::Layer(layer) => open.tree = Some(tree(&content_of(places, layer)?)?),
             Source::Nfs(share) => open.tree = Some(nfs::open(share, places.runner_pid)?),
-            Source::KeySocket(task) => open.tree = Some(tree(&key_socket_of(places, *task).map_err(cannot("find its socket for keys"))?)?),
+            Source::KeySocket(task) => open.tree = Some(tree(&key_socket_of(places, *task).map_err(cannot("find its sockets"))?)?),
             Source::Volume { .. } | Source::Image => {}
         }
         Ok(open)
     };
-    let mounts = mounts.iter().map(open).collect::<Result<Vec<_>, String>>()?;
+    // With Docker's own socket, the daemon has made none.
+    let is_needed =
+        |mount: &&Attached| !matches!(mount.source, Source::KeySocket(_)) || sockets.is_some() || root.surroundings.keys.is_some();
+    let mounts = mounts.iter().filter(is_needed).map(open).collect::<Result<Vec<_>, String>>()?;
     let (copies, held) = (format!("{}/{COPIES}", places.task), format!("{}/{HELD}", places.task));
     let copies = mounts.iter().any(|open| matches!(open.mount.source, Source::Layer(_))).then(|| {
         tree(&fs::create_dir_all(&copies).and_then(|()| File::open(&copies)).map_err(cannot("make a folder for its files"))?.into())
@@ -202,7 +221,7 @@ fn of_node(path: &Path, own: &[String]) -> Result<(OwnedFd, Vec<PathBuf>), Strin
     let shown = path.display();
     if !path.exists() {
         // A folder in its place would keep Docker from starting.
-        if path.to_str().is_some_and(disco_model::docker::is_socket) {
+        if path.to_str().is_some_and(is_socket) {
             return Err(format!("this node has no {shown}: start Docker, or set `docker` in the disco.toml of the nodes that have it"));
         }
         // The missing folder will be created. First check that it would not be inside one of Disco's own folders.
@@ -259,6 +278,12 @@ pub(super) fn fill(opened: &mut Opened<'_>, who: Option<&Who>) -> Result<(), Str
             held.extend(files);
         }
     }
+    for (at, folder) in opened.mounts.iter_mut().filter_map(|open| Some((Path::new(&open.mount.path), open.to_fill.take()?))) {
+        let seen = Seen::new(&folder).map_err(cannot("open a folder of the node"))?;
+        if fs::read_dir(&*seen).is_ok_and(|mut entries| entries.next().is_none()) && volumes::in_image(at).is_some() {
+            copy::folder(at, &seen).map_err(cannot(format!("fill {} with the image's files", at.display())))?;
+        }
+    }
     if let Some(mut file) = opened.held.take() {
         file.write_all(&codec::encode::<Vec<HeldFiles>>(&held)).map_err(cannot("note which files are not delivered"))?;
     }
@@ -305,6 +330,14 @@ fn may_all(who: &Who, rights: u32, path: &Path) -> io::Result<bool> {
 pub(super) fn attach(open: Open<'_>) -> Result<(), String> {
     let Attached { path, read_only, source, .. } = open.mount;
     let Open { tree: Some(tree), hidden, .. } = open else {
+        if let Source::Node(_) = source {
+            // Each daemon makes a new socket, so a mount of it would not last.
+            let (link, _) = (Path::new(path), fs::remove_file(path));
+            let made = link.parent().map_or(Ok(()), fs::create_dir_all);
+            return made
+                .and_then(|()| symlink(Path::new(key_socket::INSIDE).join(docker_api::NAME), link))
+                .map_err(cannot(format!("make {path}")));
+        }
         fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
         return mount_bind(&**path, &**path).map_err(cannot(format!("keep {path} writable")));
     };

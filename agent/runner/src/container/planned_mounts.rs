@@ -77,7 +77,7 @@ pub(super) enum Source {
     Layer(#[n(0)] String),
     #[n(250)]
     Nfs(#[n(0)] NfsShare),
-    /// The folder with the socket for keys of the task with this number.
+    /// The folder with the daemon's sockets for the task with this number.
     #[n(251)]
     KeySocket(#[n(0)] u64),
 }
@@ -108,7 +108,7 @@ pub(super) fn mounts(image: &ImageConfig, container: &ContainerSpec, order: &Tas
         let source = Source::Volume { project: "~builds".into(), name: "cache".into() };
         all.push(Attached { source, path: CACHE.into(), read_only: false, content: Content::Nothing, merges: Vec::new() });
     }
-    if order.spec.key_access().is_some() {
+    if order.spec.key_access().is_some() || order.spec.mounts_docker_socket() {
         let (source, path) = (Source::KeySocket(order.number.0), key_socket::INSIDE.into());
         all.push(Attached { source, path, read_only: true, content: Content::Nothing, merges: Vec::new() });
     }

@@ -15,6 +15,7 @@ use super::{
     trouble::cannot,
     users::Who,
 };
+use disco_model::surroundings::BindOption;
 use disco_model::surroundings::Tmpfs;
 use disco_os::folder;
 use rustix::{
@@ -59,8 +60,12 @@ pub(crate) const UPPER: &str = "upper";
 /// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the node except the attached ones.
 pub(super) fn build(root: &Root, process: &Process) -> Result<(), String> {
     let cwd = &process.cwd;
-    // Make all mounts private. Otherwise the mounts that this function creates would appear on the node too.
-    mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
+    // Otherwise the mounts that this function creates would appear on the node too.
+    let follows_node = |path: &str| root.surroundings.binds_with(path, BindOption::Slave);
+    let is_any_slave = root.mounts.iter().any(|mount| follows_node(&mount.path));
+    let separate =
+        |path: &str, how| mount_change(path, MountPropagationFlags::REC | how).map_err(cannot("separate its mounts from the node"));
+    separate("/", if is_any_slave { MountPropagationFlags::DOWNSTREAM } else { MountPropagationFlags::PRIVATE })?;
     let nodev = if root.privileged { MountFlags::empty() } else { MountFlags::NODEV };
     overlay(root, nodev)?;
     let texts = Texts::new(root);
@@ -106,7 +111,9 @@ pub(super) fn build(root: &Root, process: &Process) -> Result<(), String> {
         while let Some(path) = in_memory.next_if(|path| depth(path) <= depth(open.path())) {
             tmpfs(root, path)?;
         }
+        let private = Some(open.path().to_owned()).filter(|path| is_any_slave && open.is_folder_of_node() && !follows_node(path));
         mounts::attach(open)?;
+        private.map_or(Ok(()), |path| separate(&path, MountPropagationFlags::PRIVATE))?;
     }
     for path in in_memory {
         tmpfs(root, path)?;

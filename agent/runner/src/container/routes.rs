@@ -82,6 +82,13 @@ pub(super) fn route_to_range(index: Option<u32>, own: Ipv4Addr) -> Message {
     Message::new(NEW_ROUTE, REPLACE, route.with(7, &own.octets()))
 }
 
+/// A route to the /16 of `own` through a gateway.
+pub(super) fn route_to_range_via(index: u32, own: Ipv4Addr, gateway: Ipv4Addr) -> Message {
+    let [first, second, ..] = own.octets();
+    let route = Attributes::after(&[2, 16, 0, 0, MAIN, 3, 0, 1, 0, 0, 0, 0]).with(1, &[first, second, 0, 0]);
+    Message::new(NEW_ROUTE, REPLACE, route.with(4, &index.to_ne_bytes()).with(5, &gateway.octets()))
+}
+
 pub(super) fn no_route(to: IpAddr) -> Message {
     const ANY_SCOPE: u8 = 255;
     Message::new(DELETE_ROUTE, 0, route_header(MAIN, to, ANY_SCOPE, 0))

@@ -10,7 +10,7 @@
 use super::{
     expressions::{self as nft, Rule},
     netlink::{Attributes, Message, ask},
-    veth::{Link, METADATA, METADATA_6, NAMES, PREFIX, name_of},
+    veth::{GATEWAY, Link, METADATA, METADATA_6, NAMES, PREFIX, name_of},
 };
 use disco_model::address_range::{AddressRange, private_callers};
 use minicbor::{Decode, Encode};
@@ -129,6 +129,8 @@ pub(super) fn exist(name: &str, link: Link) -> bool {
 fn to_container(door: &Door, rule: Rule, number: u16, own: IpAddr) -> Rule {
     let rule = match door.address {
         address if address.is_unspecified() => rule.destination_is_local(),
+        // Other machines can send packets to this address, too.
+        IpAddr::V4(GATEWAY) => rule.interface_in().is(PREFIX.as_bytes()).destination().is(&GATEWAY.octets()),
         IpAddr::V4(address) => rule.destination().is(&address.octets()),
         IpAddr::V6(address) => rule.destination().is(&address.octets()),
     };

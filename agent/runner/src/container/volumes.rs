@@ -136,13 +136,17 @@ pub enum First {
     Earlier(OwnedFd),
 }
 
+/// The image's folder at this path. A link in the image may lead into a kernel file system like /sys, whose files must not be copied.
+pub(super) fn in_image(at: &Path) -> Option<Metadata> {
+    let about = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir);
+    about(at).filter(|folder| about(Path::new("/")).is_some_and(|image| image.dev() == folder.dev()))
+}
+
 impl Unfilled {
     /// Fills the volume, and then gives it its final name. `to`: the volume. `at`: where the container will have it.
     pub fn fill(self, to: &Path, at: &Path, first: First) -> Result<(), String> {
         let wrong = || format!("fill the volume at {} with its first files", at.display());
-        let about = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir);
-        // A link in the image may lead into a kernel file system like /sys, whose files must not be copied into a volume.
-        let in_image = about(at).filter(|folder| about(Path::new("/")).is_some_and(|image| image.dev() == folder.dev()));
+        let in_image = in_image(at);
         let filled = match first {
             First::Image if in_image.is_some() => copy::folder(at, to),
             First::Image | First::Nothing => Ok(()),

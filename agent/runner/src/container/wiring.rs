@@ -7,7 +7,7 @@ use super::{
     switch::{Plug, SharedSwitch, Switch},
     tables::{self, Callers, Door},
     trouble::cannot,
-    veth::{Link, name_of},
+    veth::{GATEWAY, Link, name_of},
 };
 use crate::{
     ports::Reserved,
@@ -33,7 +33,8 @@ use std::{
 /// Connects a new container with the switch.
 pub(super) fn plug_in(switch: &SharedSwitch, stage: &Stage, order: &TaskOrder, plug: Plug, host: IpAddr) -> Result<Switched, String> {
     let (mut switch, address) = (switch.lock(), plug.address);
-    let hint = switch.plug_in(order.number, plug, &options_of(order), host).map_err(cannot("connect its network"))?;
+    let hint =
+        switch.plug_in(order.number, also_for_containers(plug, host), &options_of(order), host).map_err(cannot("connect its network"))?;
     note_firewall(stage, hint);
     for (port, at) in order.spec.ports.iter().filter_map(|port| port.public.zip(port.address())) {
         // The kernel translates neither between the families nor from ::1.
@@ -48,7 +49,12 @@ pub(super) fn plug_in(switch: &SharedSwitch, stage: &Stage, order: &TaskOrder, p
 pub(crate) fn adopt(switch: &mut Switch, task: &TaskFile) -> io::Result<()> {
     let (Some(switched), Some(address)) = (&task.switched, task.order.address) else { return Ok(()) };
     let host = switched.host.parse().map_err(io::Error::other)?;
-    switch.adopt(task.number(), Plug { pid: task.pid, address, doors: doors(task) }, &options_of(&task.order), host)
+    switch.adopt(
+        task.number(),
+        also_for_containers(Plug { pid: task.pid, address, doors: doors(task) }, host),
+        &options_of(&task.order),
+        host,
+    )
 }
 
 /// Plans for the network of the task `owner`. Returns that network, and its place in the switch.
@@ -133,6 +139,15 @@ fn doors(task: &TaskFile) -> Vec<Door> {
     let host = task.network.as_ref().map(|network| &network.address).or(task.switched.as_ref().map(|switched| &switched.host));
     let host = host.and_then(|host| host.parse().ok());
     host.map_or_else(Vec::new, |host| doors_of(&task.order.spec, &task.ports, host))
+}
+
+/// A node on a person's own machine opens ports only at loopback addresses, which no container reaches. So the switch also opens the
+/// public ones at the address that containers have for the machine.
+fn also_for_containers(mut plug: Plug, host: IpAddr) -> Plug {
+    let public = plug.doors.iter().filter(|door| host.is_loopback() && door.address.is_loopback() && door.callers == Callers::Everybody);
+    let more: Vec<Door> = public.map(|door| Door { address: GATEWAY.into(), ..*door }).collect();
+    plug.doors.extend(more);
+    plug
 }
 
 /// `ports`: the node's port for each declared one.

@@ -14,7 +14,9 @@ use super::{
 use disco_model::{
     container::{ContainerSpec, Filling, Image, ImageVolumes, LocalFiles, Mount, MountSource, VolumesFrom},
     limits::{MOUNTS_MAX, VOLUMES_PER_SERVICE_MAX},
+    network_options::NetworkOptions,
     service::{Replicas, ServiceSpec, is_new_name},
+    surroundings::{BindOption, Surroundings},
 };
 
 /// The fields that only a service with an image may have.
@@ -51,6 +53,8 @@ pub(super) const KNOWN: &[&str] = &[
     "no_new_privileges",
     "seccomp",
     "keys",
+    "post_start",
+    "docker_api",
     "image_volumes",
     "volumes_from",
     "compose",
@@ -116,7 +120,8 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
     let mut container = ContainerSpec::new(Image { name, digest: None });
     // Docker takes `[""]` for "no entrypoint".
     container.entrypoint = fields.read("entrypoint", texts)?.map(|words| if words == [""] { Vec::new() } else { words });
-    container.mounts = fields.read("volumes", mounts)?.unwrap_or_default();
+    let mounts = fields.read("volumes", mounts)?.unwrap_or_default();
+    container.mounts = mounts.iter().map(|(mount, _)| mount.clone()).collect();
     container.shm_bytes = fields.read("shm", size)?;
     container.read_only = fields.read("read_only", boolean)?.unwrap_or(false);
     container.hostname = fields.read("hostname", hostname)?;
@@ -128,12 +133,22 @@ pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Re
         container.capabilities_dropped = capabilities.read("drop", capability_names)?.unwrap_or_default();
     }
     container.privileged = fields.read("privileged", boolean)?.unwrap_or(false);
-    container.devices = fields.read("devices", devices)?.unwrap_or_default();
+    let devices = fields.read("devices", devices)?.unwrap_or_default();
+    container.devices = devices.iter().map(|(device, _)| device.clone()).collect();
     container.hosts = fields.read("hosts", hosts)?.unwrap_or_default();
     container.pids_max = fields.read("pids", |at, value| integer(at, value, 1, 4_194_304))?;
     container.image_volumes = (fields.read("image_volumes", boolean)? == Some(false)).then_some(ImageVolumes::Off);
     container.volumes_from = fields.read("volumes_from", volumes_from)?.filter(|sources| !sources.is_empty());
-    surroundings::read(fields, network, &mut container)?;
+    let binds: BTreeMap<_, _> =
+        mounts.into_iter().filter(|(_, options)| !options.is_empty()).map(|(mount, options)| (mount.path, options)).collect();
+    let device_paths: BTreeMap<_, _> = devices.into_iter().filter(|(device, path)| device != path).collect();
+    let around = Surroundings {
+        network: (network != NetworkOptions::default()).then_some(network),
+        binds: (!binds.is_empty()).then_some(binds),
+        device_paths: (!device_paths.is_empty()).then_some(device_paths),
+        ..Surroundings::default()
+    };
+    surroundings::read(fields, around, &mut container)?;
     check_volumes(&container, spec)?;
     spec.container = Some(Box::new(container));
     Ok(())
@@ -148,6 +163,7 @@ fn check_volumes(container: &ContainerSpec, spec: &mut ServiceSpec) -> Result<()
     }
     match spec.replicas {
         Replicas::Count(0 | 1) => Ok(()),
+        Replicas::Count(_) if container.is_of_compose() => Ok(()),
         _ => Err(format!("`replicas` is at most 1 with the volume `{volume}`: a volume is on one node, and only one task may write to it")),
     }
 }
@@ -167,36 +183,37 @@ fn beside(at: &str, value: &Value) -> Result<String, String> {
     path.ok_or_else(|| format!("`{at}` must be a file or folder beside cluster.js, like \"./web\", not {}", shown(value)))
 }
 
-fn mounts(at: &str, value: &Value) -> Result<Vec<Mount>, String> {
+fn mounts(at: &str, value: &Value) -> Result<Vec<(Mount, Vec<BindOption>)>, String> {
     let items = value.as_array().ok_or_else(|| format!("`{at}` must be a list of strings, not {}", shown(value)))?;
-    let one = |at: &str, item: &Value| if item.is_object() { nfs::read(at, item) } else { mount(at, &text(at, item)?) };
+    let one = |at: &str, item: &Value| if item.is_object() { Ok((nfs::read(at, item)?, Vec::new())) } else { mount(at, &text(at, item)?) };
     let mounts = items.iter().enumerate().map(|(i, item)| one(&format!("{at}[{i}]"), item)).collect::<Result<Vec<_>, _>>()?;
     if mounts.len() > MOUNTS_MAX {
         return Err(format!("`{at}` has {} entries, but at most {MOUNTS_MAX} are allowed", mounts.len()));
     }
-    match mounts.iter().enumerate().find(|(i, mount)| mounts[..*i].iter().any(|other| other.path == mount.path)) {
-        Some((_, twice)) => Err(format!("`{at}` has the path {} twice", cut(&twice.path))),
+    match mounts.iter().enumerate().find(|(i, (mount, _))| mounts[..*i].iter().any(|(other, _)| other.path == mount.path)) {
+        Some((_, (twice, _))) => Err(format!("`{at}` has the path {} twice", cut(&twice.path))),
         None => Ok(mounts),
     }
 }
 
 /// `SOURCE:PATH`, with options like `:ro` or `:ro,nocopy`, as in a Compose file.
-fn mount(at: &str, text: &str) -> Result<Mount, String> {
+fn mount(at: &str, text: &str) -> Result<(Mount, Vec<BindOption>), String> {
+    let is_known = |option: &str| ["ro", "rw", "nocopy"].contains(&option) || BindOption::ALL.iter().any(|one| one.as_str() == option);
     let form = "like \"data:/var/lib/data\", \"./site:/site:ro\" or \"/mnt/photos:/photos:ro\"";
     let parts: Vec<&str> = text.split(':').collect();
     let (source, path, options): (_, _, Vec<&str>) = match parts[..] {
         [source, path] => (source, path, Vec::new()),
-        [source, path, options] if options.split(',').all(|option| ["ro", "rw", "nocopy"].contains(&option)) => {
-            (source, path, options.split(',').collect())
-        }
+        [source, path, options] if options.split(',').all(is_known) => (source, path, options.split(',').collect()),
         _ => return Err(format!("`{at}` must be {form}, not \"{}\"", cut(text))),
     };
     let source = match source {
         _ if source.starts_with('.') => {
-            let path = plain_path(source);
-            let outside = || {
-                format!("`{at}`: `{}` is not beside cluster.js: `disco apply` sends only files in the folder of cluster.js", cut(source))
-            };
+            // `disco` refuses a path above the project folder, unless the nodes are on its machine.
+            let parts = source.split('/').filter(|part| !matches!(*part, "" | "."));
+            let (above, rest): (Vec<&str>, Vec<&str>) =
+                (parts.clone().take_while(|part| *part == "..").collect(), parts.skip_while(|part| *part == "..").collect());
+            let path = plain_path(&format!("./{}", rest.join("/"))).map(|_| format!("./{}", [above, rest].concat().join("/")));
+            let outside = || format!("`{at}`: `{}` must be a path like ./site or ../site", cut(source));
             MountSource::Local(LocalFiles::new(path.ok_or_else(outside)?))
         }
         _ if source.starts_with('/') => MountSource::Node(source.to_owned()),
@@ -210,7 +227,11 @@ fn mount(at: &str, text: &str) -> Result<Mount, String> {
     };
     // Only a volume is ever filled from the image.
     let filling = (options.contains(&"nocopy") && matches!(source, MountSource::Volume(_))).then_some(Filling::Nothing);
-    Ok(Mount { source, path: inside(at, path)?, read_only: options.contains(&"ro"), filling })
+    let binds: Vec<BindOption> = BindOption::ALL.into_iter().filter(|one| options.contains(&one.as_str())).collect();
+    if let (MountSource::Volume(_), Some(option)) = (&source, binds.first()) {
+        return Err(format!("`{at}`: `{}` is for a folder, not for a volume", option.as_str()));
+    }
+    Ok((Mount { source, path: inside(at, path)?, read_only: options.contains(&"ro"), filling }, binds))
 }
 
 /// `SERVICE`, `SERVICE:ro` or `SERVICE:rw`.
@@ -244,12 +265,15 @@ fn capability_names(at: &str, value: &Value) -> Result<Vec<String>, String> {
     texts(at, value)?.into_iter().map(name).collect()
 }
 
-fn devices(at: &str, value: &Value) -> Result<Vec<String>, String> {
-    let devices = texts(at, value)?;
-    match devices.iter().find(|path| !path.starts_with("/dev/") || path.contains("..")) {
-        Some(path) => Err(format!("`{at}`: `{}` is not a path of a device, like \"/dev/ttyUSB0\"", cut(path))),
-        None => Ok(devices),
-    }
+/// `DEVICE` or `DEVICE:PATH`. Returns the path on the node, and that in the container.
+fn devices(at: &str, value: &Value) -> Result<Vec<(String, String)>, String> {
+    let is_device = |path: &str| path.starts_with("/dev/") && !path.contains("..");
+    let one =
+        |text: String| match text.split_once(":/dev/").map_or((&*text, text.clone()), |(device, name)| (device, format!("/dev/{name}"))) {
+            (device, path) if is_device(device) && is_device(&path) => Ok((device.to_owned(), path)),
+            _ => Err(format!("`{at}`: `{}` is not a path of a device, like \"/dev/ttyUSB0\"", cut(&text))),
+        };
+    texts(at, value)?.into_iter().map(one).collect()
 }
 
 fn hosts(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
@@ -348,7 +372,7 @@ mod tests {
             (with(&json!({ "volumes": ["data:/"] })), "`/` is not an absolute path inside the container"),
             (with(&json!({ "volumes": ["a b:/data"] })), "`a b` is neither the name of a volume, nor"),
             (with(&json!({ "volumes": ["a:/data", "b:/data/"] })), "`volumes` has the path /data twice"),
-            (with(&json!({ "volumes": ["../site:/site"] })), "`../site` is not beside cluster.js"),
+            (with(&json!({ "volumes": ["./a/../b:/site"] })), "`./a/../b` must be a path like ./site or ../site"),
             (with(&json!({ "volumes": ["site/html:/site"] })), "nor a path beside cluster.js that begins with `./`"),
             (with(&json!({ "volumes": ["data:/data"], "replicas": 2 })), "`replicas` is at most 1 with the volume `data`"),
             (with(&json!({ "volumes": ["data:/data"], "replicas": "every-node" })), "`replicas` is at most 1"),

@@ -9,11 +9,11 @@ use super::{
 use disco_model::{
     container::ContainerSpec,
     key_socket::KeyAccess,
-    network_options::NetworkOptions,
-    surroundings::{FileRights, LIMITS, Limit, OPEN_FILES_MAX, Surroundings, Tmpfs, check_sysctl},
+    surroundings::{FileRights, Hook, LIMITS, Limit, OPEN_FILES_MAX, Surroundings, Tmpfs, check_sysctl},
 };
 
-pub(super) fn read(fields: &Fields, network: NetworkOptions, container: &mut ContainerSpec) -> Result<(), String> {
+/// `around`: what other fields have set.
+pub(super) fn read(fields: &Fields, around: Surroundings, container: &mut ContainerSpec) -> Result<(), String> {
     let flag = |name| Ok::<_, String>(fields.read(name, boolean)?.unwrap_or(false));
     let keys = fields.read("keys", |at, value| one_of(at, value, &["read", "write"]))?;
     let mut around = Surroundings {
@@ -24,8 +24,9 @@ pub(super) fn read(fields: &Fields, network: NetworkOptions, container: &mut Con
         no_new_privileges: flag("no_new_privileges")?,
         unconfined: fields.read("seccomp", boolean)? == Some(false),
         groups: fields.read("groups", words)?.unwrap_or_default(),
-        network: (network != NetworkOptions::default()).then_some(network),
-        ..Surroundings::default()
+        post_start: fields.read("post_start", hooks)?.filter(|hooks| !hooks.is_empty()),
+        docker_api: flag("docker_api")?.then_some(true),
+        ..around
     };
     for (name, value) in entries(fields, "sysctls")? {
         let at = format!("sysctls.{}", cut(name));
@@ -63,6 +64,16 @@ pub(super) fn read(fields: &Fields, network: NetworkOptions, container: &mut Con
     }
     container.surroundings = (around != Surroundings::default()).then(|| around.into());
     Ok(())
+}
+
+fn hooks(at: &str, value: &Value) -> Result<Vec<Hook>, String> {
+    let form = || format!("`{at}` must be a list like [{{ command: [\"chown\", \"app\", \"/data\"], user: \"root\" }}]");
+    let hook = |(index, item): (usize, &Value)| {
+        let fields = Fields::of(item, &format!("{at}[{index}]."), &["command", "user"], &[])?;
+        let command = fields.read("command", texts)?.filter(|command| !command.is_empty()).ok_or_else(form)?;
+        Ok(Hook { command, user: fields.read("user", word)? })
+    };
+    value.as_array().ok_or_else(form)?.iter().enumerate().map(hook).collect()
 }
 
 fn entries<'a>(fields: &Fields<'a>, name: &str) -> Result<Vec<(&'a String, &'a Value)>, String> {

@@ -34,6 +34,8 @@ pub(super) struct Registries<'a> {
     /// Whether this is `disco plan`, which uploads nothing. In that case, it is not an error if the cluster lacks images and files that
     /// `disco apply` would upload.
     pub is_plan: bool,
+    /// See `Scope::keeps_images`.
+    pub keeps_images: bool,
     /// The registry whose image has just failed without a login.
     pub without_login: std::sync::OnceLock<String>,
 }
@@ -81,7 +83,8 @@ pub(super) async fn resolve<'a>(
         let before = known.by_name.get(&name).copied();
         let pushed = || known.pushed.get(&full_name(&name)).copied();
         let is_sent = owner(&name).is_some() || name == BUILDER;
-        let now = match found.get(&name).copied().or(before.filter(|_| known.stay)).or(known.pinned.get(&name).copied()).or_else(pushed) {
+        let fixed = found.get(&name).copied().or(before.filter(|_| known.stay)).or(known.pinned.get(&name).copied()).or_else(pushed);
+        let now = match fixed.or(before.filter(|_| registries.keeps_images && !is_sent)) {
             Some(digest) => digest,
             None if is_sent && registries.is_plan => continue,
             None if is_sent => {

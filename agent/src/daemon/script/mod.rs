@@ -20,6 +20,7 @@ use disco_model::{
     local_files::FileList,
     project::Project,
     rights::{Permission, Rights},
+    scope::Scope,
     script::{Declaration, Hook, ScriptCall, ScriptReport},
 };
 use disco_os::helpers;
@@ -302,6 +303,8 @@ impl Runner {
                 report.registrations = declared.to_be_called();
                 report.builds = declared.builds;
                 let mut declaration = declared.declaration;
+                let scope = Scope::of(&call.modules);
+                scope.narrow(&mut declaration.services);
                 if let Some(name) = declaration.backups.iter().flat_map(|all| all.disks.keys()).find(|_| self.node_facts.aws.is_none()) {
                     return Ok(Err(format!(
                         "volume `{name}`: `disk` needs a cluster on AWS; leave it out, or limit the volume with `size`"
@@ -321,6 +324,7 @@ impl Runner {
                     replica: &self.replica,
                     project: &call.project,
                     is_plan,
+                    keeps_images: scope.keeps_images,
                     without_login: Default::default(),
                 };
                 match images::resolve(&registries, &call.images, &files, declaration.backups.as_deref(), declaration.services.iter_mut())

@@ -149,7 +149,7 @@ impl ScriptFunctions {
             "key.delete" => self.change(ProjectChange::KvDelete(text_argument("key"))).await,
             "service.set" => {
                 let (name, mut spec) = (text_argument("name"), Box::new(read_service(&text_argument("name"), &args["spec"])?));
-                let registries = Registries { images: &self.images, replica: &self.replica, project: &self.project, is_plan: false, without_login: Default::default() };
+                let registries = Registries { images: &self.images, replica: &self.replica, project: &self.project, is_plan: false, keeps_images: false, without_login: Default::default() };
                 images::resolve(&registries, &self.known_images, &self.files, None, [(&name, &mut *spec)].into_iter()).await?;
                 self.project.use_full_names(&mut spec);
                 self.rights.into_iter().try_for_each(|rights| rights.check_service(&service(), &spec, spec.external.as_deref()))?;

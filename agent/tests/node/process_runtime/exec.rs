@@ -15,7 +15,8 @@ use testkit::wait::{BOUND, until};
 /// Runs a script beside task 1. Waits for `pause` after each piece of output.
 async fn exec(rig: &Rig, script: &str, user: Option<&str>, pause: Duration) -> io::Result<(String, Exit)> {
     let command = ["/bin/sh", "-c", script].map(str::to_owned).into();
-    let order = ExecOrder { task: TaskNumber(1), command, terminal: None, terminal_kind: String::new(), secrets: Default::default() };
+    let order =
+        ExecOrder { signal: None, task: TaskNumber(1), command, terminal: None, terminal_kind: String::new(), secrets: Default::default() };
     let program = rig.runtime.runner.start(order, user.map(str::to_owned)).await?.expect("few programs run");
     let mut output = Vec::new();
     loop {

@@ -256,6 +256,7 @@ impl Ground {
         let stream = UnixStream::connect(self.tasks().join(disco_model::runner::SOCKET)).expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let order = ExecOrder {
+            signal: None,
             task: TaskNumber(task),
             command: words(command),
             terminal,

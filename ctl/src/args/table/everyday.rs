@@ -1,52 +1,283 @@
 //! The commands that users of Docker Compose know.
 
 use super::{
-    Command, ComposeFiles, STALE, Spec, YES,
+    Command, ComposeFiles, PROFILE, STALE, Spec, YES,
     folder::{ENV_FILE, FILE, NO_WAIT, typed_files},
-    may_have, switch,
+    may_have, switch, valued,
 };
-use crate::args::spec::{Flag, Operand};
+use crate::{
+    args::spec::{Flag, Operand, ParsedArguments},
+    terminal::message::Failure,
+};
+use disco_model::service::STOP_SIGNALS;
+use std::{collections::BTreeMap, time::Duration};
 
 /// An empty `services` means all services of the project.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EverydayCommand {
-    Down { services: Vec<String>, volumes: bool, yes: bool },
-    Ps { services: Vec<String>, quiet: bool, stale: bool },
-    Stop { services: Vec<String>, wait: bool },
-    Start { services: Vec<String>, wait: bool },
-    Restart { services: Vec<String>, wait: bool },
-    Pull { services: Vec<String> },
+    Down {
+        services: Vec<String>,
+        volumes: bool,
+        yes: bool,
+    },
+    Ps(Ps),
+    /// `stops`: running services are removed too.
+    Rm {
+        services: Vec<String>,
+        stops: bool,
+        yes: bool,
+    },
+    Kill {
+        services: Vec<String>,
+        signal: u32,
+    },
+    Scale(String, u32),
+    Stop {
+        services: Vec<String>,
+        wait: bool,
+    },
+    Start {
+        services: Vec<String>,
+        wait: bool,
+    },
+    Restart {
+        services: Vec<String>,
+        wait: bool,
+    },
+    Pull {
+        services: Vec<String>,
+    },
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Up {
     /// `first` is empty without `-f`.
     pub files: ComposeFiles,
+    pub services: Vec<String>,
     pub detach: bool,
+    pub yes: bool,
+    pub no_deps: bool,
+    pub recreates: bool,
+    pub rebuilds: bool,
+    pub keeps_images: bool,
+    pub removes_orphans: bool,
+    pub scale: Vec<(String, u32)>,
+    pub exit_code_from: Option<String>,
+    /// It ends when a service does.
+    pub aborts: bool,
+    pub timeout: Option<Duration>,
+    pub watches: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ps {
+    pub services: Vec<String>,
+    pub quiet: bool,
+    pub stale: bool,
+    /// Only the names of the services.
+    pub names: bool,
+    /// A line of JSON for each task, with the fields of Compose.
+    pub lines: bool,
+    /// Docker's words for states. Empty: all.
+    pub states: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Build {
+    pub services: Vec<String>,
+    pub arguments: BTreeMap<String, String>,
+    pub no_cache: bool,
+    pub pull: bool,
     pub yes: bool,
 }
 
+/// What `disco config` prints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Config {
+    Yaml,
+    Json,
+    Nothing,
+    /// The names in this section.
+    Names(&'static str),
+    Images,
+    Profiles,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Autostart {
+    On,
+    Off,
+    Now,
+}
+
 pub(super) const SERVICES: Operand = may_have("SERVICE...");
-const ORPHANS: Flag = switch("remove-orphans", "accepted: this is the default");
+pub(super) const ORPHANS: Flag = switch("remove-orphans", "accepted");
+pub(super) const NO_DEPS: Flag = switch("no-deps", "leave out the services that it depends on");
+pub(super) const NO_COLOR: Flag = switch("no-color", "no colours");
+pub(super) const QUIET_PULL: Flag = switch("quiet-pull", "accepted: only a terminal gets bars");
+const QUIET: Flag = Flag { short: Some('q'), ..switch("quiet", "accepted") };
+
+fn up(w: &ParsedArguments) -> Result<Up, Failure> {
+    let seconds = |text: &str| text.parse().map_err(|_| Failure::error(format!("`{text}` is not a number of seconds")));
+    let up = Up {
+        files: typed_files(w, None),
+        services: w.rest(0),
+        detach: w.switch("detach") || w.switch("wait"),
+        yes: w.switch("yes"),
+        no_deps: w.switch("no-deps"),
+        recreates: w.switch("force-recreate"),
+        rebuilds: w.switch("build"),
+        keeps_images: w.value("pull").is_some_and(|when| when != "always"),
+        removes_orphans: w.switch("remove-orphans"),
+        scale: w.values("scale").iter().map(|word| count(word)).collect::<Result<_, _>>()?,
+        exit_code_from: w.value("exit-code-from").map(str::to_owned),
+        aborts: w.switch("abort-on-container-exit"),
+        timeout: w.value("wait-timeout").map(seconds).transpose()?.filter(|seconds| *seconds > 0).map(Duration::from_secs),
+        watches: w.switch("watch"),
+    };
+    if [up.detach, up.watches, up.aborts || up.exit_code_from.is_some()].iter().filter(|is_set| **is_set).count() > 1 {
+        return Err(Failure::error("--detach, --watch and waiting for a service's end exclude each other").hint("leave all but one out"));
+    }
+    Ok(up)
+}
+
+/// Reads a word like `web=3`.
+pub(super) fn count(word: &str) -> Result<(String, u32), Failure> {
+    let read = word.split_once('=').and_then(|(name, count)| Some((name.to_owned(), count.parse().ok()?)));
+    read.ok_or_else(|| Failure::error(format!("`{word}` is not a number of tasks")).hint("write it as web=3"))
+}
+
+/// Reads words like `NAME=VALUE`. A name alone takes its value from the environment, and is left out if that has none.
+pub(super) fn variables(words: &[String]) -> BTreeMap<String, String> {
+    let pair = |word: &String| {
+        word.split_once('=').map(|(name, value)| (name.into(), value.into())).or_else(|| Some((word.clone(), std::env::var(word).ok()?)))
+    };
+    words.iter().filter_map(pair).collect()
+}
+
+fn signal(text: &str) -> Result<u32, Failure> {
+    let name = text.to_ascii_uppercase();
+    let named = STOP_SIGNALS.iter().find(|(known, _)| known.trim_start_matches("SIG") == name.trim_start_matches("SIG"));
+    let number = named.map(|(_, number)| *number).or(text.parse().ok()).filter(|number| (1..=64).contains(number));
+    number.ok_or_else(|| Failure::error(format!("`{text}` is not a signal")).hint("give its number, or a name like HUP"))
+}
 
 pub const SPECS: &[Spec] = &[
     Spec {
         words: &["up"],
-        operands: &[],
+        operands: &[SERVICES],
         flags: &[
             Flag { short: Some('d'), ..switch("detach", "end when the services run, instead of following their logs") },
             FILE,
             ENV_FILE,
+            PROFILE,
             YES,
             switch("wait", "the same as --detach"),
-            switch("build", "accepted: an image is built whenever its source has changed"),
-            ORPHANS,
+            valued("wait-timeout", "SECONDS", "fail if the services do not run by then"),
+            NO_DEPS,
+            switch("force-recreate", "make new containers, even if nothing has changed"),
+            Flag {
+                choices: &["always", "missing", "never"],
+                ..valued("pull", "WHEN", "other than always: running services keep their images")
+            },
+            valued("scale", "SERVICE=N...", "this number of tasks, until the next `up`"),
+            valued("exit-code-from", "SERVICE", "follow the logs until this service ends, stop all, and end with its exit code"),
+            switch("abort-on-container-exit", "the same for the first service that ends"),
+            Flag { short: Some('w'), ..switch("watch", "send each edit to the services") },
+            switch("build", "forget the --build-arg of `disco build`; an image is built whenever its source has changed"),
+            switch("remove-orphans", "remove the services that the Compose file no longer has"),
+            QUIET_PULL,
+            NO_COLOR,
         ],
-        summary: "run this folder's services, and create a cluster if needed",
-        about: "In a folder with only a Compose file, writes client.js and cluster.js for one node on this machine. Creates the cluster
-if there is none, and then works like `disco apply`, but without a question if it only adds or updates services, and loses no data.
-On a terminal it then follows the logs. Ctrl-C leaves the services running.",
-        parse: |w| Ok(Command::Up(Up { files: typed_files(w), detach: w.switch("detach") || w.switch("wait"), yes: w.switch("yes") })),
+        summary: "run this folder's services, and start a node if needed",
+        about:
+            "In a folder with only a Compose file, writes a cluster.js, and runs it as a project on this machine's node. In a folder with
+a client.js, creates that cluster if there is none. Then works like `disco apply`, but without a question if it only adds or updates
+services, and loses no data. With SERVICE, all others stay as they are. On a terminal it then follows the logs. Ctrl-C leaves the
+services running.",
+        parse: |w| up(w).map(Command::Up),
+    },
+    Spec {
+        words: &["watch"],
+        operands: &[SERVICES],
+        flags: &[YES],
+        summary: "the same as `up --watch`",
+        about: "",
+        parse: |w| Ok(Command::Up(Up { services: w.rest(0), yes: w.switch("yes"), watches: true, ..Up::default() })),
+    },
+    Spec {
+        words: &["build"],
+        operands: &[SERVICES],
+        flags: &[
+            valued("build-arg", "NAME=VALUE...", "set an argument, until the next `build` or `up --build`"),
+            switch("no-cache", "run each step again"),
+            switch("pull", "look for newer base images"),
+            QUIET,
+            YES,
+        ],
+        summary: "build images, which `disco up` then runs",
+        about: "The images go to the cluster. No service changes.",
+        parse: |w| {
+            let (no_cache, pull, yes) = (w.switch("no-cache"), w.switch("pull"), w.switch("yes"));
+            Ok(Command::Build(Build { services: w.rest(0), arguments: variables(w.values("build-arg")), no_cache, pull, yes }))
+        },
+    },
+    Spec {
+        words: &["config"],
+        operands: &[],
+        flags: &[
+            Flag { short: Some('q'), ..switch("quiet", "only check the files") },
+            Flag { choices: &["yaml", "json"], ..valued("format", "FORMAT", "default: yaml") },
+            switch("services", "print the names of the services"),
+            switch("volumes", "print the names of the volumes"),
+            switch("networks", "print the names of the networks"),
+            switch("images", "print the names of the images"),
+            switch("profiles", "print the names of the profiles"),
+        ],
+        summary: "check the Compose files, and print them as one",
+        about: "Variables are replaced, so the output may contain passwords. It needs no cluster.",
+        parse: |w| {
+            let section = ["services", "volumes", "networks"].into_iter().find(|section| w.switch(section)).map(Config::Names);
+            let others = [("quiet", Config::Nothing), ("images", Config::Images), ("profiles", Config::Profiles)];
+            let other = others.into_iter().find(|(flag, _)| w.switch(flag)).map(|(_, wish)| wish);
+            Ok(Command::Config(other.or(section).unwrap_or(if w.value("format") == Some("json") { Config::Json } else { Config::Yaml })))
+        },
+    },
+    Spec {
+        words: &["rm"],
+        operands: &[SERVICES],
+        flags: &[
+            Flag { short: Some('f'), ..switch("force", "do not ask") },
+            Flag { short: Some('s'), ..switch("stop", "also remove running services") },
+            Flag { short: Some('v'), ..switch("volumes", "accepted: only `down -v` gives up volumes") },
+        ],
+        summary: "remove stopped and ended services",
+        about: "",
+        parse: |w| Ok(Command::Everyday(EverydayCommand::Rm { services: w.rest(0), stops: w.switch("stop"), yes: w.switch("force") })),
+    },
+    Spec {
+        words: &["kill"],
+        operands: &[SERVICES],
+        flags: &[Flag { short: Some('s'), ..valued("signal", "SIGNAL", "default: KILL") }],
+        summary: "send a signal to services",
+        about: "After KILL, they stay stopped. A task that ends at another signal starts again as its `restart` says.",
+        parse: |w| Ok(Command::Everyday(EverydayCommand::Kill { services: w.rest(0), signal: signal(w.value("signal").unwrap_or("9"))? })),
+    },
+    Spec {
+        words: &["autostart"],
+        operands: &[],
+        flags: &[switch("off", "undo it"), switch("now", "only start the node, as the unit does")],
+        summary: "start this machine's node at boot",
+        about: "Installs a systemd unit: of the system for root, and otherwise of your user, who may then linger.",
+        parse: |w| {
+            Ok(Command::Autostart(if w.switch("off") {
+                Autostart::Off
+            } else if w.switch("now") {
+                Autostart::Now
+            } else {
+                Autostart::On
+            }))
+        },
     },
     Spec {
         words: &["down"],
@@ -64,11 +295,25 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
         flags: &[
             Flag { short: Some('q'), ..switch("quiet", "print only the ids of the tasks") },
             Flag { short: Some('a'), ..switch("all", "accepted: stopped and ended tasks are always listed") },
+            switch("services", "print only the names of the services"),
+            valued("status", "STATE...", "only tasks in this state: running, exited, restarting or created"),
+            Flag { choices: &["table", "json"], ..valued("format", "FORMAT", "json: a line for each task, with the fields of Compose") },
             STALE,
         ],
         summary: "list the project's tasks, with their states and ports",
         about: "",
-        parse: |w| Ok(Command::Everyday(EverydayCommand::Ps { services: w.rest(0), quiet: w.switch("quiet"), stale: w.switch("stale") })),
+        parse: |w| {
+            let (quiet, stale, names, lines) =
+                (w.switch("quiet"), w.switch("stale"), w.switch("services"), w.value("format") == Some("json"));
+            Ok(Command::Everyday(EverydayCommand::Ps(Ps {
+                services: w.rest(0),
+                quiet,
+                stale,
+                names,
+                lines,
+                states: w.values("status").to_vec(),
+            })))
+        },
     },
     Spec {
         words: &["stop"],
@@ -97,7 +342,7 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
     Spec {
         words: &["pull"],
         operands: &[SERVICES],
-        flags: &[],
+        flags: &[QUIET],
         summary: "look for newer images, which `disco up` then runs",
         about: "Changes nothing. A node fetches an image when it needs it.",
         parse: |w| Ok(Command::Everyday(EverydayCommand::Pull { services: w.rest(0) })),

@@ -218,7 +218,7 @@ has no cluster. Run it again to continue after an interruption. The exit status 
 ];
 
 fn compose_files(words: &ParsedArguments) -> Result<Option<ComposeFiles>, Failure> {
-    match typed_files(words) {
+    match typed_files(words, words.operand(0)) {
         files if !files.first.is_empty() => Ok(Some(files)),
         files if files.env_files.is_empty() => Ok(None),
         _ => Err(Failure::error("--env-file needs a Compose file")),
@@ -226,9 +226,9 @@ fn compose_files(words: &ParsedArguments) -> Result<Option<ComposeFiles>, Failur
 }
 
 /// `first` is empty if no Compose file is named.
-pub(super) fn typed_files(words: &ParsedArguments) -> ComposeFiles {
+pub(super) fn typed_files(words: &ParsedArguments, operand: Option<&str>) -> ComposeFiles {
     let (flagged, env_files) = (words.values("file"), words.values("env-file").to_vec());
-    let mut all = words.operand(0).map(str::to_owned).into_iter().chain(flagged.iter().cloned());
+    let mut all = operand.map(str::to_owned).into_iter().chain(flagged.iter().cloned());
     ComposeFiles {
         first: all.next().unwrap_or_default(),
         merge: (!flagged.is_empty()).then(|| all.collect()),

@@ -134,13 +134,15 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("N")],
         flags: &[YES],
         summary: "set how many nodes the cluster keeps",
-        about: "Waits until this number of nodes is ready. The cluster terminates surplus machines, except nodes that a person started.",
+        about: "Waits until this number of nodes is ready. The cluster terminates surplus machines, except nodes that a person started.
+`disco scale web=3` is `disco service scale web 3`.",
         parse: |w| {
             let text = w.required(0);
             match text.parse::<u32>() {
                 Ok(n) if (1..=limits::NODES_MAX as u32).contains(&n) => Ok(Command::Scale { nodes: n, yes: w.switch("yes") }),
-                _ if text.contains('=') => Err(Failure::error("`disco scale` sets the number of nodes")
-                    .hint(format!("for a service: `disco service scale {}`", text.replace('=', " ")))),
+                _ if text.contains('=') => {
+                    super::everyday::count(&text).map(|(name, count)| Command::Everyday(super::EverydayCommand::Scale(name, count)))
+                }
                 _ => Err(Failure::error(format!("`{text}` is not a number of nodes"))
                     .hint(format!("give a whole number from 1 to {}", limits::NODES_MAX))),
             }

@@ -15,13 +15,13 @@ mod services;
 mod values;
 mod volumes;
 
-pub use everyday::{EverydayCommand, Up};
+pub use everyday::{Autostart, Build, Config, EverydayCommand, Ps, Up};
 pub use folder::NodeImage;
 pub use images::ImageCommand;
 pub use links::LinkCommand;
 pub use machines::{CaCommand, InstanceCommand, NodeCommand, TokenCommand, Upgrade};
 pub use projects::ProjectCommand;
-pub use services::{Logs, ServiceCommand};
+pub use services::{Logs, Run, ServiceCommand};
 pub use values::{KvCommand, SecretCommand};
 pub use volumes::VolumeCommand;
 
@@ -42,6 +42,9 @@ pub enum Command {
     Version,
     Manual,
     Up(Up),
+    Build(Build),
+    Config(Config),
+    Autostart(Autostart),
     Everyday(EverydayCommand),
     InitImage(NodeImage),
     /// `provider`: the kind of provider. `compose`: a Compose file with the services.
@@ -159,12 +162,7 @@ pub enum Command {
         /// `USER` or `USER:GROUP`; `None`: the task's user.
         user: Option<String>,
     },
-    /// `command`: if empty, the service's own command runs. `terminal`: as for `Exec`.
-    Run {
-        service: String,
-        command: Vec<String>,
-        terminal: bool,
-    },
+    Run(Run),
     Eval(String),
     Repl,
     Destroy {
@@ -176,7 +174,7 @@ pub enum Command {
 }
 
 /// The files of a stack, as the user typed them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ComposeFiles {
     pub first: String,
     /// The other files. `None`: there was no `-f`.
@@ -214,7 +212,9 @@ pub(super) const ALL: Flag = switch("all", "show all projects");
 pub(super) const YES: Flag = Flag { short: Some('y'), ..switch("yes", "answer yes to every question") };
 pub(super) const FOLLOW: Flag =
     Flag { long: "follow", short: Some('f'), value: None, choices: &[], required: false, help: "keep printing new entries" };
+pub(super) const PROFILE: Flag = valued("profile", "NAME...", "also the services with this profile");
 const OTHERS: &[Spec] = &[
+    Spec { words: &["version"], operands: &[], flags: &[], summary: "print the version", about: "", parse: |_| Ok(Command::Version) },
     Spec {
         words: &["man"],
         operands: &[],
@@ -263,6 +263,17 @@ pub const GLOBAL: &[Flag] = &[
     valued("binaries", "DIR", "the folder with discod programs, like discod-aarch64 (default: $DISCO_BINARIES)"),
     valued("project", "NAME", "the project to use (default: the one that cluster.js names; /: the first project)"),
     switch("json", "print JSON (docs/json.md)"),
+];
+
+/// The flags of Compose that stand before the command, and hold for that call.
+pub const COMPOSE: &[Flag] = &[
+    folder::FILE,
+    folder::ENV_FILE,
+    PROFILE,
+    Flag { short: Some('p'), ..valued("project-name", "NAME", "run the Compose file as this project") },
+    valued("project-directory", "D", "the same as --dir"),
+    valued("progress", "HOW", "accepted: only a terminal gets bars"),
+    valued("ansi", "WHEN", "accepted: NO_COLOR turns colours off"),
 ];
 
 /// All commands. `help.rs` puts them into groups.

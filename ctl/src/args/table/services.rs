@@ -1,6 +1,11 @@
 //! The commands for services, tasks and logs, and `eval` and `repl`.
 
-use super::{ALL, Command, FOLLOW, STALE, Spec, YES, folder::NO_WAIT, may_have, needs, switch, takes_rest, valued};
+use super::{
+    ALL, Command, FOLLOW, STALE, Spec, YES,
+    everyday::{NO_COLOR, NO_DEPS, ORPHANS, QUIET_PULL, variables},
+    folder::NO_WAIT,
+    may_have, needs, switch, takes_rest, valued,
+};
 use crate::{
     args::{
         spec::{Flag, ParsedArguments},
@@ -9,6 +14,31 @@ use crate::{
     terminal::message::Failure,
 };
 use disco_model::limits;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Run {
+    pub service: String,
+    /// Empty: the service's own.
+    pub command: Vec<String>,
+    /// The program gets a terminal if `disco` itself runs in one.
+    pub terminal: bool,
+    pub no_deps: bool,
+    pub yes: bool,
+    pub changes: RunChanges,
+}
+
+/// How the task of `disco run` differs from those of its service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RunChanges {
+    pub env: BTreeMap<String, String>,
+    pub user: Option<String>,
+    pub workdir: Option<String>,
+    pub entrypoint: Option<String>,
+    pub volumes: Vec<String>,
+    pub privileged: bool,
+    pub has_ports: bool,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServiceCommand {
@@ -46,7 +76,7 @@ pub enum ServiceCommand {
 }
 
 /// What `disco logs` prints.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Logs {
     pub service: String,
     pub task: Option<String>,
@@ -134,6 +164,7 @@ image has a newer version, and changes nothing else. `disco apply` does the same
             Flag { short: Some('n'), ..valued("tail", "N", "only the newest N lines of each task") },
             Flag { short: Some('t'), ..switch("times", "begin each line with its time") },
             switch("timestamps", "the same as --times"),
+            NO_COLOR,
             switch("requests", "show the latest requests to a public service instead"),
             switch("build", "show how the project's commits were built and deployed instead"),
         ],
@@ -183,12 +214,30 @@ On that side, files are read and written as the task's user. Both machines need 
     Spec {
         words: &["run"],
         operands: &[needs("SERVICE"), takes_rest("COMMAND…")],
-        flags: &[INTERACTIVE, TTY, NO_TERMINAL, switch("rm", "accepted: the task is always removed")],
+        flags: &[
+            INTERACTIVE,
+            TTY,
+            NO_TERMINAL,
+            Flag { short: Some('e'), ..valued("env", "NAME=VALUE...", "set a variable") },
+            Flag { short: Some('w'), ..valued("workdir", "DIR", "run it in this folder") },
+            Flag { short: Some('u'), ..valued("user", "USER[:GROUP]", "run it as this user, by name or number") },
+            Flag { short: Some('v'), ..valued("volume", "SOURCE:PATH...", "one more mount, for a service of a Compose file") },
+            valued("entrypoint", "PROGRAM", "instead of the service's entrypoint and command"),
+            switch("privileged", "with all rights on the node"),
+            Flag { short: Some('P'), ..switch("service-ports", "open the public ports of the service") },
+            NO_DEPS,
+            YES,
+            switch("rm", "accepted: the task is always removed"),
+            switch("build", "accepted: an image is built whenever its source has changed"),
+            ORPHANS,
+            QUIET_PULL,
+        ],
         summary: "run a program in a new task of a service, and remove the task",
         about: "The task has the image, environment, secrets, volumes and links of SERVICE, but none of its public ports. COMMAND
 takes the place of the service's command; the entrypoint, if any, is kept. `disco` ends with the program's exit code.
-Flags of `disco` go before SERVICE.",
-        parse: |w| Ok(Command::Run { service: w.required(0), command: w.rest(1), terminal: !w.switch("no-terminal") }),
+A service of a Compose file is taken from the file as it is now, and needs no `up`: the services that it depends on start,
+and its own tasks stay as they are. Flags of `disco` go before SERVICE.",
+        parse: run,
     },
     Spec {
         words: &["eval"],
@@ -230,13 +279,31 @@ fn replicas(words: &ParsedArguments) -> Result<u32, Failure> {
     })
 }
 
-fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
+fn run(w: &ParsedArguments) -> Result<Command, Failure> {
+    let changes = RunChanges {
+        env: variables(w.values("env")),
+        user: user(w)?,
+        workdir: w.value("workdir").map(str::to_owned),
+        entrypoint: w.value("entrypoint").map(str::to_owned),
+        volumes: w.values("volume").to_vec(),
+        privileged: w.switch("privileged"),
+        has_ports: w.switch("service-ports"),
+    };
+    let (terminal, no_deps, yes) = (!w.switch("no-terminal"), w.switch("no-deps"), w.switch("yes"));
+    Ok(Command::Run(Run { service: w.required(0), command: w.rest(1), terminal, no_deps, yes, changes }))
+}
+
+fn user(words: &ParsedArguments) -> Result<Option<String>, Failure> {
     let user = words.value("user").map(str::to_owned);
     // An empty name would mean root, and is usually a variable that is not set.
     if let Some(wrong) = user.as_ref().filter(|user| user.split(':').count() > 2 || user.split(':').any(str::is_empty)) {
         return Err(Failure::error(format!("`{wrong}` is not a user")).hint("write USER or USER:GROUP, like `www-data` or `33:33`"));
     }
-    Ok(Command::Exec { task: words.required(0), command: program(words)?, terminal: !words.switch("no-terminal"), user })
+    Ok(user)
+}
+
+fn exec(words: &ParsedArguments) -> Result<Command, Failure> {
+    Ok(Command::Exec { task: words.required(0), command: program(words)?, terminal: !words.switch("no-terminal"), user: user(words)? })
 }
 
 /// The program of `exec`, inside a shell that sets its folder and variables if there are any.
@@ -331,10 +398,10 @@ mod tests {
                 "exec web -- ls -- a",
                 Command::Exec { task: "web".into(), command: ["ls", "--", "a"].map(str::to_owned).into(), terminal: true, user: None },
             ),
-            ("run web", Command::Run { service: "web".into(), command: vec![], terminal: true }),
+            ("run web", Command::Run(Run { service: "web".into(), command: vec![], terminal: true, ..Run::default() })),
             (
                 "run -T web -- ls -T",
-                Command::Run { service: "web".into(), command: ["ls", "-T"].map(str::to_owned).into(), terminal: false },
+                Command::Run(Run { service: "web".into(), command: ["ls", "-T"].map(str::to_owned).into(), ..Run::default() }),
             ),
             ("eval cluster.name", Command::Eval("cluster.name".into())),
             ("repl", Command::Repl),

@@ -32,7 +32,7 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
     };
     let (going, staying): (Vec<_>, Vec<_>) = status.volumes.iter().filter(is_concerned).partition(goes);
 
-    let others = names.iter().filter(|name| !declared.stack_services.contains_key(&*project.short_name(name)));
+    let others = names.iter().filter(|name| !declared.is_of_stack(&project.short_name(name)));
     let mut doubts: Vec<String> = others.map(|name| format!("{name} does not come from a Compose file of this folder")).collect();
     for service in status.services.iter().filter(|service| !service.own_data.is_empty() && !service.tasks.is_empty()) {
         doubts.push(format!("what {} has written to {} is LOST; `disco stop` keeps it", service.name, service.own_data.join(" and ")));
@@ -55,11 +55,30 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
         reply = written.map_err(|e| e.failure(format!("cannot remove volume `{}`", volume.name)))?;
         out.say(format!("removed volume {}; for 7 days, `disco volume restore {}` brings it back", volume.name, volumes::numbered(volume)));
     }
-    for volume in staying {
+    for volume in staying.into_iter().filter(|volume| !volume.name.starts_with('/')) {
         let way = if with_volumes { format!("; `disco volume rm {}` gives it up", volume.name) } else { String::new() };
         out.say(format!("volume {} stays on {}{way}", volume.name, volumes::place_of(volume, &status)));
     }
     session.changed(&reply, "the cluster keeps running: `disco up` starts the services again")
+}
+
+/// `disco rm`. `stops`: running services go too.
+pub async fn remove_stopped(mut session: ClusterSession, typed: &[String], stops: bool, yes: bool) -> Result<Exit, Failure> {
+    let mut status = chosen::status(&mut session, typed, false).await?;
+    let has_ended = |service: &v1::Service| {
+        service.schedule.is_empty()
+            && !service.tasks.is_empty()
+            && service.tasks.iter().all(|task| ["exited", "failed"].contains(&&*task.state))
+    };
+    status.services.retain(|service| stops || service.stopped || has_ended(service));
+    let names: Vec<String> = chosen::names(&status);
+    if names.is_empty() {
+        return session.changed(&v1::WriteReply::default(), "no service is stopped");
+    }
+    if !ask(session.out, yes, &format!("Remove {}?", names.join(", "))).await? {
+        return Err(Failure::negative("nothing was removed").hint("`disco rm -f` does not ask"));
+    }
+    run(session, &names.iter().map(|name| format!("/{name}")).collect::<Vec<_>>(), false, yes).await
 }
 
 /// Whether `docker compose down -v` would remove this volume, too. A `VOLUME` of an image is named `SERVICE--PATH`.

@@ -1,26 +1,63 @@
 //! The commands that users of Docker Compose know. They work on the named services, or else on all of the project.
 
 pub mod all_logs;
-mod chosen;
+pub mod build;
+pub mod chosen;
+pub mod config;
 mod down;
+mod kill;
+pub mod prepare;
 mod ps;
 mod pull;
 mod start_stop;
 pub mod up;
+mod watch;
 
 use super::session::ClusterSession;
 use crate::{
-    args::table::EverydayCommand,
-    folder::modules::Modules,
-    terminal::message::{Exit, Failure},
+    args::{
+        Command, Global,
+        table::{EverydayCommand, ServiceCommand},
+    },
+    folder::{context::Context, modules::Modules},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+    },
 };
+
+/// As in Compose, these commands succeed in a folder that has never been started. `None`: this is another case.
+pub fn before_first_up(global: &Global, out: Out, command: &Command) -> Result<Option<Exit>, Failure> {
+    use EverydayCommand::{Down, Kill, Ps, Pull, Rm, Stop};
+    if !matches!(command, Command::Everyday(Down { .. } | Ps(_) | Stop { .. } | Pull { .. } | Rm { .. } | Kill { .. })) {
+        return Ok(None);
+    }
+    let context = Context::new(global)?;
+    if context.node.is_some() || !context.is_for_machine() || context.call.directory.is_none() {
+        return Ok(None);
+    }
+    Modules::collect(&context)?;
+    out.say("this folder has no services yet; `disco up` fetches their images and starts them");
+    if out.json {
+        out.document(&if matches!(command, Command::Everyday(Ps(_) | Pull { .. })) {
+            serde_json::json!([])
+        } else {
+            serde_json::json!({ "index": 0 })
+        })?;
+    }
+    Ok(Some(Exit::Done))
+}
 
 pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Result<Exit, Failure> {
     // Such a folder stands for the cluster's first project, which is not what its Compose file describes.
-    if let EverydayCommand::Down { services, .. } | EverydayCommand::Stop { services, .. } | EverydayCommand::Restart { services, .. } =
-        &command
+    if let EverydayCommand::Down { services, .. }
+    | EverydayCommand::Rm { services, .. }
+    | EverydayCommand::Kill { services, .. }
+    | EverydayCommand::Stop { services, .. }
+    | EverydayCommand::Restart { services, .. } = &command
         && services.is_empty()
         && session.context.project.is_none()
+        && session.context.call.project.is_none()
         && !Modules::are_there(&session.context)
     {
         return Err(Failure::negative("this folder has no cluster.js, so it has no services of its own")
@@ -28,7 +65,10 @@ pub async fn run(mut session: ClusterSession, command: EverydayCommand) -> Resul
     }
     match command {
         EverydayCommand::Down { services, volumes, yes } => down::run(session, &services, volumes, yes).await,
-        EverydayCommand::Ps { services, quiet, stale } => ps::run(&mut session, &services, quiet, stale).await,
+        EverydayCommand::Ps(wish) => ps::run(&mut session, &wish).await,
+        EverydayCommand::Rm { services, stops, yes } => down::remove_stopped(session, &services, stops, yes).await,
+        EverydayCommand::Kill { services, signal } => kill::run(session, &services, signal).await,
+        EverydayCommand::Scale(name, replicas) => super::service::run(session, ServiceCommand::Scale { name, replicas, wait: true }).await,
         EverydayCommand::Stop { services, wait } => start_stop::stop(session, &services, wait).await,
         EverydayCommand::Start { services, wait } => start_stop::start(session, &services, wait).await,
         EverydayCommand::Restart { services, wait } => start_stop::restart(session, &services, wait).await,

@@ -2,6 +2,7 @@
 
 use super::chosen;
 use crate::{
+    args::table::Ps,
     commands::{session::ClusterSession, status::public},
     render::{json, services::task_list},
     terminal::{
@@ -9,10 +10,38 @@ use crate::{
         text::plain,
     },
 };
+use proto::v1;
 
-pub async fn run(session: &mut ClusterSession, typed: &[String], quiet: bool, stale: bool) -> Result<Exit, Failure> {
-    let (status, out) = (chosen::status(session, typed, stale).await?, session.out);
-    if out.json {
+pub async fn run(session: &mut ClusterSession, wish: &Ps) -> Result<Exit, Failure> {
+    let (quiet, stale, project, declared) = (wish.quiet, wish.stale, session.project()?, session.declared());
+    let (mut status, out) = (chosen::status(session, &wish.services, stale).await?, session.out);
+    if !wish.states.is_empty() {
+        status.services.iter_mut().for_each(|service| service.tasks.retain(|task| wish.states.iter().any(|state| state == state_of(task))));
+        status.services.retain(|service| !service.tasks.is_empty());
+    }
+    // As the Compose file has it.
+    let short = |service: &v1::Service| {
+        let name = project.short_name(&service.name);
+        plain(declared.stack_services.get(&*name).and_then(|stack| name.get(stack.len() + 1..)).unwrap_or(&name))
+    };
+    if wish.names {
+        out.data(status.services.iter().map(|service| short(service) + "\n").collect::<String>())?;
+    } else if wish.lines {
+        for (service, task) in status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (service, task))) {
+            let code = task.exit_code.or(task.exit_signal.map(|signal| 128 + signal)).unwrap_or(0);
+            let health = if task.pid == 0 {
+                ""
+            } else if task.healthy == Some(true) {
+                "healthy"
+            } else {
+                "starting"
+            };
+            out.line(&serde_json::json!({
+                "ID": task.id, "Name": task.id, "Project": project.name(), "Service": short(service), "Image": service.image_name,
+                "State": state_of(task), "Health": health, "ExitCode": code,
+            }))?;
+        }
+    } else if out.json {
         out.document(&status.services.iter().map(json::service).collect())?;
     } else if quiet {
         out.data(status.services.iter().flat_map(|service| &service.tasks).map(|task| plain(&task.id) + "\n").collect::<String>())?;
@@ -23,4 +52,14 @@ pub async fn run(session: &mut ClusterSession, typed: &[String], quiet: bool, st
         out.data(task_list(&status.services, &status.nodes, &session.project()?, out.paint) + &addresses)?;
     }
     Ok(Exit::Done)
+}
+
+/// Docker's word.
+fn state_of(task: &v1::Task) -> &'static str {
+    match task.pid {
+        1.. => "running",
+        _ if !chosen::may_run(task) => "exited",
+        _ if task.restarts > 0 => "restarting",
+        _ => "created",
+    }
 }

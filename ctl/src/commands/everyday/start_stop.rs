@@ -2,13 +2,15 @@
 
 use super::chosen;
 use crate::{
-    cluster::rollout,
-    commands::session::ClusterSession,
+    cluster::{local_files::LocalFiles, rollout},
+    commands::{plan, session::ClusterSession},
+    folder::modules::Modules,
     terminal::{
         message::{Exit, Failure},
         progress::Progress,
     },
 };
+use disco_model::{local_files::is_image_name, planned::PlannedChange};
 use proto::v1::{self, project_write::Change, write_request::Op};
 
 pub async fn stop(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
@@ -37,6 +39,29 @@ pub async fn start(mut session: ClusterSession, typed: &[String], wait: bool) ->
 }
 
 pub async fn restart(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
+    for name in with_other_files(&mut session, typed).await.unwrap_or_default() {
+        session.out.say(format!("warning: the files that {name} mounts differ from those in this folder; `disco up` sends them"));
+    }
+    restart_as_declared(session, typed, wait).await
+}
+
+/// Those of the services that have got copies of files which have changed since. `None`: that is not known.
+async fn with_other_files(session: &mut ClusterSession, typed: &[String]) -> Option<Vec<String>> {
+    let (status, project) = (chosen::status(session, typed, false).await.ok()?, session.project().ok()?);
+    status.images.iter().find(|image| is_image_name(&image.name) && session.is_about_folder())?;
+    let mut modules = Modules::collect(&session.context).ok()?;
+    modules.scope.keeps_images = true;
+    let planned = plan::ask(&mut session.client, &project, &modules).await.ok().filter(|planned| !planned.local_files.is_empty())?;
+    LocalFiles::pack(&session.context, session.out, &planned, &mut modules).await.ok()?;
+    let changes = plan::ask(&mut session.client, &project, &modules).await.ok()?.changes;
+    let changed = changes.iter().filter_map(|change| match PlannedChange::read(&change.coded.as_ref()?.into())? {
+        PlannedChange::ServiceChanged { service, options, .. } => options.iter().any(|option| option == "volumes").then_some(service),
+        _ => None,
+    });
+    Some(changed.filter(|name| chosen::names(&status).contains(&project.full_name(name))).collect())
+}
+
+pub async fn restart_as_declared(mut session: ClusterSession, typed: &[String], wait: bool) -> Result<Exit, Failure> {
     let mut status = chosen::status(&mut session, typed, false).await?;
     status.services.retain(|service| !typed.is_empty() || service.schedule.is_empty() || service.stopped);
     let (before, mut reply) = (chosen::status(&mut session, &[], false).await?, v1::WriteReply::default());

@@ -1,123 +1,169 @@
-//! `disco up`: does what is left of `disco init`, `disco bootstrap` and `disco apply`.
+//! `disco up`: does what is left of `disco init`, `disco bootstrap` and `disco apply`, for all services or for some.
 
-use super::{all_logs, ps};
+use super::{all_logs, build, chosen, prepare, ps, start_stop, watch};
 use crate::{
     args::{
         Global,
-        table::{ComposeFiles, Logs, Up},
+        table::{Logs, Ps, Up},
     },
-    cluster::client::{Client, TimeLimits},
-    commands::{add, apply, bootstrap, init, session::ClusterSession},
-    compose::DEFAULTS,
+    cluster::{rollout, status_watch::StatusWatch},
+    commands::{
+        apply::{self, Manner},
+        autostart,
+        session::ClusterSession,
+    },
     folder::{context::Context, modules::Modules},
-    project::{Project, take_over::Consent},
-    provider::{local, site_of},
     render::plan::is_weighty,
-    script::hooks::Script,
     terminal::{
         message::{Exit, Failure},
         out::Out,
+        progress::Progress,
     },
 };
-use proto::Spawner;
+use disco_model::project::Project;
+use futures_lite::FutureExt as _;
+use proto::{
+    Spawner,
+    v1::{self, project_write::Change},
+};
+use serde_json::json;
 use std::{io::IsTerminal as _, time::Duration};
 
 /// How many earlier lines of each task the logs begin with.
 const LOG_LINES: u32 = 100;
+/// How long the last lines of a task may take to arrive.
+const LAST_LINES: Duration = Duration::from_secs(1);
 
 pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Result<Exit, Failure> {
-    let context = Context::new(global)?;
-    prepare_folder(global, &context, out, wish.files)?;
-    let mut is_new = false;
-    if needs_bootstrap(&context, spawner).await? {
-        // A faulty file must create nothing.
-        Modules::collect(&context)?;
-        let is_unused = context.pushed()?.is_none() || context.cluster()?.is_none();
-        let mut project = Project::open(context, out, spawner, site_of)?;
-        project.consent = Consent { yes: wish.yes, take_over: None };
-        if is_unused && !project.has_taken_over() && !project.is_restored() {
-            is_new = !bootstrap::run_scripts(project, false).await?.has_taken_over();
-        } else {
-            // client.js would undo a later `disco scale`.
-            project.kind()?.revive(&mut project).await?;
-        }
+    let mut global = global.clone();
+    if Modules::are_there(&Context::new(&global)?) || global.compose.choose_files() {
+        global.compose.add(&wish.files);
     }
-    let mut session = ClusterSession::open(global, out, spawner)?;
+    let adjustments = &mut global.compose.adjustments;
+    adjustments.named.extend(wish.services.iter().chain(&wish.exit_code_from).cloned());
+    adjustments
+        .overrides
+        .extend(wish.scale.iter().map(|(name, count)| (name.clone(), json!({ "scale": count, "deploy": { "replicas": count } }))));
+    // A service whose end is awaited must not start again.
+    let awaited = wish.exit_code_from.clone().or(wish.aborts.then(|| "*".to_owned()));
+    adjustments.overrides.extend(awaited.iter().map(|name| (name.clone(), json!({ "restart": "no" }))));
+    let is_new = prepare::cluster(&global, out, spawner, wish.files.clone(), wish.yes).await?;
+
+    let open = || ClusterSession::open(&global, out, spawner);
+    let mut session = open()?;
+    if wish.rebuilds {
+        build::forget_arguments(&session.context)?;
+    }
+    let (project, before) = (session.project()?, chosen::status(&mut session, &[], false).await?);
+    let modules = modules(&session, &wish, &before)?;
     // As with `disco bootstrap`, the first services of a cluster need no question.
-    let is_empty =
-        is_new && session.client.status(false).await.is_ok_and(|status| status.projects.iter().all(|project| project.version == 0));
-    let manner = apply::Manner { asks: if is_empty { |_| false } else { is_weighty }, retries: true };
-    apply::run_with(session, manner, wish.yes || is_empty, true, false).await?;
-    if out.json {
-        return Ok(Exit::Done);
-    }
-    let mut session = ClusterSession::open(global, out, spawner)?;
-    ps::run(&mut session, &[], false, false).await?;
-    if !wish.detach && std::io::stdout().is_terminal() {
-        out.say("following the logs; Ctrl-C leaves the services running, and `disco stop` stops them");
-        let wanted =
-            Logs { service: String::new(), task: None, follow: true, since: None, tail: Some(LOG_LINES), times: false, requests: false };
-        if let Err(failure) = all_logs::run(session, spawner, &[], wanted).await {
+    let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
+    let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
+    let manner = Manner { asks: if is_empty { |_| false } else { asks }, retries: true, ..Manner::default() };
+    let waits = awaited.is_none();
+    let start = async {
+        let applied = apply::run_with(&mut session, modules, Manner { waits, ..manner }, wish.yes || is_empty).await?;
+        let status = rollout::until_loaded(&mut session.client, &project, applied.index).await?;
+        let is_chosen = |name: &str| applied.modules.concerns(&project.short_name(name));
+        let ended = |service: &v1::Service| !waits && service.tasks.iter().all(|task| !chosen::may_run(task));
+        let is_due =
+            |service: &&v1::Service| is_chosen(&service.name) && (wish.recreates || ended(service)) && has_same_tasks(service, &before);
+        let due: Vec<String> = status.services.iter().filter(is_due).map(|service| service.name.clone()).collect();
+        chosen::change(&mut session, &due, Change::ServicesRecreate).await?;
+        if waits && !due.is_empty() {
+            let progress = Progress::new(out);
+            rollout::until_rolled(&mut session.client, &due, |words| progress.line(words)).await?;
+        }
+        Ok(applied.modules)
+    };
+    let late = async {
+        wish.timeout.map_or_else(async_io::Timer::never, async_io::Timer::after).await;
+        Err(Failure::negative("the services do not run within --wait-timeout").hint("the cluster keeps trying; `disco ps` shows them"))
+    };
+    let modules: Modules = start.or(late).await?;
+
+    let shown: Vec<String> = modules.scope.only.iter().cloned().collect();
+    let follow = async || {
+        let wanted = Logs { follow: true, tail: Some(LOG_LINES), ..Logs::default() };
+        if let Err(failure) = all_logs::run(open()?, spawner, &shown, wanted).await {
             out.say(format!("warning: {}", failure.in_one_line()));
         }
+        Ok::<_, Failure>(Exit::Done)
+    };
+    let follow_for_ever =
+        async || if out.json { std::future::pending().await } else { follow().await.and(std::future::pending::<Result<_, _>>().await) };
+    if !waits {
+        let code = until_one_ends(open()?, &project, &modules, &wish).or(follow_for_ever()).await?;
+        return start_stop::stop(open()?, &shown, true).await.map(|_| code);
+    }
+    if modules.restarts {
+        autostart::suggest(&session.context, out);
+    }
+    if !out.json {
+        ps::run(&mut session, &Ps::default()).await?;
+    }
+    if wish.watches {
+        return watch::run(&open, &modules, wish.yes).or(follow_for_ever()).await;
+    }
+    if !out.json && !wish.detach && std::io::stdout().is_terminal() {
+        out.say("following the logs; Ctrl-C leaves the services running, and `disco stop` stops them");
+        return follow().await;
     }
     Ok(Exit::Done)
 }
 
-/// Writes the scripts for the Compose file if the folder has none.
-fn prepare_folder(global: &Global, context: &Context, out: Out, mut given: ComposeFiles) -> Result<(), Failure> {
-    let has_script = Modules::are_there(context);
-    if has_script && given.first.is_empty() && given.env_files.is_empty() {
-        return Ok(());
+/// The folder's modules, with the scope of this command. `before`: the project's services.
+fn modules(session: &ClusterSession, wish: &Up, before: &v1::Status) -> Result<Modules, Failure> {
+    let (project, mut modules) = (session.project()?, Modules::collect(&session.context)?);
+    for name in wish.scale.iter().map(|(name, _)| name).chain(&wish.exit_code_from) {
+        modules.stack_service(name)?.ok_or_else(|| modules.no_service(name))?;
     }
-    if given.first.is_empty() {
-        let listed = std::env::var("COMPOSE_FILE").unwrap_or_default();
-        let found = listed.split(':').take(1).chain(DEFAULTS).map(|name| context.folder.join(name)).find(|path| path.is_file());
-        let missing = Failure::negative(format!("there is no compose.yaml in {}", context.folder.display()));
-        given.first = found.ok_or(missing.hint("name the file with -f, or let `disco init` write an example"))?.display().to_string();
+    let existing: Vec<String> = before.services.iter().map(|service| project.short_name(&service.name).into_owned()).collect();
+    if !wish.services.is_empty() {
+        let names = wish.services.iter().chain(&wish.exit_code_from).map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
+        modules.choose(names, !wish.no_deps);
     }
-    if has_script {
-        let other = Failure::negative("cluster.js imports other files than -f and --env-file name");
-        let other = other.hint("leave the flags out, change the import in cluster.js, or add a stack with `disco add`");
-        return if add::is_declared(context, &given)? { Ok(()) } else { Err(other) };
-    }
-    match (context.socket.is_some() || context.cluster()?.is_some(), &global.project) {
-        // It would replace the services of the first project.
-        (true, None) => {
-            return Err(
-                Failure::negative("this folder has a cluster, but no cluster.js").hint("name a project for it: `disco up --project NAME`")
-            );
+    modules.scope.keeps_images = wish.keeps_images;
+    for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name) && modules.is_of_stack(name)).collect::<Vec<_>>() {
+        // Another call may have other files or profiles.
+        if modules.stack_services.contains_key(&name) || !(wish.removes_orphans || wish.yes) {
+            modules.scope.stay.insert(name);
         }
-        (false, Some(_)) => {
-            return Err(Failure::negative("--project needs a cluster").hint("run `disco connect` first, or leave it out for a new cluster"));
-        }
-        _ => {}
     }
-    let (mut files, _) = init::files(global, "local")?;
-    for (_, text) in &mut files {
-        *text = text.replace("three nodes. It starts the other two itself", "this number of nodes").replace("scale(3)", "scale(1)");
+    for orphan in modules.scope.stay.iter().filter(|name| !modules.stack_services.contains_key(*name)) {
+        session.out.say(format!("warning: the Compose file has no service for {orphan}; `disco up --remove-orphans` removes it"));
     }
-    let next = if global.project.is_some() {
-        "the services start"
-    } else {
-        local::check_containers()?;
-        given.at_localhost = true;
-        "a node starts on this machine; `disco destroy` ends it and deletes its data"
-    };
-    add::write_with_stack(global, out, files, next, &given, false).map(drop)
+    Ok(modules)
 }
 
-/// Whether the cluster is missing or unfinished, or has ended with this machine.
-async fn needs_bootstrap(context: &Context, spawner: &Spawner) -> Result<bool, Failure> {
-    if context.socket.is_some() || !Script::is_there(context) {
-        return Ok(false);
+/// Whether the apply has left the service a container that it had before.
+fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
+    let is_old = |task: &v1::Task| before.services.iter().flat_map(|old| &old.tasks).any(|old| old.id == task.id);
+    service.schedule.is_empty() && service.tasks.iter().any(|task| task.wanted && task.version == service.version && is_old(task))
+}
+
+/// Returns the exit code of the service of `--exit-code-from`, or else of the first that ends. Jobs that others wait for do not count.
+async fn until_one_ends(mut session: ClusterSession, project: &Project, modules: &Modules, wish: &Up) -> Result<Exit, Failure> {
+    let named = wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?;
+    let is_job = |name: &str| modules.needs.values().any(|needs| needs.jobs.contains(name));
+    let mut watch = StatusWatch::default();
+    loop {
+        let status = watch.next(&mut session.client).await.map_err(|e| e.failure("cannot see whether the services have ended"))?;
+        for service in status.services.iter().filter(|service| project.owns(&service.name)) {
+            let name = project.short_name(&service.name);
+            let newest =
+                service.tasks.iter().filter(|task| task.version == service.version && ["exited", "failed"].contains(&&*task.state));
+            let code = newest.filter_map(|task| task.exit_code.or(task.exit_signal.map(|signal| 128 + signal))).max();
+            let counts = named.as_ref().map_or(modules.concerns(&name) && !is_job(&name), |named| *named == name);
+            let outcome = match code {
+                Some(code) if counts => Ok(Exit::Program(code as u8)),
+                _ if service.roll == "stopped" && modules.concerns(&name) => {
+                    Err(Failure::negative(format!("service {name} does not run")).because(service.roll_problem.clone()))
+                }
+                _ => continue,
+            };
+            async_io::Timer::after(LAST_LINES).await;
+            return outcome;
+        }
     }
-    let Some(cluster) = context.own_cluster()? else { return Ok(context.cluster()?.is_none()) };
-    let Ok(mut client) = Client::open(context, spawner) else { return Ok(true) };
-    client.set_time_limits(TimeLimits { answered: Duration::from_secs(15), unreached: Duration::from_secs(2) });
-    let is_unused = context.pushed()?.is_none();
-    Ok(match client.status(true).await {
-        Ok(status) => is_unused && status.projects.iter().all(|project| project.version == 0),
-        Err(_) => is_unused || cluster.provider == "local",
-    })
 }

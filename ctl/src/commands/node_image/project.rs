@@ -93,7 +93,8 @@ impl Rehearsed {
             has_volume: false,
             path,
         };
-        let files = LocalFiles::pack(context, out, declaration.missing_files().into_iter().map(wanted).collect(), &mut modules).await?;
+        let planned = v1::PlanReply { local_files: declaration.missing_files().into_iter().map(wanted).collect(), ..Default::default() };
+        let files = LocalFiles::pack(context, out, &planned, &mut modules).await?;
         check(out, declaration.clone(), &modules)?;
         for (name, packed) in files.archives() {
             packed.write(create(&name)?).map_err(unwritable(&new))?;

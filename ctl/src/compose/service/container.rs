@@ -53,10 +53,28 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         Some((node, pid)) => return Err(node.place.error(format!("`pid: {pid}` is not supported: only `host` is"))),
         None => {}
     }
+    if let Some(node) = service.get("post_start") {
+        service.set("post_start", node.items()?.iter().map(hook).collect::<Result<Vec<_>, _>>()?);
+    }
     if let Some(node) = service.get("ipc") {
         ipc(service, node)?;
     }
     limits(service)
+}
+
+fn hook(node: &Node) -> Result<Json, String> {
+    let mut hook = Options::new();
+    for (field, value) in node.fields(&["command", "user", "privileged", "working_dir", "environment"])? {
+        match field {
+            "command" => _ = hook.insert(field.into(), value.words()?.0.into_iter().map(|word| word.text).collect()),
+            "user" => _ = hook.insert(field.into(), value.string()?.into()),
+            _ if super::is_empty(value) => {}
+            _ => {
+                return Err(value.place.error(format!("`{field}` of `post_start` is not supported: the command gets that of its service")));
+            }
+        }
+    }
+    Ok(hook.into())
 }
 
 /// Browsers and numeric libraries ask for `ipc: host` to get a large /dev/shm. Only if two services ask for it do they share memory.
@@ -105,17 +123,18 @@ fn device(node: &Node) -> Result<(String, Option<String>), String> {
             let text = node.string()?;
             let mut parts = text.split(':');
             let source = parts.next().unwrap_or_default().to_owned();
-            (source.clone(), parts.next().map_or(source, str::to_owned), parts.next().map(str::to_owned))
+            let (targets, rights): (Vec<&str>, Vec<&str>) = parts.partition(|part| part.starts_with('/'));
+            (
+                source.clone(),
+                targets.first().map_or(source, |target| (*target).to_owned()),
+                rights.first().map(|rights| (*rights).to_owned()),
+            )
         }
     };
     if !source.starts_with("/dev/") {
         return Err(node.place.error(format!("`{source}` is not supported: a device is a path like /dev/ttyUSB0")));
     }
-    if source == target {
-        Ok((source, rights))
-    } else {
-        Err(node.place.error(format!("the device {source} cannot have another path in the container")))
-    }
+    Ok((if source == target { source } else { format!("{source}:{target}") }, rights))
 }
 
 fn limits(service: &mut Service) -> Result<(), String> {

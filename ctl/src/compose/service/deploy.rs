@@ -44,31 +44,17 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             }
         }
     }
-    copies(service)
+    name_host(service);
+    Ok(())
 }
 
-/// Fails if a service with a named volume has several copies: the volume is on one node, and only one task is allowed to write to it. If
-/// the service has only one copy, sets the host name of that copy to the service's name.
-fn copies(service: &mut Service) -> Result<(), String> {
+/// Some programs, like Kafka, connect to themselves by the name of their service. So that is the host name of a service's only copy.
+fn name_host(service: &mut Service) {
     let is_one = service.options.get("replicas").is_none_or(|replicas| replicas.as_u64().is_some_and(|count| count <= 1));
-    let volume = service.options.get("volumes").and_then(|volumes| {
-        volumes.as_array()?.iter().filter_map(|volume| volume.as_str()).find(|volume| !volume.starts_with(['.', '/'])).map(str::to_owned)
-    });
-    match volume {
-        Some(volume) if !is_one => {
-            let name = volume.split(':').next().unwrap_or_default();
-            Err(service.place.error(format!("`{}` cannot have several copies: only one may write to its volume `{name}`", service.name)))
-        }
-        _ => {
-            // Some programs, like Kafka, connect to themselves by the name of their service.
-            let is_host_name =
-                |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') && !name.starts_with('-') && name.len() <= 63;
-            if is_one && !service.options.contains_key("hostname") && !service.options.contains_key("network") && is_host_name(service.name)
-            {
-                service.set("hostname", service.name);
-            }
-            Ok(())
-        }
+    let is_host_name =
+        |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') && !name.starts_with('-') && name.len() <= 63;
+    if is_one && !service.options.contains_key("hostname") && !service.options.contains_key("network") && is_host_name(service.name) {
+        service.set("hostname", service.name);
     }
 }
 

@@ -49,12 +49,16 @@ fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json),
             "file" => {
                 let path = value.string()?;
                 let file = plain_path(&value.place.file.folder.join(service.at_home(&path, &value.place)?));
-                let text = service.shared.files.exact(&file);
+                let text = service.shared.files.bytes(&file);
                 let is_declared = |name: &String| rights.contains_key(if name == "adapt" { "uid" } else { name });
                 let own: Vec<_> = rights_of(&file).into_iter().filter(|(name, _)| !is_declared(name)).collect();
                 rights.extend(own);
                 let text = text.map_err(|e| value.place.error(format!("cannot read {path}: {e}")))?;
-                if section == "secrets" { secrets.keep(&source, service.name, &text) } else { json!(text) }
+                // A declaration holds only text.
+                str::from_utf8(&text)
+                    .ok()
+                    .filter(|_| section != "secrets")
+                    .map_or_else(|| secrets.keep(&source, service.name, &text), |text| json!(text))
             }
             "environment" => {
                 let name = value.string()?;

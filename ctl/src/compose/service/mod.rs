@@ -7,6 +7,7 @@ mod build;
 mod check;
 mod container;
 mod deploy;
+mod develop;
 mod given;
 mod health;
 mod logging;
@@ -39,6 +40,7 @@ use std::{
 };
 
 pub use check::order as check_order;
+pub use develop::WatchRule;
 
 /// How Disco treats a field of a Compose service.
 enum Effect {
@@ -76,7 +78,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("credential_spec", Refused("it is for Windows")),
     ("depends_on", Read),
     ("deploy", Read),
-    ("develop", NoEffect),
+    ("develop", Read),
     ("device_cgroup_rules", Refused("name the devices with `devices`")),
     ("devices", Read),
     ("dns", Read),
@@ -97,7 +99,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("init", Read),
     ("ipc", Read),
     ("isolation", Lost("it is for Windows")),
-    ("label_file", Lost("labels have no effect")),
+    ("label_file", Lost("write them in `labels`")),
     ("labels", Read),
     ("links", Read),
     ("logging", Read),
@@ -115,7 +117,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("pids_limit", Read),
     ("platform", Lost("a node runs the image for its own processor")),
     ("ports", Read),
-    ("post_start", Refused("no command runs after the start; use a service that `depends_on` this one")),
+    ("post_start", Read),
     ("pre_stop", Refused("no command runs before the stop")),
     ("privileged", Read),
     ("profiles", NoEffect),
@@ -137,7 +139,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("tmpfs", Read),
     ("tty", Read),
     ("ulimits", Read),
-    ("use_api_socket", Refused(NO_DOCKER)),
+    ("use_api_socket", Refused("mount /var/run/docker.sock")),
     ("user", Read),
     ("userns_mode", Lost("containers have the users of their node")),
     ("uts", Lost("a container has a host name of its own")),
@@ -162,6 +164,8 @@ pub struct Shared<'a> {
     pub traefik: Traefik,
     /// See `Reading::at_localhost`.
     pub at_localhost: bool,
+    /// See `Adjustments::is_on_machine`.
+    pub is_on_machine: bool,
     pub notes: &'a Notes,
     pub secrets: &'a Secrets,
 }
@@ -181,6 +185,24 @@ pub struct Service<'a> {
     pub mounts: Vec<(String, String)>,
     /// See `Stack::build_values`.
     pub build_values: BTreeMap<String, String>,
+    /// See `Scope`.
+    pub shared_networks: Vec<String>,
+    pub shared_volumes: Vec<String>,
+    /// One of its networks that is `external` or has a `name`.
+    named_network: Option<String>,
+    pub watched: Vec<WatchRule>,
+}
+
+/// See `Scope::descriptions`.
+pub fn description(stack: &str, service: &Entry) -> String {
+    let field = |name: &str| service.value.field(name);
+    let pairs = field("labels").and_then(|labels| labels.pairs(&['=']).ok()).unwrap_or_default();
+    let mut labels: Json = pairs.into_iter().map(|pair| (pair.name, pair.value.map(|value| value.text).unwrap_or_default())).collect();
+    (labels["com.docker.compose.project"], labels["com.docker.compose.service"]) = (stack.into(), service.name.clone().into());
+    let exposed = field("expose").and_then(|ports| ports.strings().ok()).unwrap_or_default();
+    let exposed: Vec<u16> = exposed.iter().filter_map(|port| port.trim_end_matches("/tcp").parse().ok()).collect();
+    serde_json::json!({ "name": field("container_name").and_then(|name| name.string().ok()), "labels": labels, "expose": exposed })
+        .to_string()
 }
 
 /// # Errors
@@ -198,6 +220,10 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
         unprotected: Vec::new(),
         mounts: Vec::new(),
         build_values: Default::default(),
+        shared_networks: Vec::new(),
+        shared_volumes: Vec::new(),
+        named_network: None,
+        watched: Vec::new(),
     };
     service.check()?;
     service.set("compose", true);
@@ -212,6 +238,7 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
     given::read(&mut service)?;
     surroundings::read(&mut service)?;
     health::read(&mut service)?;
+    develop::read(&mut service);
     deploy::read(&mut service)?;
     public::read(&mut service)?;
     own::read(&mut service)?;
@@ -341,7 +368,11 @@ impl<'a> Service<'a> {
         match path.strip_prefix(self.shared.project) {
             Ok(inside) => Ok(format!("./{}", inside.display())),
             Err(_) if given.starts_with(['/', '~']) => Ok(path.display().to_string()),
-            Err(_) => Err(place.error(format!("`{given}` is outside of the project folder, and only files in it are sent to the cluster"))),
+            Err(_) => {
+                let way =
+                    |(up, folder): (usize, &Path)| Some(format!("./{}{}", "../".repeat(up), path.strip_prefix(folder).ok()?.display()));
+                self.shared.project.ancestors().enumerate().find_map(way).ok_or_else(|| place.error(format!("`{given}` leads nowhere")))
+            }
         }
     }
 }

@@ -1,8 +1,15 @@
 //! What a service mounts into its container: volumes, folders, files, and folders in memory.
 
 use super::{Service, fitting, full_name, plain_name};
-use crate::compose::yaml::{Node, Place, Value};
-use disco_model::{docker::is_socket, nfs::NfsShare, surroundings::Tmpfs};
+use crate::compose::{
+    sides::texts_in,
+    yaml::{Entry, Node, Place, Value},
+};
+use disco_model::{
+    docker::is_socket,
+    nfs::NfsShare,
+    surroundings::{BindOption, Tmpfs},
+};
 use serde_json::{Map as Options, Value as Json, json};
 use std::{collections::BTreeMap, path::Path};
 
@@ -18,11 +25,14 @@ struct Mount {
     no_copy: bool,
     /// The options of a tmpfs.
     options: Vec<String>,
+    /// The options of a folder.
+    binds: Vec<BindOption>,
 }
 
 enum Named {
-    /// The source in the declaration.
-    Source(String),
+    /// Its name in the declaration, and whether another project may have it.
+    Volume(String, bool),
+    Folder(String),
     /// The options of a tmpfs.
     InMemory(String),
     Nfs(NfsShare),
@@ -49,9 +59,10 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             continue;
         }
         let is_path = mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
+        let mut binds = mount.binds.clone();
         let source = match &*mount.source {
             path if is_socket(path) && path.starts_with('/') => {
-                let why = "so it needs a node with `docker` in its disco.toml, and sees only Docker's containers";
+                let why = "where it can only read about Disco's tasks; a node with Docker gives Docker's own, unless `x-disco` has `docker_api: true`";
                 service.shared.notes.warn(&item.place, format!("`{}` mounts {path}, {why}", service.name));
                 // A socket works alike if it is read-only, and then does not count as data that binds the service to its node.
                 volumes.push(json!(format!("{path}:{}:ro", mount.target)));
@@ -60,14 +71,27 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             path if is_path => service.path(path, &item.place)?,
             "" => fitting(full_name(service.shared.stack, service.name) + &plain_name(&mount.target)),
             name => match volume(service, name, &item.place)? {
-                Named::Source(path) if path.starts_with(['.', '/']) => path,
-                Named::Source(name) => fitting(name),
+                Named::Folder(path) => {
+                    binds.extend((!mount.no_copy && !mount.read_only).then_some(BindOption::Copy));
+                    path
+                }
+                Named::Volume(name, is_shared) => {
+                    service.shared_volumes.extend(is_shared.then(|| fitting(name.clone())));
+                    fitting(name)
+                }
                 Named::Nfs(share) => {
                     volumes
                         .push(json!({ "nfs": share.source, "at": mount.target, "options": share.options, "read_only": mount.read_only }));
                     continue;
                 }
                 Named::InMemory(options) => {
+                    let mounts_it =
+                        |other: &&Entry| texts_in(other, &["volumes"]).iter().any(|text| text.split([':', '=']).any(|part| part == name));
+                    if service.all().iter().filter(mounts_it).count() > 1 {
+                        let why =
+                            format!("each service gets a tmpfs of its own for `{name}`: without `driver_opts`, they share the volume");
+                        service.shared.notes.warn_once(&why, &item.place, &why);
+                    }
                     tmpfs.push(in_memory(&mount.target, &options, &item.place)?);
                     continue;
                 }
@@ -76,13 +100,13 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         if source.starts_with('.') {
             service.mounts.push((source.clone(), item.place.to_string()));
         }
-        let options = match (mount.read_only, mount.no_copy) {
-            (true, true) => ":ro,nocopy",
-            (true, false) => ":ro",
-            (false, true) => ":nocopy",
-            (false, false) => "",
-        };
-        volumes.push(format!("{source}:{}{options}", mount.target).into());
+        if binds.contains(&BindOption::NoCreate) && source.starts_with('.') && !service.shared.project.join(&source).exists() {
+            return Err(item.place.error(format!("{} does not exist, and `create_host_path` is false", mount.source)));
+        }
+        let flags = [(mount.read_only, "ro"), (mount.no_copy, "nocopy")].into_iter().filter_map(|(is_set, word)| is_set.then_some(word));
+        let options: Vec<&str> =
+            flags.chain(binds.iter().filter(|_| source.starts_with(['.', '/'])).map(|option| option.as_str())).collect();
+        volumes.push(format!("{source}:{}:{}", mount.target, options.join(",")).trim_end_matches(':').into());
     }
     for (place, text) in service.get("tmpfs").map_or(Ok(Vec::new()), Node::texts)? {
         let (path, options) = text.text.split_once(':').unwrap_or((&text.text, ""));
@@ -135,13 +159,22 @@ fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> 
             // These options can safely be ignored: Disco has no SELinux labels, and `cached` and `delegated` are for Docker on a Mac.
             "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" => {}
             "nocopy" => mount.no_copy = true,
-            "shared" | "rshared" | "slave" | "rslave" => {
-                service.shared.notes.warn(place, format!("`{option}` of {target} in `{}` has no effect", service.name));
-            }
-            other => return Err(place.error(format!("`{other}` is not a volume option"))),
+            "shared" | "rshared" | "slave" | "rslave" => propagate(service, place, option, &mut mount),
+            // Docker skips it too, so the mount can be written.
+            other => service
+                .shared
+                .notes
+                .warn(place, format!("`{other}` of {target} in `{}` is no volume option, and has no effect", service.name)),
         }
     }
     Ok(mount)
+}
+
+fn propagate(service: &Service, place: &Place, how: &str, mount: &mut Mount) {
+    if how.ends_with("shared") {
+        service.shared.notes.warn(place, format!("`{how}` is only `rslave`: what `{}` mounts does not appear on the node", service.name));
+    }
+    mount.binds.extend((!how.ends_with("private")).then_some(BindOption::Slave));
 }
 
 fn long(service: &Service, node: &Node) -> Result<Mount, String> {
@@ -168,7 +201,9 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
                 ])? {
                     match option {
                         "subpath" => return Err(value.place.error("`subpath` is not supported: use a volume of its own")),
-                        "create_host_path" | "selinux" => {}
+                        "selinux" => {}
+                        "create_host_path" => mount.binds.extend((!value.boolean()?).then_some(BindOption::NoCreate)),
+                        "propagation" => propagate(service, &value.place, &value.string()?, &mut mount),
                         "nocopy" => mount.no_copy = value.boolean()?,
                         "size" => mount.options.push(format!("size={}", value.size()?)),
                         "mode" => mount.options.push(format!("mode={:o}", value.mode()?)),
@@ -191,7 +226,7 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Named, String>
     let node = service.defined("volumes", name, place)?;
     let own = format!("{}-{}", service.shared.stack, plain_name(name));
     if node.is_null() {
-        return Ok(Named::Source(own));
+        return Ok(Named::Volume(own, false));
     }
     let (mut options, mut is_external, mut named) = (Options::new(), false, None);
     for (field, value) in node.fields(&["name", "external", "driver", "driver_opts", "labels"])? {
@@ -215,13 +250,14 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Named, String>
         }
     }
     // An external volume exists before the stack, so its name does not get the stack's name as a prefix.
+    let is_shared = is_external || named.is_some() && service.shared.is_on_machine;
     let full = named.unwrap_or_else(|| if is_external { plain_name(name) } else { own });
     let option = |name: &str| options.get(name).and_then(Json::as_str).unwrap_or_default();
     match (option("type"), option("device")) {
-        ("", "") => Ok(Named::Source(full)),
+        ("", "") => Ok(Named::Volume(full, is_shared)),
         // Unlike `tmpfs`, such a volume may hold programs.
         ("tmpfs", _) => Ok(Named::InMemory(format!("exec,{}", option("o")).trim_end_matches(',').to_owned())),
-        ("none" | "", device) if option("o").contains("bind") => service.path(device, &node.place).map(Named::Source),
+        ("none" | "", device) if option("o").contains("bind") => service.path(device, &node.place).map(Named::Folder),
         (kind @ ("nfs" | "nfs4"), device) => nfs(kind, device, option("o")).map(Named::Nfs).ok_or_else(|| {
             node.place.error(format!("the volume `{name}` needs a server and a path, like `o: addr=10.0.0.9` and `device: \":/photos\"`"))
         }),

@@ -12,6 +12,8 @@ const MTU: &str = "com.docker.network.driver.mtu";
 struct Network {
     /// Stacks share a network by giving it the same name.
     name: String,
+    is_external: bool,
+    is_named: bool,
     is_internal: bool,
     mtu: Option<u16>,
 }
@@ -42,6 +44,18 @@ fn share<'a>(service: &mut Service<'a>, mode: &Node) -> Result<&'a str, String> 
             Some((_, mode)) if mode == "host" => mode,
             _ => format!("service:{}", full_name(service.shared.stack, &owner.name)),
         };
+        if network != "host"
+            && owner
+                .value
+                .field("cap_add")
+                .is_some_and(|all| all.strings().is_ok_and(|all| all.iter().any(|one| one.ends_with("NET_ADMIN"))))
+        {
+            let why = format!(
+                "`{}` has a resolv.conf of its own: its questions for names leave from the node, not through a tunnel of `{}`",
+                service.name, owner.name
+            );
+            service.shared.notes.warn(&mode.place, why);
+        }
         service.set("network", network);
         return Ok(&first.name);
     }
@@ -76,6 +90,8 @@ fn join(service: &mut Service) -> Result<(), String> {
     for (name, place, options) in listed {
         let network = network(service, name, place)?;
         service.set_in("networks", &network.name, names(service, place, options)?);
+        service.shared_networks.extend((network.is_external || service.shared.is_on_machine).then(|| network.name.clone()));
+        service.named_network = service.named_network.take().or((network.is_external || network.is_named).then(|| network.name.clone()));
         networks.push(network);
     }
     // A container has one interface for all its networks.
@@ -155,8 +171,9 @@ fn network(service: &Service, name: &str, place: &Place) -> Result<Network, Stri
         }
     }
     let unnamed = || if is_external { name.to_owned() } else { format!("{}_{name}", service.shared.stack) };
+    let is_named = named.is_some();
     let name = named.filter(|name| !name.is_empty()).unwrap_or_else(unnamed);
     // Docker takes any name. The code of a character keeps different names apart.
     let plain = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c.to_string() } else { format!(".{:x}.", u32::from(c)) };
-    Ok(Network { name: fitting(name.chars().map(plain).collect()), is_internal, mtu })
+    Ok(Network { name: fitting(name.chars().map(plain).collect()), is_external, is_named, is_internal, mtu })
 }

@@ -33,7 +33,12 @@ pub fn read(service: &mut Service, owner: Option<&str>) -> Result<(), String> {
 /// Reads `depends_on`, and returns the services with which this one restarts.
 fn after(service: &mut Service) -> Result<Vec<String>, String> {
     let Some(node) = service.get("depends_on") else { return Ok(Vec::new()) };
-    let is_kept = |name: &str| !service.shared.left_out.contains(name);
+    let is_off = |other: &Entry| {
+        let count = other.value.field("deploy").and_then(|deploy| deploy.field("replicas")).or(other.value.field("scale"));
+        count.is_some_and(|count| count.number() == Ok(0))
+    };
+    let is_kept =
+        |name: &str| !service.shared.left_out.contains(name) && !service.all().iter().any(|other| other.name == name && is_off(other));
     let (mut after, mut with) = (Options::new(), Vec::new());
     let mut add = |name: &str, condition: &str| after.insert(full_name(service.shared.stack, name), json!(condition));
     if let Value::Map(entries) = &node.value {
@@ -51,7 +56,7 @@ fn after(service: &mut Service) -> Result<Vec<String>, String> {
                 Err(_) if !required => {}
                 known => {
                     known?;
-                    add(name, condition);
+                    add(name, &if required || condition == "started" { condition.to_owned() } else { format!("{condition}-or-failed") });
                     with.extend(restarts.then(|| full_name(service.shared.stack, name)));
                 }
             }

@@ -9,8 +9,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("labels") else { return Ok(()) };
     let (labels, name, notes) = (node.pairs(&['='])?, service.name, service.shared.notes);
     let place = service.place_of("labels");
-    if !labels.iter().any(|label| label.name.starts_with("traefik.") && label.name.contains(".routers.")) {
-        notes.warn(place, format!("`labels` of `{name}` has no effect: labels have no effect"));
+    if service.shared.traefik.runs || !labels.iter().any(|label| label.name.starts_with("traefik.") && label.name.contains(".routers.")) {
         return Ok(());
     }
     let labelled = Labelled {
@@ -29,6 +28,13 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     }
     if let Some(why) = service.shared.traefik.unused {
         notes.warn(place, format!("Traefik's labels do not make `{name}` public: {why}"));
+        return Ok(());
+    }
+    if let Some(network) = service.named_network.as_ref().filter(|_| service.shared.is_on_machine && !service.shared.traefik.is_left_out) {
+        notes.warn(
+            place,
+            format!("the labels of `{name}` are left to a Traefik in the network `{network}`; `public` in `x-disco` needs none"),
+        );
         return Ok(());
     }
     let routes = service.shared.traefik.routes(&labelled)?;

@@ -23,7 +23,7 @@ fn times(count: usize, text: impl Fn(usize) -> String) -> String {
 /// The value that the service `web` gets for the variable `A`.
 fn value_of_a(stack: &Stack) -> &str {
     let value = &stack.services[0].1["env"]["A"];
-    value.as_str().unwrap_or_else(|| &stack.secrets[value["secret"].as_str().expect("it is a text or a secret")])
+    value.as_str().unwrap_or_else(|| str::from_utf8(&stack.secrets[value["secret"].as_str().expect("it is a text or a secret")]).unwrap())
 }
 
 #[test]

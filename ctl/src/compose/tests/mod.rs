@@ -100,7 +100,7 @@ impl<'a> Case<'a> {
             Ok(stack) => stack,
         };
         let mut lines: Vec<String> = stack.services.iter().map(|(name, options)| self.declaration(name, options)).collect();
-        lines.extend(stack.secrets.iter().map(|(name, value)| format!("$$ {name} = {}", value.escape_debug())));
+        lines.extend(stack.secrets.iter().map(|(name, value)| format!("$$ {name} = {}", String::from_utf8_lossy(value).escape_debug())));
         lines.extend(stack.warnings.iter().map(|warning| format!("?? {}", self.message(warning))));
         lines.extend(stack.unprotected.iter().map(|(_, why)| format!("!? {}", self.message(why))));
         lines

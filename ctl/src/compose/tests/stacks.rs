@@ -108,7 +108,10 @@ fn the_stacks_warn_and_refuse_as_their_comments_say() {
     assert!(media.warnings.iter().any(|warning| warning.contains("the variable MEDIA_URL is not set")), "{:?}", media.warnings);
     let code = stack("code.yaml", &[]).expect("the stack is valid");
     assert_eq!(
-        (code.secrets["code-POSTGRES_PASSWORD"].as_str(), code.secrets["code-GITEA__database__PASSWD"].as_str()),
+        (
+            str::from_utf8(&code.secrets["code-POSTGRES_PASSWORD"]).unwrap(),
+            str::from_utf8(&code.secrets["code-GITEA__database__PASSWD"]).unwrap()
+        ),
         ("four$five", "four$five")
     );
     let joined = |name: &str| {

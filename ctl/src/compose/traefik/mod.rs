@@ -10,6 +10,7 @@ mod rule;
 
 use super::{
     fields::Pair,
+    reading::Reading,
     sides::{is_traefik, texts_in},
     yaml::{Entry, Place},
 };
@@ -25,6 +26,9 @@ use std::{cell::RefCell, collections::BTreeMap};
 pub struct Traefik {
     /// Why no label of this stack counts.
     pub unused: Option<&'static str>,
+    /// Whether the project has a Traefik, which reads the labels itself.
+    pub runs: bool,
+    pub is_left_out: bool,
     /// Whether a service needs `traefik.enable=true`.
     needs_enable: bool,
     middlewares: Middlewares,
@@ -47,20 +51,26 @@ pub struct Labelled<'a> {
 type Chosen<'a> = (&'a PublicName, &'a Json, &'a Router<'a>);
 
 impl Traefik {
-    /// `is_wanted`: see `Reading::traefik`.
-    pub fn of(kept: &[&Entry], left_out: &[&Entry], is_wanted: bool, full_name: &dyn Fn(&str) -> String) -> Traefik {
+    pub fn of(kept: &[&Entry], left_out: &[&Entry], reading: &Reading, full_name: &dyn Fn(&str) -> String) -> Traefik {
         let own = left_out.iter().filter(|service| is_traefik(service));
         let settings: Vec<String> = own.flat_map(|own| texts_in(own, &["command", "environment", "ports"])).collect();
         let has = |text: &str| settings.iter().any(|setting| setting.to_ascii_lowercase().replace('_', ".").contains(text));
         let reasons = [
-            (!is_wanted, "add `labels: \"traefik\"` to the attributes of the import in cluster.js"),
-            (kept.iter().any(|service| is_traefik(service)), "the stack's own Traefik cannot read them"),
+            (!reading.traefik, "add `labels: \"traefik\"` to the attributes of the import in cluster.js"),
             (has("http.middlewares"), "an entry point of Traefik has a middleware, which may be a login"),
             (has("127.0.0.1:80:") || has("127.0.0.1:443:"), "Traefik is only open to its own machine"),
         ];
         let unused = reasons.into_iter().find_map(|(is_true, why)| is_true.then_some(why));
         let middlewares = Middlewares::of(kept, left_out, full_name);
-        Traefik { unused, needs_enable: has("exposedbydefault=false"), middlewares, taken: RefCell::default() }
+        let runs = reading.adjustments.has_traefik || kept.iter().any(|service| is_traefik(service));
+        Traefik {
+            unused,
+            runs,
+            is_left_out: left_out.iter().any(|service| is_traefik(service)),
+            needs_enable: has("exposedbydefault=false"),
+            middlewares,
+            taken: RefCell::default(),
+        }
     }
 
     /// Whether a middleware keeps visitors from the service, or may do so.

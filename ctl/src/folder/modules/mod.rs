@@ -3,6 +3,7 @@
 //! Only these files, and the files that services refer to, are sent to the cluster. All other files in the folder stay on this machine.
 //! Errors, such as a missing file or oversized modules, are found here, before anything is sent.
 
+mod choice;
 mod environment;
 mod imports;
 mod project;
@@ -18,6 +19,7 @@ use disco_model::{
     limits::{SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX},
     local_files::{FileList, LIST},
     project::Project,
+    scope::{self, Scope},
 };
 use disco_script::{CALLERS_ENV, is_built_in, read_file, resolve};
 use std::{
@@ -40,13 +42,13 @@ const COMPOSE_BYTES_MAX: u64 = 1024 * 1024;
 /// If the modules are too large, the error names this many of the largest ones.
 const NAMED: usize = 3;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Modules {
     /// The source text of each module. The key is the module's path inside the folder, or its built-in name (`disco/env`). A Compose file
     /// is converted to a JavaScript module that describes the file's services.
     pub texts: BTreeMap<String, String>,
     /// The secrets that the Compose files need. Maps the name of each secret to its value.
-    pub secrets: BTreeMap<String, String>,
+    pub secrets: BTreeMap<String, Vec<u8>>,
     /// Maps the name of each of these secrets to the name of its stack.
     pub secret_owners: BTreeMap<String, String>,
     /// The names of the variables whose values came from the environment of `disco`, for a Compose file or for `disco/env`.
@@ -63,7 +65,14 @@ pub struct Modules {
     unprotected: Vec<(String, String)>,
     /// Whether a Compose file is among the modules.
     pub has_stacks: bool,
-    /// Maps the name of each service of the Compose files to the name of its stack.
+    pub stacks: Vec<Stack>,
+    /// It travels with the modules.
+    pub scope: Scope,
+    /// For each service that the Compose files start.
+    pub needs: BTreeMap<String, choice::Needs>,
+    /// See `Stack::restarts`.
+    pub restarts: bool,
+    /// Maps the name of each service of the Compose files, whatever its profile, to the name of its stack.
     pub stack_services: BTreeMap<String, String>,
     /// See `Stack::private_volumes`.
     pub private_volumes: Vec<String>,
@@ -77,7 +86,22 @@ impl Modules {
     /// # Errors
     /// There is no cluster.js, an imported file is missing, hidden or outside of the folder, or the modules are too many or too large.
     pub fn collect(context: &Context) -> Result<Modules, Failure> {
-        let given = env::var(ENTRY_VARIABLE);
+        let modules = Modules::read(context, false)?;
+        if modules.stacks.len() > 1 && modules.stacks.iter().any(|stack| stack.runs_traefik) {
+            Modules::read(context, true)
+        } else {
+            Ok(modules)
+        }
+    }
+
+    /// `has_traefik`: see `Adjustments::has_traefik`.
+    fn read(context: &Context, has_traefik: bool) -> Result<Modules, Failure> {
+        let given = context.call.script(&project(context).unwrap_or_default()).map_or_else(|| env::var(ENTRY_VARIABLE), Ok);
+        let mut adjustments = context.call.flags.adjustments.clone();
+        (adjustments.has_traefik, adjustments.is_on_machine) = (has_traefik, context.is_for_machine());
+        adjustments
+            .overrides
+            .extend(context.build_arguments()?.into_iter().map(|(name, all)| (name, serde_json::json!({ "build": { "args": all } }))));
         if given.is_err() && !Modules::are_there(context) {
             return Err(Failure::negative(format!("there is no {ENTRY} in {}", context.folder.display()))
                 .hint("`disco init` writes the files of a new project; use `--dir` for another folder"));
@@ -112,10 +136,12 @@ impl Modules {
                         Some(_) => return Err(refuse(format!("another import of {name} has other attributes, and a file is one stack"))),
                         None => {}
                     }
-                    if !context.folder.join(&name).exists() {
-                        return Err(refuse(format!("cannot read {name}: there is no such file")));
+                    let replacement = context.call.replacement.as_ref().filter(|replacement| replacement.import == name);
+                    let (file, reading) = replacement.map_or((&name, reading), |other| (&other.file, other.reading.clone()));
+                    if !context.folder.join(file).exists() {
+                        return Err(refuse(format!("cannot read {file}: there is no such file")));
                     }
-                    let stack = stack(context, &name, &reading)?;
+                    let stack = stack(context, file, &Reading { adjustments: adjustments.clone(), ..reading })?;
                     claim(&mut volumes, &stack)?;
                     modules.insert(name, found.add_stack(stack));
                 } else if !modules.contains_key(&name) {
@@ -136,6 +162,14 @@ impl Modules {
     fn add_stack(&mut self, mut stack: Stack) -> String {
         stack.avoid_secrets(|name| self.secrets.contains_key(name));
         let text = compose::script::module(&stack);
+        self.stacks.push(stack.clone());
+        self.needs
+            .extend(stack.services.iter().map(|(name, options)| (name.clone(), choice::Needs::of(options, compose::secrets_of(options)))));
+        self.scope.networks.extend(stack.shared_networks);
+        self.scope.volumes.extend(stack.shared_volumes);
+        self.scope.descriptions.extend(stack.descriptions);
+        self.restarts |= stack.restarts;
+        self.stack_services.extend(stack.inactive.into_iter().map(|service| (service, stack.name.clone())));
         self.secret_owners.extend(stack.secrets.keys().map(|secret| (secret.clone(), stack.name.clone())));
         self.secrets.extend(stack.secrets);
         self.build_values.extend(stack.build_values);
@@ -148,6 +182,11 @@ impl Modules {
         self.stack_services.extend(stack.services.into_iter().map(|(service, _)| (service, stack.name.clone())));
         self.private_volumes.extend(stack.private_volumes);
         text
+    }
+
+    /// Whether an apply of these modules is about this service of the project.
+    pub fn concerns(&self, service: &str) -> bool {
+        if self.scope.only.is_empty() { !self.scope.stay.contains(service) } else { self.scope.only.contains(service) }
     }
 
     /// Prints the warnings about the parts of the Compose files that have no effect.
@@ -206,12 +245,13 @@ impl Modules {
 
     /// Builds the request that asks what these modules would change in a project.
     pub fn request(&self, project: &Project) -> proto::v1::PlanRequest {
-        let secret = |(name, value): (&String, &String)| proto::v1::StackSecret {
+        let secret = |(name, value): (&String, &Vec<u8>)| proto::v1::StackSecret {
             name: name.clone(),
             stack: self.secret_owners.get(name).cloned().unwrap_or_default(),
-            value: value.clone().into_bytes(),
+            value: value.clone(),
         };
-        let (files, secrets) = (self.texts.clone().into_iter().collect(), self.secrets.iter().map(secret).collect());
+        let scope = Some((scope::MODULE.to_owned(), self.scope.text())).filter(|(_, text)| !text.is_empty());
+        let (files, secrets) = (self.texts.clone().into_iter().chain(scope).collect(), self.secrets.iter().map(secret).collect());
         proto::v1::PlanRequest { files, secrets, project: project.name().to_owned(), ..Default::default() }
     }
 }
@@ -245,6 +285,26 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 /// # Errors
 /// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
 pub fn stack(context: &Context, name: &str, reading: &Reading) -> Result<Stack, Failure> {
+    let (mut stack, others) =
+        with_files(context, name, |environment, read| compose::read(&context.folder, name, reading, environment, read))?;
+    stack.outside_files = others;
+    let named = |path: &PathBuf| format!("{name} reads {}, which is outside of the project folder", path.display());
+    stack.warnings.extend(stack.outside_files.iter().map(named));
+    Ok(stack)
+}
+
+/// The name that the files or their variables give to the stack.
+pub fn stack_name_in(context: &Context, name: &str, reading: &Reading) -> Result<Option<String>, Failure> {
+    with_files(context, name, |environment, read| compose::wanted_name(&context.folder, name, reading, environment, read))
+        .map(|(name, _)| name)
+}
+
+/// Gives `work` the environment and a way to read files. Also returns the files outside of the project folder that it has read.
+fn with_files<T>(
+    context: &Context,
+    name: &str,
+    work: impl FnOnce(BTreeMap<String, String>, compose::ReadFile) -> Result<T, String>,
+) -> Result<(T, BTreeSet<PathBuf>), Failure> {
     let others = RefCell::new(BTreeSet::new());
     let read = |path: &Path| {
         if let Some(text) = env::var(ENV_FILE_VARIABLE).ok().filter(|_| path.ends_with(".env") && !path.exists()) {
@@ -256,12 +316,8 @@ pub fn stack(context: &Context, name: &str, reading: &Reading) -> Result<Stack, 
     };
     let variable = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
     let environment = env::vars_os().filter_map(variable).collect();
-    let stack = compose::read(&context.folder, name, reading, environment, &read);
-    let mut stack = stack.map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))?;
-    stack.outside_files = others.into_inner();
-    let named = |path: &PathBuf| format!("{name} reads {}, which is outside of the project folder", path.display());
-    stack.warnings.extend(stack.outside_files.iter().map(named));
-    Ok(stack)
+    let found = work(environment, &read).map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))?;
+    Ok((found, others.into_inner()))
 }
 
 /// Whether the text of cluster.js imports this file of the project folder.
@@ -269,9 +325,13 @@ pub fn is_imported(text: &str, name: &str) -> bool {
     import_of(text, name).is_some()
 }
 
-/// How the text of cluster.js reads this Compose file, if it does.
-pub fn reading_of(text: &str, name: &str) -> Option<Reading> {
-    Reading::of_attributes(&import_of(text, name)?.attributes).ok()
+/// The Compose files that the text of cluster.js imports, and how it reads them.
+pub fn stacks_of(text: &str) -> Vec<(String, Reading)> {
+    let stack = |import: imports::Import| {
+        let name = resolve(&import.specifier, Some(Path::new(ENTRY))).ok().filter(|name| is_compose(name))?;
+        Some((name, Reading::of_attributes(&import.attributes).ok()?))
+    };
+    imports::imports(text).into_iter().flatten().filter_map(stack).collect()
 }
 
 fn import_of(text: &str, name: &str) -> Option<imports::Import> {
@@ -289,8 +349,8 @@ pub fn project(context: &Context) -> Result<Project, Failure> {
     if let Some(given) = &context.project {
         return Project::parse(given).ok_or_else(|| Failure::error(format!("`{}` is not a valid project name", plain(given))).hint(rule));
     }
-    if !Modules::are_there(context) {
-        return Ok(Project::FIRST);
+    if context.call.project.is_some() || !Modules::are_there(context) {
+        return Ok(context.call.project.clone().unwrap_or(Project::FIRST));
     }
     let unreadable = |why| Failure::negative(format!("cannot tell which project this folder is: {ENTRY} cannot be read")).because(why);
     let text = read_file(&context.folder, ENTRY).map_err(unreadable)?;
@@ -380,7 +440,7 @@ mod tests {
             ("api.env", "URL=other"),
         ]);
         let modules = Modules::collect(&context).unwrap();
-        let secret = |name: &str| (modules.secrets[name].as_str(), modules.secret_owners[name].as_str());
+        let secret = |name: &str| (str::from_utf8(&modules.secrets[name]).unwrap(), modules.secret_owners[name].as_str());
         assert_eq!([secret("shop-api-URL"), secret("shop.api-URL")], [("other", "shop-api"), ("db:own", "shop")]);
         assert!(modules.texts["shop.yaml"].contains("URL: secret(\"shop.api-URL\")"), "{}", modules.texts["shop.yaml"]);
         assert_eq!(Vec::from_iter(modules.shell_variables), ["CARGO_MANIFEST_DIR", "PATH"]);

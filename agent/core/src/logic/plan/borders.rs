@@ -30,6 +30,8 @@ fn crossings(project: &Project, spec: &ServiceSpec, set: &ModuleSet) -> Vec<Stri
     let networks = spec.network_names().filter(|network| !project.owns(network));
     let secrets = spec.secrets().filter(|name| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
     let auths: BTreeSet<&str> = spec.auth_services().filter(|auth| !project.owns(auth)).collect();
+    // On the machine's node, all networks are the cluster's, and a project's own begin with its name.
+    let networks = networks.filter(|network| !network.starts_with(&format!("{}_", project.name())));
     let lists = [
         ("opens", ranges(ports)),
         ("opens, for its nodes only,", ranges(local)),

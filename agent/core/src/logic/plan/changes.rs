@@ -53,7 +53,7 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration, set:
     let kept = KeptData::new(state, project, declaration, &merges);
     let unused: Vec<&str> =
         unused_volumes(state, project, declaration).filter(|name| !merges.iter().any(|merge| merge.from == *name)).collect();
-    for (name, spec) in &declaration.services {
+    for (name, spec) in declaration.services.iter().filter(|(name, _)| is_return || !declaration.leaves(name)) {
         let empty = empty_volumes(state, project, name, spec, &unused, &merges);
         let missing = spec.secrets().find(|secret| !secrets.set.contains_key(*secret) && state.secret(project, secret).is_none());
         let waits = missing.map(|secret| format!("it waits, because {}", SecretName::new(project.clone(), secret).missing()));

@@ -261,7 +261,8 @@ impl<'a> FreeCapacity<'a> {
     /// only if they belong to different services, and both services still declare the volume, or if the service asks for that.
     fn is_in_use(&self, slot: &Slot, service: &str, spec: &ServiceSpec) -> bool {
         let declares = |user: &str, name: &str| self.state.services.get(user).is_some_and(|s| s.spec().data().any(|data| data == name));
-        let is_rival = |user: &str, name: &str| if user == service { spec.update.shares_data.is_none() } else { !declares(user, name) };
+        let is_alone = spec.update.shares_data.is_none() && !spec.shares_volumes_among_tasks();
+        let is_rival = |user: &str, name: &str| if user == service { is_alone } else { !declares(user, name) };
         let blocks = |(user, name): &(&str, &str)| spec.data().any(|data| data == *name) && is_rival(user, name);
         let is_merged = |(_, name): &(&str, &str)| self.state.merges_into(spec).any(|merge| merge.from == *name);
         slot.volumes.iter().any(|used| blocks(used) || is_merged(used))

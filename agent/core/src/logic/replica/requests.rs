@@ -6,7 +6,7 @@ use super::{
     outbox::Outbox,
     own_seat::OwnSeat,
     propose::{NOT_YET, Refusal},
-    sealed::{seal_secret, seal_secrets, seal_version},
+    sealed::{seal_all, seal_secret, seal_secrets, seal_version},
 };
 use crate::logic::{
     compat, kinds, plan,
@@ -157,6 +157,12 @@ impl Replica {
             return self.ask_again(ticket);
         }
         let task = self.state.tasks.get(&task).filter(|task| task.node == node);
+        if let Request::Read { query: Query::Containers, .. } = request {
+            return match task.and_then(|task| self.state.spec_of(task)).is_some_and(|spec| spec.mounts_docker_socket()) {
+                true => self.handle_read(ticket, true, Query::Containers),
+                false => self.outbox.refuse(ticket, "denied", "the cluster has no such task with Docker's socket on this node".into()),
+            };
+        }
         let Some((own, access)) = task.and_then(|task| Some((Project::of(&task.service), self.state.spec_of(task)?.key_access()?))) else {
             return self.outbox.refuse(ticket, "denied", "the cluster has no such task with the option `keys` on this node".into());
         };
@@ -237,6 +243,14 @@ impl Replica {
                     Ok(version) => Command::Project { project, change: ProjectChange::Apply(Box::new(version)) },
                     Err(why) => return self.outbox.refuse(ticket, "invalid", why),
                 }
+            }
+            Op::Run { project, mut run, secrets } => {
+                let Some(keyring) = &self.config.keyring else { return self.outbox.reply(ticket, Answer::Busy) };
+                match seal_all(keyring, &project, secrets) {
+                    Ok(sealed) => run.secrets = sealed,
+                    Err(why) => return self.outbox.refuse(ticket, "invalid", why),
+                }
+                Command::Project { project, change: ProjectChange::Run(run) }
             }
             Op::UpgradeFinish => match self.with_plan_input(plan::kinds_to_allow) {
                 // This program is on trial, or its record is still that of the one before. Allowing that kind would finish nothing.

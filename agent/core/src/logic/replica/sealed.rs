@@ -16,6 +16,7 @@ use disco_model::{
     service::is_name,
     version::{Draft, SealedSecrets, StackSecret, Version},
 };
+use minicbor::bytes::ByteVec;
 use std::collections::BTreeMap;
 
 /// The log command that sets a secret.
@@ -29,13 +30,21 @@ pub(super) fn seal_secret(keyring: &Keyring, key: SecretName, value: &SecretValu
 
 /// Like [`seal_secret`], for several secrets.
 pub(super) fn seal_secrets(keyring: &Keyring, project: Project, values: BTreeMap<String, SecretValue>) -> Result<Command, String> {
+    let change = ProjectChange::SecretsSet(seal_all(keyring, &project, values)?);
+    Ok(Command::Project { project, change })
+}
+
+pub(super) fn seal_all(
+    keyring: &Keyring,
+    project: &Project,
+    values: BTreeMap<String, SecretValue>,
+) -> Result<BTreeMap<String, ByteVec>, String> {
     let sealer = Sealer::new(&keyring.secrets_key);
     let one = |(name, value): (String, SecretValue)| match seal(&sealer, &SecretName::new(project.clone(), &name), &value) {
         Ok(sealed) => Ok((name, sealed.into())),
         Err(why) => Err(format!("secret `{}`: {why}", bounded(&name, NAME_BYTES_MAX))),
     };
-    let change = ProjectChange::SecretsSet(values.into_iter().map(one).collect::<Result<_, _>>()?);
-    Ok(Command::Project { project, change })
+    values.into_iter().map(one).collect()
 }
 
 /// The version for the log.

@@ -39,6 +39,7 @@ impl Replica {
             Query::Member => View::Member(member_view(&self.state, &self.seat, &self.applied)),
             Query::Admins => View::Admins(self.state.admins.clone()),
             Query::History(project) => View::History(self.state.history(project)),
+            Query::Containers => View::Containers(self.state.containers()),
             Query::Deploy(project) => View::Deploy(self.state.deploy_view(project)),
             Query::Secrets(project) => View::Secrets(secrets_view(project, &self.state)),
         }

@@ -70,6 +70,8 @@ impl State {
             Milestone::Started => format!("it waits for {name} to start"),
             Milestone::Healthy => format!("it waits for {name} to be healthy"),
             Milestone::Done => format!("it waits for {name} to end with exit code 0"),
+            Milestone::HealthyOrFailed => format!("it waits for {name} to be healthy, or to fail"),
+            Milestone::DoneOrFailed => format!("it waits for {name} to end"),
         })
     }
 
@@ -87,10 +89,19 @@ impl State {
         }
         let mut tasks = self.tasks_of(name).filter(|task| task.wanted && task.version == service.version);
         let node = |task: &TaskRecord| self.nodes.get(&task.node).map(|node| node.state);
+        // A task gets minutes to become healthy. Those who can do without it wait only as long as Docker takes to call it unhealthy.
+        let health = service.spec().health.clone().unwrap_or_default();
+        let patience_ms = health.grace_ms.unwrap_or(0) + health.every_ms.unwrap_or(30_000) * u64::from(health.failures.unwrap_or(3));
+        let is_late = |task: &TaskRecord| task.seen.unhealthy.is_some() && self.stamp_ms >= task.placed_ms + patience_ms;
+        let has_failed =
+            |task: &TaskRecord| task.version == service.version && (task.seen.restarts > 0 || task.seen.state.ended() || is_late(task));
         match milestone {
+            _ if milestone.accepts_failure() && (matches!(service.roll, Rollout::Stopped(_)) || self.tasks_of(name).any(has_failed)) => {
+                true
+            }
             Milestone::Started => tasks.any(|task| task.started || task.seen.pid != 0 || task.is_healthy(node(task))),
-            Milestone::Healthy => tasks.any(|task| task.takes_connections(node(task))),
-            Milestone::Done => {
+            Milestone::Healthy | Milestone::HealthyOrFailed => tasks.any(|task| task.takes_connections(node(task))),
+            Milestone::Done | Milestone::DoneOrFailed => {
                 let done = tasks.filter(|task| task.seen.state == TaskState::Exited && task.seen.exit == Some(Exit::Code(0))).count();
                 done >= self.desired(service).max(1) as usize
             }

@@ -96,6 +96,9 @@ impl State {
                 if !is_frequent && !matches!(outcome, Outcome::Refused { .. }) {
                     self.update_addresses();
                 }
+                if !is_frequent {
+                    self.drop_secrets_of_ended_runs();
+                }
                 if may_free_secrets && outcome == Outcome::Done {
                     self.drop_left_secrets();
                 }

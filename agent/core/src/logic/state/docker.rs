@@ -106,7 +106,7 @@ impl State {
         let is_better = |other: &NodeRecord| other.docker.is_some() && has_labels(other, spec);
         has_labels(node, spec)
             && self.trusts(node, spec)
-            && (node.docker.is_some() || !spec.mounts_docker_socket() || !self.nodes.values().any(is_better))
+            && (node.docker.is_some() || !spec.mounts_docker_socket() || spec.chooses_docker_api() || !self.nodes.values().any(is_better))
     }
 
     pub fn docker_problems(&self) -> impl Iterator<Item = Problem> {

@@ -111,6 +111,8 @@ impl State {
             ProjectChange::ServicesStop(names) => self.with_services(project, &names, State::stop_services),
             ProjectChange::ServicesStart(names) => self.with_services(project, &names, State::start_services),
             ProjectChange::ServicesRemove(names) => self.with_services(project, &names, State::remove_services),
+            ProjectChange::ServicesRecreate(names) => self.with_services(project, &names, State::recreate_services),
+            ProjectChange::Run(run) => self.run_as_planned(project, index, *run),
             ProjectChange::PortsRetry => self.ports_retry(project),
             ProjectChange::Remove => self.project_remove(project),
             ProjectChange::SecretSet { name, sealed } => self.secrets_set(project, BTreeMap::from([(name, sealed)])),

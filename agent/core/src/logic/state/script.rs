@@ -52,7 +52,12 @@ impl State {
         if new_modules && !is_return {
             self.note_updated_images(project);
         }
-        let stay = if is_undo { self.limit_undo(project, &mut declaration, &mut secrets) } else { Default::default() };
+        let mut stay = if is_undo { self.limit_undo(project, &mut declaration, &mut secrets) } else { Default::default() };
+        if new_modules && !is_return {
+            self.record_untouched(project, &declaration);
+        }
+        let untouched = declaration.untouched.clone().filter(|_| !is_return).unwrap_or_default();
+        stay.extend(untouched.iter().cloned());
         if new_modules {
             self.record_in_force(project, images.clone().unwrap_or_default());
         }
@@ -65,7 +70,7 @@ impl State {
         let merged = if self.allows(kinds::LOCAL_VOLUMES) { self.begin_merges(project, &declaration) } else { Vec::new() };
         self.remove_services(&removed);
         let has_versions = self.allows(kinds::VERSIONS);
-        for (name, mut spec) in declaration.services {
+        for (name, mut spec) in declaration.services.into_iter().filter(|(name, _)| !untouched.contains(name)) {
             // A declaration overrides any number of copies that a user has set by hand.
             if let Some(service) = self.services.get_mut(&name) {
                 service.replicas_by_hand = None;
@@ -79,7 +84,8 @@ impl State {
             if is_return { self.return_to_spec(name, spec) } else { self.set_spec(name, spec) }
         }
         if new_modules {
-            self.start_services(&self.services.keys().filter(|name| project.owns(name)).cloned().collect::<Vec<_>>());
+            let concerned = self.services.keys().filter(|name| project.owns(name) && !untouched.contains(*name));
+            self.start_services(&concerned.cloned().collect::<Vec<_>>());
         }
         self.check_update_copies();
         self.set_stack_secrets(project, secrets);

@@ -36,6 +36,9 @@ pub enum SetBy {
     Hand,
     #[n(1)]
     Stack(#[n(0)] String),
+    /// It ends with the service of `disco run` that has this name (kind 9).
+    #[n(2)]
+    Run(#[n(0)] String),
 }
 
 impl SecretRecord {

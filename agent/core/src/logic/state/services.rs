@@ -16,7 +16,7 @@ use disco_model::{
     refusal::Reason,
     rollback::UpdateOrigin,
     service,
-    service::{Replicas, ServiceSpec, single_name, single_of},
+    service::{Replicas, ServiceSpec, single_of},
     service_record::{Rollout, ServiceRecord},
     task::{TaskRecord, TaskState},
     update_copy::UpdateCopyStep,
@@ -30,7 +30,7 @@ pub(super) enum Cause {
     Change,
     /// The same containers start again, with their files.
     Restart,
-    /// A secret has changed. The containers are made anew, because they may have written the old value into their files.
+    /// The containers are made anew. After a change of a secret, they may have the old value in their files.
     Secret,
 }
 
@@ -260,6 +260,7 @@ impl State {
             return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no copies"));
         }
         if replicas > 1
+            && !service.spec().shares_volumes_among_tasks()
             && let Some(volume) = service.spec().data().next()
         {
             let mounts = service.spec().container.iter().flat_map(|container| &container.mounts);
@@ -378,22 +379,9 @@ impl State {
         Outcome::Done
     }
 
-    /// `disco run`: adds a service with one task.
-    pub(super) fn service_run(&mut self, index: u64, name: &str) -> Outcome {
-        let services_max = self.capacity().services;
-        let Some(service) = self.services.get(name).filter(|_| single_of(name).is_none()) else { return no_service(name) };
-        if self.services.len() >= services_max {
-            return Outcome::because(Reason::TooManyServices { max: services_max });
-        }
-        if service.spec().is_external() {
-            return Outcome::refused("invalid", format!("service `{name}` is outside the cluster, so it has no tasks"));
-        }
-        let (single, spec) = (single_name(name, index), service.spec().for_single_task());
-        self.set_spec(single.clone(), spec);
-        if let Some(service) = self.services.get_mut(&single) {
-            service.replicas_by_hand = Some(1);
-        }
-        Outcome::Done
+    /// `disco up --force-recreate`.
+    pub(super) fn recreate_services(&mut self, names: &[String]) {
+        names.iter().for_each(|name| self.replace_tasks(name, "new containers", Cause::Secret));
     }
 
     pub(super) fn record_rollout(&mut self, name: &str, version: u64, roll: Rollout) -> Outcome {
@@ -524,10 +512,11 @@ impl State {
         spec.check_replica_range().map_err(|why| format!("service `{name}`: {why}"))?;
         spec.check_network(name).map_err(|why| format!("service `{name}`: {why}"))?;
         for volume in spec.container.iter().flat_map(|container| container.volumes()) {
-            if !project.owns(volume) || !service::is_name(&project.short_name(volume)) {
+            let owner = if self.allows(kinds::SCOPES) { Project::of(volume) } else { project.clone() };
+            if !owner.owns(volume) || !service::is_name(&owner.short_name(volume)) {
                 return Err(format!("service `{name}`: `{}` is no volume of its project", bounded(volume, NAME_BYTES_MAX)));
             }
-            if !spec.has_one_task() {
+            if !spec.has_one_task() && !spec.shares_volumes_among_tasks() {
                 return Err(format!("service `{name}`: `replicas` is at most 1, because only one task may write to its volume {volume}"));
             }
         }

@@ -29,7 +29,9 @@ impl State {
     /// `is_return`: a rollback has chosen the version.
     pub(crate) fn secret_changes(&self, project: &Project, set: &ModuleSet, is_return: bool) -> SecretChanges {
         let mut changes = SecretChanges::default();
-        for (name, secret) in set.secrets.iter().flatten() {
+        let of_untouched = set.untouched.iter().flat_map(|untouched| &untouched.secrets);
+        let of_untouched = of_untouched.filter(|(name, _)| set.secrets.as_ref().is_none_or(|own| !own.contains_key(*name)));
+        for (name, secret) in set.secrets.iter().flatten().chain(of_untouched) {
             changes.stacks.insert(secret.stack.clone());
             match self.secret(project, name) {
                 Some(known) if is_return && known.stack().is_none() => {

@@ -11,6 +11,7 @@ use disco_model::{
     project::Project,
     refusal::Reason,
     rights::Rights,
+    scope,
     script::{ModuleSet, ScriptRecord},
     version::{Standing, Version, VersionView},
 };
@@ -224,7 +225,7 @@ fn add_numbered(script: &mut ScriptRecord, mut set: ModuleSet) -> bool {
         if set.commit.is_some() {
             (known.commit, known.author, known.subject) = (set.commit, set.author, set.subject);
         }
-        known.kind = set.kind;
+        (known.kind, known.untouched) = (set.kind, None);
         return false;
     }
     set.number = Some(script.sets.back().and_then(|last| last.number).unwrap_or(0) + 1);
@@ -275,14 +276,16 @@ fn differences(project: &Project, old: &ModuleSet, new: &ModuleSet) -> [Vec<Stri
     let prefix = project.image_name("./");
     let as_written = |name: String| name.strip_prefix(&prefix).map_or_else(|| name.clone(), |path| format!("./{path}"));
     let secrets = old.secrets.as_ref().zip(new.secrets.as_ref()).map(|(old, new)| changed(old, new)).unwrap_or_default();
-    [changed_files(old, new), images.into_iter().map(as_written).collect(), secrets]
+    let files = changed_files(old, new).into_iter().filter(|name| name != scope::MODULE).collect();
+    [files, images.into_iter().map(as_written).collect(), secrets]
 }
 
 /// The answer to `--overwrite` is in the list of files too, but makes no other version.
 fn changed_files(old: &ModuleSet, new: &ModuleSet) -> Vec<String> {
     let mut names = changed(&old.files, &new.files);
     names.retain(|name| name != LIST);
-    names.extend(changed(&FileList::of(&old.files).found, &FileList::of(&new.files).found));
+    let (old, new) = (FileList::of(&old.files), FileList::of(&new.files));
+    names.extend(changed(&old.found, &new.found).into_iter().chain(changed(&old.on_node, &new.on_node)).collect::<BTreeSet<_>>());
     names
 }
 

@@ -62,6 +62,7 @@ const ADMINS_MAY: &[&str] = &[
     "Project ServicesStop",
     "Project ServicesStart",
     "Project ServicesRemove",
+    "Project ServicesRecreate",
     "Project Links",
     "Project DeployReport",
     "Project DeployWish",

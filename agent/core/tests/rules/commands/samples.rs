@@ -169,7 +169,7 @@ pub fn values() -> Vec<(&'static str, Command)> {
     let checked = |check| service_set(ServiceSpec { after: None, health: Some(health(check)), ..spec_of_kind_7() });
     all.extend(checks.map(|(name, value)| (name, checked(value))));
     let after = |value| service_set(ServiceSpec { after: Some(BTreeMap::from([("db".into(), value)])), ..spec_of_kind_7() });
-    all.extend(values!(Milestone: Started, Healthy, Done).map(|(name, value)| (name, after(value))));
+    all.extend(values!(Milestone: Started, Healthy, Done, HealthyOrFailed, DoneOrFailed).map(|(name, value)| (name, after(value))));
     all.extend(values!(Rollout: InProgress, Done, Stopped("exit code 1".into())).map(|(name, value)| (name, rolled(value))));
     let exits = values!(Exit: Code(1), Signal(9), Unknown);
     all.extend(exits.map(|(name, value)| (name, task_seen(TaskState::Failed, value, None))));
@@ -196,10 +196,11 @@ fn in_project(change: ProjectChange) -> Command {
 }
 
 /// Most of these values have named fields, so `values!` cannot make them.
-fn project_changes() -> [(&'static str, ProjectChange); 25] {
+fn project_changes() -> [(&'static str, ProjectChange); 27] {
     use ProjectChange::*;
     let spec = || spec(Replicas::Count(2), RestartPolicy::Always);
     let declaration = Declaration {
+        untouched: None,
         services: BTreeMap::from([("blog/web".into(), spec())]),
         keys: texts("colour"),
         settings: SettingsChange::default(),
@@ -236,6 +237,13 @@ fn project_changes() -> [(&'static str, ProjectChange); 25] {
         SecretsRollback(vec!["db".into()]),
         ReturnTo(1),
         PortsRetry,
+        Run(Box::new(disco_model::change::Run {
+            service: "blog/web".into(),
+            spec: spec(),
+            secrets: [("run-1".into(), vec![1].into())].into(),
+            has_ports: true,
+        })),
+        ServicesRecreate(vec!["blog/web".into()]),
         DeployReport(deploy::DeployReport::End { attempt: 7, fault: Some(deploy::Fault::default()) }),
         DeployWish(deploy::DeployWish::Pin("c".repeat(40))),
         DeployPass(deploy::Pass { task: TaskNumber(1), key: vec![1; 32], certificate: vec![1] }),
@@ -269,6 +277,8 @@ fn project_changes() -> [(&'static str, ProjectChange); 25] {
             ReturnTo(_) => "ProjectChange::ReturnTo",
             SecretsSet(_) => "ProjectChange::SecretsSet",
             SecretsRollback(_) => "ProjectChange::SecretsRollback",
+            Run(_) => "ProjectChange::Run",
+            ServicesRecreate(_) => "ProjectChange::ServicesRecreate",
             PortsRetry => "ProjectChange::PortsRetry",
             LimitedReturn { .. } => "ProjectChange::LimitedReturn",
         };
@@ -428,8 +438,14 @@ fn service_set(spec: ServiceSpec) -> Command {
 }
 
 fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
-    let declaration =
-        Declaration { services: BTreeMap::from([("web".into(), spec)]), keys: texts("colour"), settings, backups: None, builds: None };
+    let declaration = Declaration {
+        services: BTreeMap::from([("web".into(), spec)]),
+        keys: texts("colour"),
+        settings,
+        backups: None,
+        builds: None,
+        untouched: None,
+    };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
 
@@ -452,8 +468,9 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         disks,
     }));
     let builds = (spec.kind() >= 8).then(|| build_options().into());
+    let untouched = (spec.kind() >= 9).then(|| ["web".into()].into());
     let services = BTreeMap::from([("web".into(), spec)]);
-    let declaration = Declaration { services, keys: texts("colour"), settings, backups, builds };
+    let declaration = Declaration { services, keys: texts("colour"), settings, backups, builds, untouched };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
 

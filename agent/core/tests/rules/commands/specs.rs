@@ -11,7 +11,7 @@ use disco_model::{
     route_options::{ForwardAuth, RouteOptions, TaskProtocol},
     schedule::{ClockChange, DeclaredZone, Schedule},
     service::{PortSpec, Replicas, Reserve, Restart, RestartPolicy, ServiceSpec, Update},
-    surroundings::{FileRights, Limit, Surroundings},
+    surroundings::{BindOption, FileRights, Hook, Limit, Surroundings},
 };
 use std::collections::BTreeMap;
 
@@ -37,6 +37,10 @@ pub fn full_spec() -> ServiceSpec {
         groups: vec!["video".into()],
         no_new_privileges: true,
         unconfined: true,
+        binds: None,
+        device_paths: None,
+        post_start: None,
+        docker_api: None,
         files: [("/a".into(), FileRights { uid: 1, gid: 2, mode: 0o400, adapt: true })].into(),
     };
     let mut container = ContainerSpec {
@@ -94,6 +98,10 @@ pub fn full_spec() -> ServiceSpec {
 /// `full_spec`, and the fields of kind 9.
 pub fn spec_of_kind_9() -> ServiceSpec {
     let mut spec = ServiceSpec { on_volunteers: Some(true), ..full_spec() };
+    for around in spec.container.iter_mut().flat_map(|container| &mut container.surroundings) {
+        (around.binds, around.device_paths) = (Some([("/data".into(), BindOption::ALL.into())].into()), Some(texts("/dev/zero")));
+        (around.post_start, around.docker_api) = (Some(vec![Hook { command: vec!["true".into()], user: Some("root".into()) }]), Some(true));
+    }
     spec.ports[0].scope = Some(disco_model::service::PortScope::Host);
     (spec.update.shares_data, spec.update.written_rollback) = (Some(true), Some(true));
     spec.health.iter_mut().for_each(|health| health.headers = Some(texts("host")));

@@ -31,6 +31,7 @@ mod restored;
 mod retention;
 mod rolls;
 mod schedules;
+mod scopes;
 mod shared_networks;
 mod shares;
 mod single;

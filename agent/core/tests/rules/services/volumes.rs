@@ -141,7 +141,7 @@ fn commands_that_would_lose_data_are_refused_with_a_hint() {
         (remove("date", true), "not_found", "no volume `date`"),
         (set(ServiceSpec { replicas: Replicas::Count(2), ..with("a", &["data"]) }), "invalid", once),
         (set(ServiceSpec { replicas: Replicas::EveryNode, ..with("a", &["data"]) }), "invalid", once),
-        (set(with("a", &["blog/data"])), "invalid", "service `web`: `blog/data` is no volume of its project"),
+        (set(with("a", &["a/b/data"])), "invalid", "service `web`: `a/b/data` is no volume of its project"),
     ];
     for (command, code, why) in cases {
         assert_eq!(crate::codes::refusal(cluster.apply(command.clone())), (code, why.into()), "{command:?}");

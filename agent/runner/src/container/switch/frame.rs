@@ -210,8 +210,10 @@ impl Frame {
             // A route brings questions to the name server. So the container needs no NAT, and its own programs can have port 53.
             fs::write("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1")?;
             let to_names = routes::route_in(routes::LOCAL, index, NAME_SERVER.into(), Some(GATEWAY.into()));
+            // A VPN client takes the default route away.
+            let to_neighbours = routes::route_to_range_via(index, address.ip(), GATEWAY);
             // The gateway's address is the machine's, so the switch does not answer ARP for it.
-            ask(None, &[routes::neighbour(index, GATEWAY, HARDWARE), to_names])
+            ask(None, &[routes::neighbour(index, GATEWAY, HARDWARE), to_names, to_neighbours])
         })
     }
 }

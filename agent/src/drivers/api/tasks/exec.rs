@@ -170,6 +170,7 @@ async fn run(
         command: start.command,
         terminal: start.terminal.map(size),
         terminal_kind: start.terminal_kind,
+        signal: start.signal.map(|signal| signal.try_into().map_err(|_| invalid("signal", &signal.to_string()))).transpose()?,
         secrets: api.replica.task_secrets(task).await.map_err(refusal::into_status)?,
     };
     // After `start_as`, the code `invalid` means that a node is too old for it.

@@ -115,7 +115,7 @@ fn as_json(status: StatusCode, value: &Value) -> Response<Bytes> {
 }
 
 /// RFC 3986, section 2.1.
-fn unescape(text: &str) -> Option<String> {
+pub(super) fn unescape(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
     for part in parts {

@@ -1,16 +1,20 @@
-//! Keeps a socket open for each task with the option `keys` (`disco_model::key_socket`). The socket alone says who is asking.
+//! Keeps the sockets of tasks open: for the option `keys` (`disco_model::key_socket`), and in place of Docker's (`disco_model::docker_api`).
+//! The socket alone says who is asking.
 
-use super::key_requests::{Asker, Writers};
+use super::{
+    docker::DockerApi,
+    key_requests::{Asker, Writers},
+};
 use crate::drivers::api::Api;
 use async_io::{Async, Timer};
 use disco_model::{
-    key_socket::NAME,
+    docker_api, key_socket,
     limits::VALUE_BYTES_MAX,
     project::Project,
     task::{TaskCall, TaskNumber, TaskOrder},
 };
 use disco_os::socket_path::SocketPath;
-use proto::{http1, with_timeout};
+use proto::{Spawner, http1, with_timeout};
 use smol::lock::Semaphore;
 use std::{
     collections::BTreeMap,
@@ -18,7 +22,7 @@ use std::{
     io,
     os::unix::{
         fs::{DirBuilderExt, PermissionsExt},
-        net::UnixListener,
+        net::{UnixListener, UnixStream},
     },
     path::{Path, PathBuf},
     sync::Arc,
@@ -27,11 +31,13 @@ use std::{
 
 /// For each task. Further callers wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 8;
+/// A viewer of logs keeps two open for each container.
+const DOCKER_CONNECTIONS_MAX: usize = 256;
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
 
 pub(crate) struct KeySockets {
     folder: PathBuf,
-    open: BTreeMap<TaskNumber, smol::Task<()>>,
+    open: BTreeMap<TaskNumber, Vec<smol::Task<()>>>,
     writers: Writers,
 }
 
@@ -65,32 +71,50 @@ impl KeySockets {
 
     fn open(&mut self, api: &Arc<Api>, order: &TaskOrder) {
         let task = order.number;
-        if order.spec.key_access().is_none() || self.open.contains_key(&task) {
+        if self.open.contains_key(&task) {
             return;
         }
-        match listen(&self.folder_of(task)) {
-            Ok(listener) => {
-                let asker = Asker { api: api.clone(), task, project: Project::of(&order.service), writers: self.writers.clone() };
-                self.open.insert(task, api.peers.spawner().0.spawn(accept(listener, asker)));
-            }
-            Err(error) => log::error!("cannot make the socket for keys of task {}.{}: {error}", order.service, task.0),
+        let (folder, spawner) = (self.folder_of(task), api.peers.spawner().clone());
+        let listen = |name: &str| {
+            listen(&folder, name).inspect_err(|error| log::error!("cannot make {name} for task {}.{}: {error}", order.service, task.0)).ok()
+        };
+        if let Some(listener) = order.spec.key_access().and_then(|_| listen(key_socket::NAME)) {
+            let asker = Asker { api: api.clone(), task, project: Project::of(&order.service), writers: self.writers.clone() };
+            let serve = move |stream| {
+                let own = asker.clone();
+                let served = http1::serve(stream, VALUE_BYTES_MAX, move |head, body| own.clone().answer(head, body));
+                async { with_timeout(CONNECTION_TIME_MAX, served).await.unwrap_or_default() }
+            };
+            self.open.entry(task).or_default().push(spawner.0.spawn(accept(listener, CONNECTIONS_MAX, spawner.clone(), serve)));
+        }
+        let stands_in = order.spec.mounts_docker_socket() && (api.docker.is_none() || order.spec.chooses_docker_api());
+        if let Some(listener) = stands_in.then(|| listen(docker_api::NAME)).flatten() {
+            let docker = DockerApi::new(api.clone(), task);
+            let serve = move |stream| {
+                let own = docker.clone();
+                http1::serve_streams(stream, move |head| own.clone().answer(head))
+            };
+            self.open.entry(task).or_default().push(spawner.0.spawn(accept(listener, DOCKER_CONNECTIONS_MAX, spawner.clone(), serve)));
         }
     }
 }
 
 /// Every user of the container may connect. On the node, the folder around this one keeps others out.
-fn listen(folder: &Path) -> io::Result<Async<UnixListener>> {
+fn listen(folder: &Path, name: &str) -> io::Result<Async<UnixListener>> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o755))?;
-    let path = folder.join(NAME);
+    let path = folder.join(name);
     let _ = fs::remove_file(&path);
     let listener = Async::<UnixListener>::bind(SocketPath::of(&path)?.as_path())?;
     fs::set_permissions(path, Permissions::from_mode(0o666))?;
     Ok(listener)
 }
 
-async fn accept(listener: Async<UnixListener>, asker: Asker) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+async fn accept<F>(listener: Async<UnixListener>, most: usize, spawner: Spawner, serve: impl Fn(Async<UnixStream>) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let places = Arc::new(Semaphore::new(most));
     loop {
         let place = places.acquire_arc().await;
         let Ok((stream, _)) = listener.accept().await else {
@@ -98,12 +122,11 @@ async fn accept(listener: Async<UnixListener>, asker: Asker) {
             Timer::after(Duration::from_secs(1)).await;
             continue;
         };
-        let own = asker.clone();
+        let served = serve(stream);
         let serve = async move {
-            with_timeout(CONNECTION_TIME_MAX, http1::serve(stream, VALUE_BYTES_MAX, move |head, body| own.clone().answer(head, body)))
-                .await;
+            served.await;
             drop(place);
         };
-        asker.api.peers.spawner().0.spawn(serve).detach();
+        spawner.0.spawn(serve).detach();
     }
 }

@@ -1,5 +1,6 @@
 //! Requests about running tasks: logs, `disco exec`, `disco forward` and resource usage.
 
+mod docker;
 pub(super) mod exec;
 mod key_requests;
 pub(super) mod key_sockets;

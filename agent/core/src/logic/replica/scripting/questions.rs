@@ -21,6 +21,7 @@ use disco_model::{
     project::Project,
     query::{Answer, Plan},
     rights::Rights,
+    scope::Scope,
     script::{Declaration, Hook, ModuleSet, ScriptReport},
     version::{PlanOf, Version},
 };
@@ -148,6 +149,7 @@ impl Replica {
                 error,
                 registry_without_login,
                 images: self.state.allows(kinds::VERSIONS).then(Default::default),
+                chosen: self.state.allows(kinds::SCOPES).then(Default::default),
                 ..Plan::default()
             })),
             (None, Ok(report)) => Answer::Evaluated { value: report.value, error: String::new() },
@@ -162,8 +164,11 @@ impl Replica {
         let local_images: Vec<String> = declared.local_images().into_iter().collect();
         let local_files = missing_files(project, &declared, state);
         let mut declared = declared.with_full_names(project);
-        state.complete(project, &mut declared, true);
-        declared.services.values_mut().for_each(|spec| state.keep_update_rules(Some(set), spec));
+        state.complete_version(project, set, set.rights, &mut declared);
+        let only = Scope::of(set).only.into_iter().map(|name| project.full_name(&name));
+        let chosen =
+            only.filter(|name| !declared.leaves(name)).filter_map(|name| Some((name.clone(), declared.services.get(&name)?.clone())));
+        let chosen = state.allows(kinds::SCOPES).then(|| chosen.collect());
         let secrets = state.secret_changes(project, set, question.is_return);
         let checked = state.check_declaration(project, &declared, set, &secrets, question.is_return && question.is_admin);
         let checked = checked.and_then(|()| state.with_settings(&declared.settings)).and_then(|_| check_room(state, &self.seat));
@@ -187,6 +192,7 @@ impl Replica {
                 plan::on_volunteers(state, project, &declared),
                 plan::unprotected_ports(project, &declared),
                 plan::interruptions(state, project, &declared, &secrets),
+                state.unshared(project, set),
                 of_return,
             ]
             .concat(),
@@ -197,6 +203,7 @@ impl Replica {
                 ..state.planned_builds(project, &declared, &local_images)
             }),
             local_images,
+            chosen,
             builds: report.builds,
             local_files,
             open_ports: open_ports(others.chain(declared.services.values())),

@@ -252,8 +252,11 @@ impl Replica {
             }
         }
         let mut declared = report.declared.unwrap_or_default().with_full_names(&timetable.project);
-        self.state.complete(&timetable.project, &mut declared, false);
-        declared.services.values_mut().for_each(|spec| self.state.keep_update_rules(timetable.loaded.as_deref(), spec));
+        // The state's copy of the version also has what was recorded when it took effect.
+        let stored = self.state.script_of(&timetable.project).and_then(|script| script.sets.iter().find(|set| set.version == version));
+        if let Some(set) = stored.or(timetable.loaded.as_deref()) {
+            self.state.complete_version(&timetable.project, set, self.state.rights_of(&timetable.project), &mut declared);
+        }
         self.declare(timetable, version, declared);
     }
 

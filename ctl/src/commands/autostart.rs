@@ -1,0 +1,97 @@
+//! `disco autostart`: a systemd unit that starts the local nodes of a cluster when the machine boots.
+
+use super::everyday::prepare;
+use crate::{
+    args::{Global, table::Autostart},
+    folder::context::{Context, replace_file},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+    },
+};
+use disco_os::syscall::effective_uid;
+use proto::Spawner;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Autostart) -> Result<Exit, Failure> {
+    let context = Context::new(global)?.of_cluster();
+    let unit = unit_of(&context).ok_or_else(|| {
+        Failure::negative("this folder has no node on this machine")
+            .hint("`disco up` starts one; the nodes of servers start at boot anyway")
+    })?;
+    match wish {
+        Autostart::Now => _ = prepare::start(context, out, spawner, false).await?,
+        Autostart::Off => {
+            remove(&unit)?;
+            out.say("the node no longer starts at boot");
+        }
+        Autostart::On => {
+            install(&context, &unit)?;
+            out.say(format!("the node starts at boot ({}); `disco autostart --off` undoes that", unit.display()));
+        }
+    }
+    Ok(Exit::Done)
+}
+
+/// For services that expect to come back after a boot.
+pub fn suggest(context: &Context, out: Out) {
+    if unit_of(context).is_some_and(|unit| !unit.exists()) {
+        out.say("after a boot, the services wait for `disco up`; `disco autostart` starts them with the machine");
+    }
+}
+
+/// Where the unit belongs. `None`: the folder has made no local nodes.
+pub fn unit_of(context: &Context) -> Option<PathBuf> {
+    let cluster = context.own_cluster().ok()?.filter(|cluster| cluster.provider == "local")?;
+    let folder = if effective_uid() == 0 { "/etc/systemd/system".into() } else { std::env::home_dir()?.join(".config/systemd/user") };
+    Some(folder.join(format!("disco-local-{}.service", cluster.id)))
+}
+
+fn install(context: &Context, unit: &Path) -> Result<(), Failure> {
+    let program = std::env::current_exe().map_err(|e| Failure::error("cannot find the disco program").caused_by(&e))?;
+    let words = [program, "--dir".into(), context.folder.clone(), "--discod".into(), context.discod()?, "autostart".into(), "--now".into()];
+    let quoted = words.map(|word| serde_json::Value::from(word.to_string_lossy()).to_string()).join(" ");
+    let (is_root, line) = (effective_uid() == 0, quoted.replace('%', "%%").replace('$', "$$"));
+    let text = format!(
+        "[Unit]\nDescription=Disco's local node\nWants=network-online.target\nAfter=network-online.target remote-fs.target\n\n\
+         [Service]\nType=oneshot\nRemainAfterExit=yes\nDelegate=yes\nTasksMax=infinity\nLimitNOFILE=1048576\nExecStart={line}\n\n\
+         [Install]\nWantedBy={}.target\n",
+        if is_root { "multi-user" } else { "default" }
+    );
+    let written = unit.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| replace_file(unit, text.as_bytes(), 0o644));
+    written.map_err(|e| Failure::error(format!("cannot write {}", unit.display())).caused_by(&e))?;
+    // Without that, a user's units run only during a login.
+    let lingers = if is_root { Ok(()) } else { succeed(Command::new("loginctl").arg("enable-linger")) };
+    lingers.and_then(|()| systemctl("enable", unit)).map_err(|failure| {
+        let _ = fs::remove_file(unit);
+        failure.hint(format!("without systemd, add this with `crontab -e`: @reboot {quoted}"))
+    })
+}
+
+/// # Errors
+/// The unit exists, and cannot be removed.
+pub fn remove(unit: &Path) -> Result<(), Failure> {
+    if !unit.exists() {
+        return Ok(());
+    }
+    systemctl("disable", unit)?;
+    fs::remove_file(unit).map_err(|e| Failure::error(format!("cannot remove {}", unit.display())).caused_by(&e))
+}
+
+fn systemctl(verb: &str, unit: &Path) -> Result<(), Failure> {
+    let mut command = Command::new("systemctl");
+    succeed(command.args((effective_uid() != 0).then_some("--user")).arg(verb).args(unit.file_name()))
+}
+
+fn succeed(command: &mut Command) -> Result<(), Failure> {
+    let failure = Failure::negative(format!("`{}` has failed", command.get_program().display()));
+    match command.output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(failure.because(String::from_utf8_lossy(&output.stderr).trim())),
+        Err(error) => Err(failure.caused_by(&error)),
+    }
+}

@@ -1,0 +1,42 @@
+//! `disco config`: checks the Compose files, and prints them as one. It needs no cluster.
+
+use crate::{
+    args::{Global, table::Config},
+    compose::{Stack, config},
+    folder::{call::no_file, context::Context, modules},
+    terminal::{
+        message::{Exit, Failure},
+        out::Out,
+    },
+};
+use serde_json::Value;
+
+pub fn run(global: &Global, out: Out, wish: Config) -> Result<Exit, Failure> {
+    let mut global = global.clone();
+    let context = Context::new(&global)?;
+    if !modules::Modules::are_there(&context) && !global.compose.choose_files() {
+        global.compose.files.push(crate::folder::call::default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?);
+        global.project.get_or_insert("/".into());
+    }
+    let modules = modules::Modules::collect(&Context::new(&global)?)?;
+    modules.warn(out);
+    if modules.stacks.is_empty() {
+        return Err(Failure::negative("cluster.js imports no Compose file").hint("`disco plan` checks its services"));
+    }
+    let mut texts = Vec::new();
+    for Stack { name, document, profiles, .. } in &modules.stacks {
+        let entries = |section: &str| document[section].as_object().into_iter().flatten();
+        let image =
+            |(service, fields): (&String, &Value)| fields["image"].as_str().map_or_else(|| format!("{name}-{service}"), str::to_owned);
+        let lines = |names: Vec<String>| names.into_iter().map(|name| name + "\n").collect();
+        texts.push(match wish {
+            Config::Nothing => String::new(),
+            Config::Names(section) => lines(entries(section).map(|(name, _)| name.clone()).collect()),
+            Config::Images => lines(entries("services").map(image).collect()),
+            Config::Profiles => lines(profiles.iter().cloned().collect()),
+            Config::Yaml if !out.json => (if texts.is_empty() { "" } else { "---\n" }).to_owned() + &config::yaml(document),
+            Config::Yaml | Config::Json => format!("{document:#}\n"),
+        });
+    }
+    out.data(texts.concat()).map(|()| Exit::Done)
+}

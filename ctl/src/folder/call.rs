@@ -1,0 +1,172 @@
+//! What Compose's flags before the command mean in a project folder: which files this call reads, and as which project.
+//!
+//! They never change cluster.js. They take the place of one of its imports, or else of the whole file.
+
+use super::{
+    context::Context,
+    guard::OWN,
+    modules::{self, ENTRY},
+};
+use crate::{
+    args::ComposeFlags,
+    compose::{
+        DEFAULTS,
+        reading::{Naming, Reading, SEPARATOR, stack_name},
+    },
+    terminal::{message::Failure, text::plain},
+};
+use disco_model::project::Project;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// The import in a cluster.js that `disco` has made up for one call.
+const IMPORT: &str = "compose.yaml";
+
+#[derive(Clone, Debug, Default)]
+pub struct Call {
+    pub flags: ComposeFlags,
+    /// The folder of the first Compose file, if there is one.
+    pub directory: Option<PathBuf>,
+    /// Set if the call is not about the folder's cluster.js.
+    pub project: Option<Project>,
+    pub replacement: Option<Replacement>,
+}
+
+/// The file that is read for an import of cluster.js.
+#[derive(Clone, Debug)]
+pub struct Replacement {
+    pub import: String,
+    pub file: String,
+    pub reading: Reading,
+}
+
+/// The project folder for these flags: that of the first file, unless the file lies below the current folder and has no project itself.
+/// Then the file can build and mount what is above it.
+pub fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
+    let directory = fs::canonicalize(flags.files.first()?).ok()?.parent()?.to_owned();
+    let is_below = fs::canonicalize(".").is_ok_and(|here| directory.starts_with(here) && directory.parent().is_some());
+    (!is_below || [ENTRY, OWN].iter().any(|name| directory.join(name).exists())).then_some(directory)
+}
+
+/// The file that Compose would read without `-f`.
+pub fn default_file(folder: &Path) -> Option<String> {
+    let listed = std::env::var("COMPOSE_FILE").unwrap_or_default();
+    let found = listed.split(SEPARATOR).take(1).chain(DEFAULTS).map(|name| folder.join(name)).find(|path| path.is_file());
+    found.map(|path| path.display().to_string())
+}
+
+pub fn no_file(folder: &Path) -> Failure {
+    Failure::negative(format!("there is no compose.yaml in {}", folder.display()))
+        .hint("name the file with -f, or let `disco init` write an example")
+}
+
+impl Call {
+    /// `has_cluster`: the folder has or describes a cluster of its own.
+    ///
+    /// # Errors
+    /// Only with flags: a file is missing or invalid.
+    pub fn new(context: &Context, flags: &ComposeFlags, has_cluster: bool) -> Result<Call, Failure> {
+        let script = fs::read_to_string(context.folder.join(ENTRY)).ok();
+        let plain = Call { flags: flags.clone(), ..Call::default() };
+        match script {
+            _ if flags.choose_files() => plain.chosen(context, script.as_deref(), has_cluster),
+            _ if has_cluster => Ok(plain),
+            Some(script) => Ok(Call { directory: modules::stacks_of(&script).first().map(|(file, _)| directory(context, file)), ..plain }),
+            None => Ok(plain.clone().chosen(context, None, false).unwrap_or(plain)),
+        }
+    }
+
+    fn chosen(self, context: &Context, script: Option<&str>, has_cluster: bool) -> Result<Call, Failure> {
+        let (flags, imports) = (&self.flags, script.map(modules::stacks_of).unwrap_or_default());
+        let file = match (flags.files.first(), &imports[..]) {
+            (Some(file), _) => inside(context, file)?,
+            (None, [(only, _)]) => only.clone(),
+            (None, []) => inside(context, &default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?)?,
+            (None, _) => return Err(Failure::negative("cluster.js imports several Compose files").hint("name one with -f")),
+        };
+        let here = directory(context, &file);
+        let beside = imports.first().filter(|(other, _)| imports.len() == 1 && directory(context, other) == here);
+        let base = imports.iter().find(|(import, _)| *import == file).or(beside);
+        let new = Reading { traefik: true, at_localhost: !has_cluster, ..Reading::default() };
+        let mut reading = base.map_or(new, |(_, reading)| reading.clone());
+        let paths = |paths: &[String]| paths.iter().map(|path| from_project(context, path)).collect::<Result<Vec<_>, _>>();
+        if let [_, more @ ..] = &flags.files[..] {
+            reading.merge = Some(paths(more)?);
+        }
+        if !flags.env_files.is_empty() {
+            reading.env_files = paths(&flags.env_files)?;
+        }
+        let name = match &flags.name {
+            Some(name) => Some(name.clone()),
+            None => modules::stack_name_in(context, &file, &reading)?,
+        };
+        let own = modules::project(context).ok().filter(|_| script.is_some());
+        let is_base = |(import, base): &&(String, Reading)| {
+            let is_named = |name: &String| {
+                base.name == Naming::Given(name.clone())
+                    || own.as_ref().is_some_and(|own| own.name() == name)
+                    || modules::stack_name_in(context, import, base).is_ok_and(|written| written.as_ref() == Some(name))
+            };
+            // A stack without a name in its import is named after its file.
+            name.as_ref().is_none_or(is_named) && (*import == file || matches!(base.name, Naming::Given(_)))
+        };
+        if let Some((import, _)) = base.filter(is_base) {
+            return Ok(Call { directory: Some(here), replacement: Some(Replacement { import: import.clone(), file, reading }), ..self });
+        }
+        let name = name.unwrap_or_else(|| stack_name(&here.file_name().unwrap_or_default().to_string_lossy()));
+        let project =
+            Project::parse(&name).filter(|project| !project.is_first() && stack_name(&name) == name && Some(project) != own.as_ref());
+        let project = project.ok_or_else(|| {
+            let failure = Failure::negative(format!("{} cannot be the project `{}`", plain(&file), plain(&name)));
+            failure.hint("choose another name with -p: it has small letters, digits, `-` and `_`")
+        })?;
+        if has_cluster && script.is_none() && flags.name.is_none() && context.project.is_none() {
+            return Err(Failure::negative("this folder has a cluster, but no cluster.js").hint("name a project for it: `disco -p NAME …`"));
+        }
+        reading.name = Naming::Chosen(name);
+        let replacement = Some(Replacement { import: IMPORT.into(), file, reading });
+        Ok(Call { directory: Some(here), project: Some(project), replacement, ..self })
+    }
+
+    /// The text that stands for cluster.js, if any.
+    pub fn script(&self, project: &Project) -> Option<String> {
+        let export = if project.is_first() { String::new() } else { format!("export const project = \"{project}\";\n") };
+        let configure = "export function configure(cluster) {\n  cluster.stack(stack);\n}\n";
+        self.project.as_ref().map(|_| format!("import stack from \"./{IMPORT}\";\n{export}{configure}"))
+    }
+}
+
+fn directory(context: &Context, file: &str) -> PathBuf {
+    context.folder.join(file).parent().unwrap_or(&context.folder).to_owned()
+}
+
+/// Returns the way from the project folder to a file, which may be outside of it. The file is looked up as in `inside`.
+pub fn from_project(context: &Context, file: &str) -> Result<String, Failure> {
+    let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
+    let path = if Path::new(file).exists() { Path::new(".").join(file) } else { context.folder.join(file) };
+    // The file itself may be a link that is changed later, like `.env.current`.
+    let folder = fs::canonicalize(path.parent().unwrap_or(&path)).map_err(|e| cannot().caused_by(&e))?;
+    let path = folder.join(path.file_name().unwrap_or_default());
+    let way = |(up, folder): (usize, &Path)| Some("../".repeat(up) + path.strip_prefix(folder).ok()?.to_str()?);
+    let found = if file.starts_with('/') && !path.starts_with(&context.folder) {
+        Some(file.to_owned())
+    } else {
+        context.folder.ancestors().enumerate().find_map(way)
+    };
+    found.filter(|path| !path.contains(SEPARATOR)).ok_or_else(|| cannot().because(format!("its path must be UTF-8, without `{SEPARATOR}`")))
+}
+
+/// Returns the path of a Compose file, relative to the project folder. A relative `file` is looked up in the current folder first, then in
+/// the project folder.
+pub fn inside(context: &Context, file: &str) -> Result<String, Failure> {
+    let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
+    let found = fs::canonicalize(file).or_else(|_| fs::canonicalize(context.folder.join(file))).map_err(|e| cannot().caused_by(&e))?;
+    let inside = found.strip_prefix(&context.folder).ok().and_then(Path::to_str);
+    let inside = inside.ok_or_else(|| {
+        let failure = cannot().because(format!("it is not in the project folder {}", context.folder.display()));
+        failure.hint("it must be there, with the files it uses: run this in the Compose file's folder, or name that folder with --dir")
+    })?;
+    Ok(inside.to_owned())
+}
