@@ -76,6 +76,7 @@ BUILDS = [
     fetch("pc"),
     fetch("network"),
     fetch("wordpress"),
+    fetch("traefik", "", "micromamba"),
     fetch("visitors", "", "nodejs", "npm", "micromamba"),
     fetch("builder", f"scripts/tools ship builder-{ARCH}", "micromamba"),
     fetch("manual"),
@@ -136,7 +137,7 @@ GATE = [
         for name, arguments in (("five-managers", "--rounds 2"), ("three-managers", "--managers 3 --rounds 1"))
     ),
     # Small Compose files, compared with the recorded answers of Docker.
-    scenes("docker:one-node", "parity --nodes 1"),
+    scenes("docker:one-node", "parity --nodes 1 --own-machine"),
     scenes("docker:three-nodes", "parity --nodes 3"),
     scenes(
         "docker:without-root",
@@ -160,6 +161,7 @@ GATE = [
     scenes("scenes:scripting", "scripting", needs=["rsyslog", "rsyslog-gnutls"]),
     scenes("scenes:sockets", "sockets", after=["tools:visitors"]),
     scenes("scenes:habits", "habits"),
+    scenes("scenes:folders", "folders", after=["tools:traefik"], needs=["docker.io"]),
     # Full and broken disks, hung processes, reboots and losses on small servers, while a witness calls the site and reads the status.
     scenes("trouble", needs=["e2fsprogs", "restic", "xfsprogs"]),
     # Who reaches which port of such servers, beside their firewalls and programs, and what tasks learn of their visitors.

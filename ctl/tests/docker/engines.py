@@ -35,6 +35,10 @@ class Engine(ABC):
     @abstractmethod
     def logs(self, project: Path, service: str) -> str: ...
     @abstractmethod
+    def command(self, project: Path, words: Sequence[str]) -> str:
+        """Runs a command line of Compose, and returns its standard output."""
+
+    @abstractmethod
     def close(self, project: Path) -> None: ...
 
     def crowded(self, project: Path) -> bool:
@@ -85,8 +89,11 @@ class Docker(Engine):
     def logs(self, project: Path, service: str) -> str:
         return run("docker-compose", "logs", "--no-log-prefix", service, cwd=project)
 
+    def command(self, project: Path, words: Sequence[str]) -> str:
+        return run("docker-compose", *words, cwd=project)
+
     def close(self, project: Path) -> None:
-        run("docker-compose", "down", "--volumes", "--timeout", "0", cwd=project)
+        run("docker-compose", "--profile", "*", "down", "--remove-orphans", "--volumes", "--timeout", "0", cwd=project)
 
 
 class Disco(Engine):
@@ -141,6 +148,10 @@ class Disco(Engine):
 
     def logs(self, project: Path, service: str) -> str:
         return re.sub(r"^\S+ +\| ?", "", self.disco(project, "logs", f"{project.name}-{service}"), flags=re.M)
+
+    def command(self, project: Path, words: Sequence[str]) -> str:
+        self.declare(project, stack=True)
+        return self.disco(project, *words)
 
     def close(self, project: Path) -> None:
         self.disco(project, "project", "rm", project.name, "--yes")

@@ -103,6 +103,8 @@ def enter_world(stack: ExitStack) -> Path:
     work = Path(tempfile.mkdtemp(prefix="world"))
     stack.callback(shutil.rmtree, work, ignore_errors=True)
     work.chmod(0o755)
+    # Local nodes stand for servers, which get copies of mounted files.
+    os.environ["DISCO_UPLOAD"] = "1"
     make_world(stack, work)
     return work
 

@@ -1,0 +1,50 @@
+"""A registry that has the image `box` under each name."""
+
+import hashlib
+import io
+import json
+import tarfile
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from box import image
+
+FILES = {}
+OCI = "application/vnd.oci.image."
+
+
+def publish(settings):
+    def stored(data, kind):
+        digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
+        FILES[digest] = data
+        return {"mediaType": OCI + kind, "digest": digest, "size": len(data)}
+
+    with tarfile.open(fileobj=io.BytesIO(image("box", settings))) as archive:
+        config, layer = (archive.extractfile(name).read() for name in ("config.json", "layer.tar"))
+    parts = {"config": stored(config, "config.v1+json"), "layers": [stored(layer, "layer.v1.tar")]}
+    FILES["latest"] = json.dumps({"schemaVersion": 2, "mediaType": OCI + "manifest.v1+json", **parts}).encode()
+    stored(FILES["latest"], "")
+
+
+class SlowRegistry(BaseHTTPRequestHandler):
+    def do_HEAD(self):
+        data = FILES.get(self.path.split("/")[-1], b"{}")
+        self.send_response(200)
+        self.send_header("Content-Type", OCI + "manifest.v1+json")
+        self.send_header("Content-Length", str(len(data)))
+        self.send_header("Docker-Content-Digest", f"sha256:{hashlib.sha256(data).hexdigest()}")
+        self.end_headers()
+        return data
+
+    def do_GET(self):
+        data = self.do_HEAD()
+        for at in range(0, len(data), 200_000):
+            time.sleep(0.3 if at else 0)
+            self.wfile.write(data[at : at + 200_000])
+
+    def log_message(self, *_):
+        pass
+
+
+def serve():
+    ThreadingHTTPServer(("127.0.0.1", 5000), SlowRegistry).serve_forever()
