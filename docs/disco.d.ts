@@ -501,9 +501,10 @@ interface ServiceSpec {
    * Other services that this service waits for, each with the state that it must reach. This service waits before its first start and
    * before each update, but not before a restart. At a boot, it waits for those on its own node; at a shutdown, it stops before them.
    * "started": a process of the other service runs. "healthy": one of its tasks is healthy. "done": all of its tasks have ended with exit
-   * code 0. If the wait takes longer than `update.deadline`, the update stops.
+   * code 0. With "-or-failed", the wait also ends if the other service fails.
+   * If the wait takes longer than `update.deadline`, the update stops.
    */
-  after?: Record<string, "started" | "healthy" | "done">;
+  after?: Record<string, "started" | "healthy" | "done" | "healthy-or-failed" | "done-or-failed">;
   /**
    * The services that a task can connect to. With `["db"]`, the task reaches any port of the service `db` under the host name `db` (for
    * example `db:5432`), whichever node that service runs on. `{ database: "db" }` uses the host name `database` instead. `"blog/db"` is a
@@ -539,14 +540,19 @@ interface ServiceSpec {
    * "data:/var/lib/data": a volume, which is a folder with data on one node. A service with a volume stays on that node and has at most one
    * task. An update stops the old task first.
    * "./site:/site:ro", "./app.conf:/etc/app.conf": a folder or file beside cluster.js, which `disco apply` sends. Without `:ro`, it
-   * becomes a volume, which gets your later edits too.
-   * "/mnt/photos:/photos": a folder of the node.
+   * becomes a volume, which gets your later edits too. Nodes on your own machine mount the path itself.
+   * "/mnt/photos:/photos": a folder of the node. Its options, as in `:ro,nocreate`: `nocreate` (a missing folder is an error), `copy` (an
+   * empty one gets the image's files), `rslave` (later mounts of the node appear).
    * `:ro` at the end makes the mount read-only.
    * `{ nfs: "nas:/photos", at: "/photos" }`: an NFS share, for any number of tasks on any node. `options`: as in nfs(5).
    */
   volumes?: (string | { nfs: string; at: string; options?: string; read_only?: boolean })[];
   /** gives the container /run/disco/keys.sock, which serves the keys of its project over HTTP (docs/containers.md) */
   keys?: "read" | "write";
+  /** true: a mount of Docker's socket gets Disco's, which only reads, even on a node with Docker (docs/beside-docker.md) */
+  docker_api?: boolean;
+  /** commands that run in the container after each start, before the task counts as running. `user`: by default, the task's */
+  post_start?: { command: string[]; user?: string }[];
   /** services whose mounts this one gets too, like "app" or "app:ro"; it starts after them */
   volumes_from?: string[];
   /** false: the image's `VOLUME`s are ordinary folders of the container, which an update loses (docs/containers.md) */
@@ -581,8 +587,8 @@ interface ServiceSpec {
   /** names as in capabilities(7), without CAP_; by default, a container has Docker's default capabilities, except MKNOD */
   capabilities?: { add?: string[]; drop?: string[] };
   /**
-   * `privileged`: gives the task all capabilities and devices. `devices`: devices of the node, like "/dev/ttyUSB0". `pid`: with "host", the
-   * task sees the node's processes.
+   * `privileged`: gives the task all capabilities and devices. `devices`: devices of the node, like "/dev/ttyUSB0", or
+   * "/dev/ttyACM0:/dev/ttyUSB0" for another name in the container. `pid`: with "host", the task sees the node's processes.
    */
   privileged?: boolean; devices?: string[]; pid?: "own" | "host";
   /** extra host names for the container; each maps to an address, or to "node" for the node itself */
