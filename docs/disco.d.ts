@@ -551,6 +551,8 @@ interface ServiceSpec {
   keys?: "read" | "write";
   /** true: a mount of Docker's socket gets Disco's, which only reads, even on a node with Docker (docs/beside-docker.md) */
   docker_api?: boolean;
+  /** true: on local nodes, containers also reach the ports that are open at a loopback address (docs/ports.md) */
+  hairpin?: boolean;
   /** commands that run in the container after each start, before the task counts as running. `user`: by default, the task's */
   post_start?: { command: string[]; user?: string }[];
   /** services whose mounts this one gets too, like "app" or "app:ro"; it starts after them */

@@ -2,7 +2,7 @@
 //!
 //! `disco` writes this as the module [`MODULE`], so it is stored with the version. Earlier releases ignore it.
 
-use super::{health::Milestone, script::ModuleSet, service::ServiceSpec, version::SealedSecrets};
+use super::{health::Milestone, service::ServiceSpec, version::SealedSecrets};
 use alloc::{
     borrow::ToOwned,
     collections::{BTreeMap, BTreeSet},
@@ -43,10 +43,10 @@ pub struct Untouched {
 }
 
 impl Scope {
-    /// A version from before kind 9 has none. Unknown lines are skipped.
-    pub fn of(set: &ModuleSet) -> Scope {
+    /// Unknown lines are skipped.
+    pub fn parse(text: &str) -> Scope {
         let mut scope = Scope::default();
-        for line in set.files.get(MODULE).filter(|_| set.kind.is_some()).into_iter().flat_map(|text| text.lines()) {
+        for line in text.lines() {
             let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
             match word {
                 "only" => _ = scope.only.insert(rest.to_owned()),
@@ -90,6 +90,7 @@ impl Scope {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::script::ModuleSet;
 
     #[test]
     fn a_scope_is_read_as_it_was_written_but_only_from_kind_9_on() {
@@ -98,7 +99,7 @@ mod tests {
         let (only, stay, networks, volumes) = (one("web"), one("db"), one("proxy"), one("media"));
         let scope = Scope { only, stay, ignores_order: true, keeps_images: true, networks, volumes, descriptions };
         let set = ModuleSet { files: [(MODULE.to_owned(), scope.text() + "newer words\n")].into(), ..ModuleSet::default() };
-        assert_eq!(Scope::of(&set), Scope::default());
-        assert_eq!(Scope::of(&ModuleSet { kind: Some(9), ..set }), scope);
+        assert_eq!(set.scope(), Scope::default());
+        assert_eq!(ModuleSet { kind: Some(9), ..set }.scope(), scope);
     }
 }

@@ -8,7 +8,7 @@ use super::{
     project::Project,
     rights::Rights,
     rollback::FailedVersion,
-    scope::Untouched,
+    scope::{self, Scope, Untouched},
     service::ServiceSpec,
     settings::SettingsChange,
     version::SealedSecrets,
@@ -71,6 +71,13 @@ pub struct ModuleSet {
     /// Set when it first takes effect, if its `Scope` leaves services as they are.
     #[n(15)]
     pub untouched: Option<Box<Untouched>>,
+}
+
+impl ModuleSet {
+    /// A version from before kind 9 has none.
+    pub fn scope(&self) -> Scope {
+        self.files.get(scope::MODULE).filter(|_| self.kind.is_some()).map(|text| Scope::parse(text)).unwrap_or_default()
+    }
 }
 
 /// The replicated record of one project's script.

@@ -81,6 +81,9 @@ pub struct Surroundings {
     /// `Some(true)`: a mount of Docker's socket gets Disco's, even on a node with Docker (kind 9).
     #[n(20)]
     pub docker_api: Option<bool>,
+    /// `Some(true)`: on a person's own machine, containers also reach the ports that are open at a loopback address (kind 9).
+    #[n(21)]
+    pub hairpin: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -161,7 +164,7 @@ impl Surroundings {
     }
 
     pub(super) fn is_of_kind_9(&self) -> bool {
-        self.binds.is_some() || self.device_paths.is_some() || self.post_start.is_some() || self.docker_api.is_some()
+        self.binds.is_some() || self.device_paths.is_some() || self.post_start.is_some() || self.docker_api.or(self.hairpin).is_some()
     }
 
     /// See `ServiceSpec::options`.
@@ -184,6 +187,7 @@ impl Surroundings {
             device_paths,
             post_start,
             docker_api,
+            hairpin,
         } = self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
@@ -195,6 +199,7 @@ impl Surroundings {
             flag("no_new_privileges", no_new_privileges),
             option("seccomp", unconfined.then(|| "false".into())),
             option("docker_api", docker_api.map(|is_on| is_on.to_string())),
+            option("hairpin", hairpin.map(|is_on| is_on.to_string())),
         ];
         let words = |all: &[BindOption]| all.iter().map(|one| one.as_str().into()).collect::<Vec<_>>();
         options.extend(binds.iter().flatten().map(|(path, all)| option(&format!("volumes.{path}"), words(all))));

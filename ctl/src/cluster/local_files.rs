@@ -27,9 +27,9 @@ use std::{fs, io::ErrorKind, net::SocketAddr, path::Path, sync::Arc};
 /// If it is set, nodes on this machine get copies too, like those of a server.
 const UPLOAD_VARIABLE: &str = "DISCO_UPLOAD";
 /// The endings of files that people mount. Any other missing path is taken for a folder, like `conf.d` or `example.org`.
-const ENDINGS: &str = "alloy bak bash cfg cnf conf config crt css csv db env gif gz hcl htaccess htm html htpasswd ico ini jar jpg js json jsonc \
-    key log lua md mjs pem php pid png properties pub py rb rules secret sh sock sql sqlite sqlite3 svg tar template tmpl toml tpl ts txt \
-    vcl xml yaml yml zip";
+const ENDINGS: &str = "alloy bak bash cer cfg cnf conf config crt css csv db der env gif gz hcl htaccess htm html htpasswd ico ini jar \
+    jks jpg js json jsonc key keystore log lua md mjs ovpn p12 pem pfx php pid png properties pub py rb rules secret sh sock sql \
+    sqlite sqlite3 svg tar template tmpl toml tpl truststore ts txt vcl xml yaml yml zip";
 
 /// The packed files and folders, each with its path in cluster.js.
 pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);
@@ -176,7 +176,7 @@ fn name_on_node(context: &Context, path: &str, mounted_at: &str, list: &mut File
 fn is_named_like_a_file(path: &str) -> bool {
     let ending = Path::new(path)
         .file_name()
-        .and_then(|name| Some(name.to_str()?.rsplit_once('.')?))
+        .and_then(|name| name.to_str()?.rsplit_once('.'))
         .filter(|(stem, ending)| !stem.is_empty() || !["config", "log"].contains(ending));
     ending.is_some_and(|(_, ending)| ENDINGS.split_whitespace().any(|known| known == ending)) || path.ends_with("file")
 }

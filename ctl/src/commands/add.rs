@@ -10,8 +10,8 @@ use crate::compose::{
 };
 use crate::folder::call::{from_project, inside};
 use crate::folder::cluster_js::with_lines;
-use crate::folder::context::{Context, replace_file};
 use crate::folder::modules::{self, ENTRY};
+use crate::folder::{context::Context, files::replace_file};
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::Out;
 use crate::terminal::text::plain;

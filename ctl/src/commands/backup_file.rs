@@ -5,7 +5,7 @@
 
 use super::{secret, session::ClusterSession};
 use crate::{
-    folder::{context::replace_file, files::read_whole},
+    folder::files::{read_whole, replace_file},
     terminal::{
         message::{Exit, Failure},
         out::Out,

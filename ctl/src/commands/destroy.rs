@@ -22,7 +22,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Res
         out.say(format!("there is no cluster in {}: nothing to destroy", context.folder.display()));
         return Ok(Exit::Done);
     }
-    let unit = super::autostart::unit_of(&context);
+    let unit = super::everyday::autostart::unit_of(&context);
     let mut project = Project::open(context.clone(), out, spawner, site_of)?;
     let name = project.settled.as_ref().map(|site| site.cluster.name.clone());
     let mut left = Vec::new();
@@ -59,7 +59,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Res
     let project = ops.into_project();
     let progress = project.progress;
     project.remove()?;
-    if let Some(Err(failure)) = unit.as_deref().map(super::autostart::remove) {
+    if let Some(Err(failure)) = unit.as_deref().map(super::everyday::autostart::remove) {
         out.say(format!("warning: {}", failure.in_one_line()));
     }
     let Some(name) = name else { return Ok(Exit::Done) };

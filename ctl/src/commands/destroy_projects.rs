@@ -37,16 +37,19 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, projects: &[Proje
     let _lock = machine.lock()?;
     let home = Global { dir: Some(machine.folder.clone()), compose: Default::default(), project: None, ..global.clone() };
     let is_other = |name: &str| projects.iter().all(|project| project.name() != name);
-    // A folder that has used `disco connect` is no owner.
-    let has_guests = async || {
-        let status = ClusterSession::open(&home, out, spawner).ok()?.client.status(true).await.ok()?;
-        status.projects.iter().any(|project| project.version != 0 && is_other(&project.name)).then_some(())
-    };
-    if !machine.owners().keys().any(|name| is_other(name)) && has_guests().await.is_none() {
-        destroy::run(&home, out, spawner, yes).await?;
-    } else {
+    // A folder that has used `disco connect` is no owner, so only the node knows all projects.
+    let is_needed = async || {
         prepare::start(Context::new(&home)?, out, spawner, yes).await?;
+        let status = ClusterSession::open(&home, out, spawner)?.client.status(true).await;
+        let known = status.map_err(|e| e.failure("cannot list the projects of this machine's node"))?.projects;
+        let has_guests = known.iter().any(|project| project.version != 0 && is_other(&project.name));
+        Ok::<_, Failure>(has_guests || machine.owners().keys().any(|name| is_other(name)))
+    };
+    let way = format!("`disco --dir {} destroy` ends the node with ALL its projects", machine.folder.display());
+    if Context::new(&home)?.cluster()?.is_some() && is_needed().await.map_err(|failure| failure.hint(way))? {
         remove(ClusterSession::open(&home, out, spawner)?, projects, yes).await?;
+    } else {
+        destroy::run(&home, out, spawner, yes).await?;
     }
     projects.iter().try_for_each(|project| machine.release(project.name(), &folder)).map(|()| Exit::Done)
 }

@@ -3,7 +3,6 @@
 pub mod add;
 pub mod admins;
 pub mod apply;
-mod autostart;
 mod backup;
 mod backup_file;
 pub mod bootstrap;
@@ -85,7 +84,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Up(wish) => everyday::up::run(&global, out, spawner, wish).await,
         Command::Build(wish) => everyday::build::run(&global, out, spawner, wish).await,
         Command::Config(wish) => everyday::config::run(&global, out, wish),
-        Command::Autostart(wish) => autostart::run(&global, out, spawner, wish).await,
+        Command::Autostart(wish) => everyday::autostart::run(&global, out, spawner, wish).await,
         Command::Everyday(command) => everyday::run(session()?, command).await,
         Command::LogsOfMany(services, wanted) => everyday::all_logs::run(session()?, spawner, &services, wanted).await,
         Command::Completions(shell) => out.data(completions::script(shell)).map(|()| Exit::Done),

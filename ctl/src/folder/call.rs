@@ -1,14 +1,15 @@
-//! What Compose's flags before the command mean in a project folder: which files this call reads, and as which project.
+//! Finds what a command is about: the folder, its cluster or the machine's node, the files to read, and the project.
 //!
-//! They never change cluster.js. They take the place of one of its imports, or else of the whole file.
+//! Compose's flags never change cluster.js. They take the place of one of its imports, or else of the whole file.
 
 use super::{
-    context::Context,
+    context::{CLUSTER, Call, Context, JOURNAL, Replacement},
     guard::OWN,
+    machine::{Machine, Owner},
     modules::{self, ENTRY},
 };
 use crate::{
-    args::ComposeFlags,
+    args::{ComposeFlags, Global},
     compose::{
         DEFAULTS,
         reading::{Naming, Reading, SEPARATOR, stack_name},
@@ -24,27 +25,72 @@ use std::{
 /// The import in a cluster.js that `disco` has made up for one call.
 const IMPORT: &str = "compose.yaml";
 
-#[derive(Clone, Debug, Default)]
-pub struct Call {
-    pub flags: ComposeFlags,
-    /// The folder of the first Compose file, if there is one.
-    pub directory: Option<PathBuf>,
-    /// Set if the call is not about the folder's cluster.js.
-    pub project: Option<Project>,
-    pub replacement: Option<Replacement>,
-}
+impl Context {
+    /// # Errors
+    /// The folder does not exist, or it is a file.
+    pub fn new(global: &Global) -> Result<Context, Failure> {
+        let variable = |name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
+        let folder = global
+            .dir
+            .clone()
+            .or_else(|| variable("DISCO_DIR"))
+            .or_else(|| folder_of(&global.compose))
+            .unwrap_or_else(|| PathBuf::from("."));
+        let absolute =
+            fs::canonicalize(&folder).map_err(|e| Failure::error(format!("there is no folder {}", folder.display())).caused_by(&e))?;
+        if !absolute.is_dir() {
+            return Err(Failure::error(format!("{} is not a folder", folder.display())));
+        }
+        let mut context = Context {
+            folder: absolute,
+            socket: global.socket.clone(),
+            discod: global.discod.clone().or_else(|| variable("DISCO_DISCOD")),
+            binaries: global.binaries.clone().or_else(|| variable("DISCO_BINARIES")),
+            project: global.project.clone(),
+            call: Call::default(),
+            node: None,
+        };
+        context.call = Call::new(&context, &global.compose, context.has_own_cluster())?;
+        if !context.has_own_cluster() {
+            context.find_on_machine();
+        }
+        Ok(context)
+    }
 
-/// The file that is read for an import of cluster.js.
-#[derive(Clone, Debug)]
-pub struct Replacement {
-    pub import: String,
-    pub file: String,
-    pub reading: Reading,
+    /// Whether the folder describes a cluster, or has access to one.
+    fn has_own_cluster(&self) -> bool {
+        let own = |name: &str| self.folder.join(name).exists();
+        self.socket.is_some() || own("client.js") || own(&format!(".disco/{CLUSTER}")) || own(&format!(".disco/{JOURNAL}"))
+    }
+
+    fn find_on_machine(&mut self) {
+        let Ok(machine) = Machine::of_user() else { return };
+        let is_plain = !self.call.flags.choose_files();
+        let is_own = |owner: &Owner| Some(&owner.directory) == self.call.directory.as_ref() || is_plain && owner.is(&self.folder);
+        let own: Vec<String> = machine.owners().into_iter().filter(|(_, owner)| is_own(owner)).map(|(project, _)| project).collect();
+        let is_found = match modules::project(self) {
+            Ok(project) if self.project.is_none() && !project.is_first() => own.iter().any(|name| name == project.name()),
+            _ => !own.is_empty(),
+        };
+        // Only `-f` finds its Compose file.
+        if let ([only], None, false) = (&own[..], &self.call.directory, modules::Modules::are_there(self)) {
+            self.project.get_or_insert(only.clone());
+        }
+        self.node = is_found.then_some(machine.folder);
+    }
+
+    /// Whether `disco up` runs the folder on the machine's node. A cluster.js must say that it was written for that.
+    pub fn is_for_machine(&self) -> bool {
+        let is_local = |script: String| modules::stacks_of(&script).iter().any(|(_, reading)| reading.at_localhost);
+        let has_project = || modules::project(self).is_ok_and(|project| !project.is_first());
+        let fits = || fs::read_to_string(self.folder.join(modules::ENTRY)).map_or(true, |script| is_local(script) && has_project());
+        !self.has_own_cluster() && (self.node.is_some() || fits())
+    }
 }
 
 /// The project folder for these flags: that of the first file, unless the file lies below the current folder and has no project itself.
 /// Then the file can build and mount what is above it.
-pub fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
+fn folder_of(flags: &ComposeFlags) -> Option<PathBuf> {
     let directory = fs::canonicalize(flags.files.first()?).ok()?.parent()?.to_owned();
     let is_below = fs::canonicalize(".").is_ok_and(|here| directory.starts_with(here) && directory.parent().is_some());
     (!is_below || [ENTRY, OWN].iter().any(|name| directory.join(name).exists())).then_some(directory)

@@ -17,12 +17,10 @@
 //! All files except the lock and the journal are replaced as a whole, never changed in place.
 
 use crate::{
-    args::Global,
+    args::ComposeFlags,
+    compose::reading::Reading,
     folder::{
-        call::{self, Call},
-        files::read_whole,
-        machine::{Machine, Owner},
-        modules,
+        files::{read_whole, replace_file},
         programs::{Places, own_folder},
     },
     terminal::message::Failure,
@@ -30,8 +28,9 @@ use crate::{
 use disco_model::{
     ids::{ClusterId, NodeId},
     limits,
+    project::Project,
 };
-use disco_os::{lock_file, lock_file::LockError, process};
+use disco_os::{lock_file, lock_file::LockError};
 use proto::v1;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
@@ -58,13 +57,32 @@ pub struct Context {
     pub folder: PathBuf,
     /// A node's `control.sock` (`--socket`). If given, it is used instead of the folder's addresses.
     pub socket: Option<PathBuf>,
-    discod: Option<PathBuf>,
-    binaries: Option<PathBuf>,
+    pub(super) discod: Option<PathBuf>,
+    pub(super) binaries: Option<PathBuf>,
     /// The value of `--project`.
     pub project: Option<String>,
     pub call: Call,
     /// The folder of the machine's node, if that has this folder's project. Its `.disco/` counts then.
     pub node: Option<PathBuf>,
+}
+
+/// What Compose's flags mean in the folder.
+#[derive(Clone, Debug, Default)]
+pub struct Call {
+    pub flags: ComposeFlags,
+    /// The folder of the first Compose file, if there is one.
+    pub directory: Option<PathBuf>,
+    /// Set if the call is not about the folder's cluster.js.
+    pub project: Option<Project>,
+    pub replacement: Option<Replacement>,
+}
+
+/// The file that is read for an import of cluster.js.
+#[derive(Clone, Debug)]
+pub struct Replacement {
+    pub import: String,
+    pub file: String,
+    pub reading: Reading,
 }
 
 /// By service.
@@ -108,67 +126,6 @@ pub struct Lock {
 }
 
 impl Context {
-    /// # Errors
-    /// The folder does not exist, or it is a file.
-    pub fn new(global: &Global) -> Result<Context, Failure> {
-        let variable = |name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
-        let folder = global
-            .dir
-            .clone()
-            .or_else(|| variable("DISCO_DIR"))
-            .or_else(|| call::folder_of(&global.compose))
-            .unwrap_or_else(|| PathBuf::from("."));
-        let absolute =
-            fs::canonicalize(&folder).map_err(|e| Failure::error(format!("there is no folder {}", folder.display())).caused_by(&e))?;
-        if !absolute.is_dir() {
-            return Err(Failure::error(format!("{} is not a folder", folder.display())));
-        }
-        let mut context = Context {
-            folder: absolute,
-            socket: global.socket.clone(),
-            discod: global.discod.clone().or_else(|| variable("DISCO_DISCOD")),
-            binaries: global.binaries.clone().or_else(|| variable("DISCO_BINARIES")),
-            project: global.project.clone(),
-            call: Call::default(),
-            node: None,
-        };
-        context.call = Call::new(&context, &global.compose, context.has_own_cluster())?;
-        if !context.has_own_cluster() {
-            context.find_on_machine();
-        }
-        Ok(context)
-    }
-
-    /// Whether the folder describes a cluster, or has access to one.
-    fn has_own_cluster(&self) -> bool {
-        let own = |name: &str| self.folder.join(name).exists();
-        self.socket.is_some() || own("client.js") || own(&format!(".disco/{CLUSTER}")) || own(&format!(".disco/{JOURNAL}"))
-    }
-
-    fn find_on_machine(&mut self) {
-        let Ok(machine) = Machine::of_user() else { return };
-        let is_plain = !self.call.flags.choose_files();
-        let is_own = |owner: &Owner| Some(&owner.directory) == self.call.directory.as_ref() || is_plain && owner.is(&self.folder);
-        let own: Vec<String> = machine.owners().into_iter().filter(|(_, owner)| is_own(owner)).map(|(project, _)| project).collect();
-        let is_found = match modules::project(self) {
-            Ok(project) if self.project.is_none() && !project.is_first() => own.iter().any(|name| name == project.name()),
-            _ => !own.is_empty(),
-        };
-        // Only `-f` finds its Compose file.
-        if let ([only], None, false) = (&own[..], &self.call.directory, modules::Modules::are_there(self)) {
-            self.project.get_or_insert(only.clone());
-        }
-        self.node = is_found.then_some(machine.folder);
-    }
-
-    /// Whether `disco up` runs the folder on the machine's node. A cluster.js must say that it was written for that.
-    pub fn is_for_machine(&self) -> bool {
-        let is_local = |script: String| modules::stacks_of(&script).iter().any(|(_, reading)| reading.at_localhost);
-        let has_project = || modules::project(self).is_ok_and(|project| !project.is_first());
-        let fits = || fs::read_to_string(self.folder.join(modules::ENTRY)).map_or(true, |script| is_local(script) && has_project());
-        !self.has_own_cluster() && (self.node.is_some() || fits())
-    }
-
     /// The folder that has made the cluster, if that is the machine's.
     pub fn of_cluster(self) -> Context {
         let Some(folder) = self.node.clone() else { return self };
@@ -176,16 +133,12 @@ impl Context {
     }
 
     /// Those of the last `disco build` of each service.
-    pub fn build_arguments(&self) -> Result<BuildArguments, Failure> {
-        Ok(self.json(&format!("build-args.{}", modules::project(self).unwrap_or_default().name()))?.unwrap_or_default())
+    pub fn build_arguments(&self, project: &Project) -> Result<BuildArguments, Failure> {
+        Ok(self.json(&format!("build-args.{}", project.name()))?.unwrap_or_default())
     }
 
-    pub fn write_build_arguments(&self, all: &BuildArguments) -> Result<(), Failure> {
-        if self.build_arguments()? == *all {
-            Ok(())
-        } else {
-            self.write_secret_json(&format!("build-args.{}", modules::project(self)?.name()), all)
-        }
+    pub fn write_build_arguments(&self, project: &Project, all: &BuildArguments) -> Result<(), Failure> {
+        if self.build_arguments(project)? == *all { Ok(()) } else { self.write_secret_json(&format!("build-args.{}", project.name()), all) }
     }
 
     pub fn file(&self, name: &str) -> PathBuf {
@@ -494,23 +447,10 @@ pub fn read_small(path: &Path) -> Result<Option<String>, Failure> {
     }
 }
 
-/// Replaces a file. A reader sees either the old or the new content, even after a power cut.
-///
-/// # Errors
-/// As write(2), fsync(2) and rename(2).
-pub fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let name = path.file_name().and_then(|n| n.to_str()).ok_or(io::ErrorKind::InvalidInput)?;
-    let beside = path.with_file_name(format!(".{name}.{}", std::process::id()));
-    let written = process::replace_through(&beside, path, bytes, mode);
-    if written.is_err() {
-        let _ = fs::remove_file(&beside);
-    }
-    written.and_then(|()| process::sync_folder_of(path))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::Global;
 
     fn context(folder: &Path) -> Context {
         let context = Context::new(&Global { dir: Some(folder.to_owned()), ..Global::default() }).unwrap();

@@ -1,6 +1,7 @@
-//! Reads files with a size limit, because a file that is normally small may have been replaced with a very large one.
+//! Reads and replaces whole files. Reading has a limit, because a file that is normally small may have been replaced with a large one.
 
-use std::fs::File;
+use disco_os::process;
+use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::Path;
 
@@ -15,6 +16,20 @@ pub fn read_whole(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it has more than {bytes_max} bytes")));
     }
     Ok(bytes)
+}
+
+/// Replaces a file. A reader sees either the old or the new content, even after a power cut.
+///
+/// # Errors
+/// As write(2), fsync(2) and rename(2).
+pub fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let name = path.file_name().and_then(|n| n.to_str()).ok_or(io::ErrorKind::InvalidInput)?;
+    let beside = path.with_file_name(format!(".{name}.{}", std::process::id()));
+    let written = process::replace_through(&beside, path, bytes, mode);
+    if written.is_err() {
+        let _ = fs::remove_file(&beside);
+    }
+    written.and_then(|()| process::sync_folder_of(path))
 }
 
 #[cfg(test)]

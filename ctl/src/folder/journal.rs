@@ -112,7 +112,7 @@ impl Journal {
     pub fn begin_anew(path: &Path, at_ms: u64, whats: Vec<What>) -> Result<Journal, JournalError> {
         let records: Vec<Record> = whats.into_iter().map(|what| Record { at_ms, what }).collect();
         let write = |source| JournalError::Write { path: path.to_owned(), source };
-        crate::folder::context::replace_file(path, &lines(&records), 0o600).map_err(write)?;
+        crate::folder::files::replace_file(path, &lines(&records), 0o600).map_err(write)?;
         Journal::open(path)
     }
 
@@ -197,7 +197,7 @@ impl Journal {
             kept[..=first].rotate_right(1);
         }
         let write = |source| JournalError::Write { path: self.path.clone(), source };
-        crate::folder::context::replace_file(&self.path, &lines(&kept), 0o600).map_err(write)?;
+        crate::folder::files::replace_file(&self.path, &lines(&kept), 0o600).map_err(write)?;
         self.file = OpenOptions::new().append(true).open(&self.path).map_err(write)?;
         self.records = kept;
         Ok(())

@@ -1,6 +1,6 @@
 //! The node that all of a user's Compose folders on this machine share, and which folder has which project there.
 
-use super::{context::replace_file, guard::OWN};
+use super::{files::replace_file, guard::OWN};
 use crate::terminal::message::Failure;
 use serde::{Deserialize, Serialize};
 use std::{

@@ -367,6 +367,7 @@ fn service(view: ServiceView, places: &BTreeMap<NodeId, (NodeState, String)>) ->
         roll_problem,
         unplaced,
         stopped: record.halt.is_some_and(|halt| halt != disco_model::halt::Halt::Starting),
+        of_compose: record.spec().is_of_compose(),
         own_data: match &record.spec().container {
             Some(container) if container.image_volumes.is_none() => vec!["a VOLUME of its image".into()],
             container => container.iter().flat_map(|container| container.own_data()).collect(),
@@ -401,7 +402,14 @@ fn task(record: TaskRecord, specs: &BTreeMap<u64, ServiceSpec>, places: &BTreeMa
     };
     let declared = specs.get(&record.version).into_iter().flat_map(|spec| &spec.ports);
     let shown = declared.filter(|port| port.public == record.seen.ports.get(&port.port).copied());
+    let health = match (record.seen.state, &record.seen.unhealthy) {
+        _ if record.seen.pid == 0 || specs.get(&record.version).is_none_or(|spec| spec.health.is_none()) => "",
+        (TaskState::Running, _) => "healthy",
+        (TaskState::Stopping, Some(_)) => "unhealthy",
+        _ => "starting",
+    };
     v1::Task {
+        health: health.into(),
         ports_at: shown.filter_map(|port| Some((port.port.into(), port.at.clone()?))).collect(),
         healthy: Some(record.is_healthy(place.map(|(state, _)| *state))),
         id: format!("{}.{}", record.service, record.number.0),

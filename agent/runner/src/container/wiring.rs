@@ -33,8 +33,9 @@ use std::{
 /// Connects a new container with the switch.
 pub(super) fn plug_in(switch: &SharedSwitch, stage: &Stage, order: &TaskOrder, plug: Plug, host: IpAddr) -> Result<Switched, String> {
     let (mut switch, address) = (switch.lock(), plug.address);
-    let hint =
-        switch.plug_in(order.number, also_for_containers(plug, host), &options_of(order), host).map_err(cannot("connect its network"))?;
+    let hint = switch
+        .plug_in(order.number, also_for_containers(plug, &order.spec, host), &options_of(order), host)
+        .map_err(cannot("connect its network"))?;
     note_firewall(stage, hint);
     for (port, at) in order.spec.ports.iter().filter_map(|port| port.public.zip(port.address())) {
         // The kernel translates neither between the families nor from ::1.
@@ -51,7 +52,7 @@ pub(crate) fn adopt(switch: &mut Switch, task: &TaskFile) -> io::Result<()> {
     let host = switched.host.parse().map_err(io::Error::other)?;
     switch.adopt(
         task.number(),
-        also_for_containers(Plug { pid: task.pid, address, doors: doors(task) }, host),
+        also_for_containers(Plug { pid: task.pid, address, doors: doors(task) }, &task.order.spec, host),
         &options_of(&task.order),
         host,
     )
@@ -142,9 +143,12 @@ fn doors(task: &TaskFile) -> Vec<Door> {
 }
 
 /// A node on a person's own machine opens ports only at loopback addresses, which no container reaches. So the switch also opens the
-/// public ones at the address that containers have for the machine.
-fn also_for_containers(mut plug: Plug, host: IpAddr) -> Plug {
-    let public = plug.doors.iter().filter(|door| host.is_loopback() && door.address.is_loopback() && door.callers == Callers::Everybody);
+/// public ones at the address that containers have for the machine, unless a person has confined them with `at`.
+fn also_for_containers(mut plug: Plug, spec: &ServiceSpec, host: IpAddr) -> Plug {
+    let hairpin = spec.container.as_ref().and_then(|container| container.surroundings.as_ref()?.hairpin).is_some();
+    let is_free = |door: &Door| hairpin || spec.ports.iter().any(|port| port.public == Some(door.port) && port.at.is_none());
+    let is_public = |door: &&Door| door.address.is_loopback() && door.callers == Callers::Everybody && is_free(door);
+    let public = plug.doors.iter().filter(|_| host.is_loopback()).filter(is_public);
     let more: Vec<Door> = public.map(|door| Door { address: GATEWAY.into(), ..*door }).collect();
     plug.doors.extend(more);
     plug

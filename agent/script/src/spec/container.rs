@@ -55,6 +55,7 @@ pub(super) const KNOWN: &[&str] = &[
     "keys",
     "post_start",
     "docker_api",
+    "hairpin",
     "image_volumes",
     "volumes_from",
     "compose",

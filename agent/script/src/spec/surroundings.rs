@@ -26,6 +26,7 @@ pub(super) fn read(fields: &Fields, around: Surroundings, container: &mut Contai
         groups: fields.read("groups", words)?.unwrap_or_default(),
         post_start: fields.read("post_start", hooks)?.filter(|hooks| !hooks.is_empty()),
         docker_api: flag("docker_api")?.then_some(true),
+        hairpin: flag("hairpin")?.then_some(true),
         ..around
     };
     for (name, value) in entries(fields, "sysctls")? {

@@ -20,7 +20,6 @@ use disco_model::{
     local_files::FileList,
     project::Project,
     rights::{Permission, Rights},
-    scope::Scope,
     script::{Declaration, Hook, ScriptCall, ScriptReport},
 };
 use disco_os::helpers;
@@ -303,7 +302,7 @@ impl Runner {
                 report.registrations = declared.to_be_called();
                 report.builds = declared.builds;
                 let mut declaration = declared.declaration;
-                let scope = Scope::of(&call.modules);
+                let scope = call.modules.scope();
                 scope.narrow(&mut declaration.services);
                 if let Some(name) = declaration.backups.iter().flat_map(|all| all.disks.keys()).find(|_| self.node_facts.aws.is_none()) {
                     return Ok(Err(format!(

@@ -296,7 +296,7 @@ this folder's Compose files. `disco up` brings the services back. The nodes keep
             Flag { short: Some('q'), ..switch("quiet", "print only the ids of the tasks") },
             Flag { short: Some('a'), ..switch("all", "accepted: stopped and ended tasks are always listed") },
             switch("services", "print only the names of the services"),
-            valued("status", "STATE...", "only tasks in this state: running, exited, restarting or created"),
+            Flag { choices: &["running", "exited", "restarting", "created"], ..valued("status", "STATE...", "only tasks in this state") },
             Flag { choices: &["table", "json"], ..valued("format", "FORMAT", "json: a line for each task, with the fields of Compose") },
             STALE,
         ],

@@ -5,7 +5,10 @@ use crate::{
     args::{Global, table::Build},
     cluster::local_images::send_changed,
     commands::{plan, session::ClusterSession},
-    folder::{context::Context, modules::Modules},
+    folder::{
+        context::Context,
+        modules::{self, Modules},
+    },
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -29,10 +32,10 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Build) -> R
     prepare::cluster(&global, out, spawner, Default::default(), wish.yes).await?;
     let built: Vec<String> = if names.is_empty() { first.needs.keys().cloned().collect() } else { names.clone() };
     let context = Context::new(&global)?;
-    let mut arguments = context.build_arguments()?;
+    let mut arguments = context.build_arguments(&modules::project(&context)?)?;
     arguments.retain(|service, _| !built.contains(service));
     arguments.extend(built.iter().filter(|_| !wish.arguments.is_empty()).map(|service| (service.clone(), wish.arguments.clone())));
-    context.write_build_arguments(&arguments)?;
+    context.write_build_arguments(&modules::project(&context)?, &arguments)?;
     let flags = [("no_cache", wish.no_cache), ("pull", wish.pull)].into_iter().filter(|(_, is_set)| *is_set);
     global.compose.adjustments.overrides.extend(flags.map(|(flag, _)| ("*".to_owned(), json!({ "build": { flag: true } }))));
 
@@ -50,5 +53,5 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Build) -> R
 
 /// As in Compose, an image keeps the `--build-arg` of its build until the next build that a person asks for.
 pub fn forget_arguments(context: &Context) -> Result<(), Failure> {
-    context.write_build_arguments(&Default::default())
+    context.write_build_arguments(&modules::project(context)?, &Default::default())
 }

@@ -3,7 +3,7 @@
 use crate::{
     args::{Global, table::Config},
     compose::{Stack, config},
-    folder::{call::no_file, context::Context, modules},
+    folder::{call, context::Context, modules},
     terminal::{
         message::{Exit, Failure},
         out::Out,
@@ -15,7 +15,7 @@ pub fn run(global: &Global, out: Out, wish: Config) -> Result<Exit, Failure> {
     let mut global = global.clone();
     let context = Context::new(&global)?;
     if !modules::Modules::are_there(&context) && !global.compose.choose_files() {
-        global.compose.files.push(crate::folder::call::default_file(&context.folder).ok_or_else(|| no_file(&context.folder))?);
+        global.compose.files.push(call::default_file(&context.folder).ok_or_else(|| call::no_file(&context.folder))?);
         global.project.get_or_insert("/".into());
     }
     let modules = modules::Modules::collect(&Context::new(&global)?)?;

@@ -32,7 +32,7 @@ pub async fn run(mut session: ClusterSession, typed: &[String], with_volumes: bo
     };
     let (going, staying): (Vec<_>, Vec<_>) = status.volumes.iter().filter(is_concerned).partition(goes);
 
-    let others = names.iter().filter(|name| !declared.is_of_stack(&project.short_name(name)));
+    let others = status.services.iter().filter(|service| !declared.is_of_stack(&project, service)).map(|service| &service.name);
     let mut doubts: Vec<String> = others.map(|name| format!("{name} does not come from a Compose file of this folder")).collect();
     for service in status.services.iter().filter(|service| !service.own_data.is_empty() && !service.tasks.is_empty()) {
         doubts.push(format!("what {} has written to {} is LOST; `disco stop` keeps it", service.name, service.own_data.join(" and ")));

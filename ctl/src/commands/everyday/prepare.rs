@@ -6,7 +6,8 @@ use crate::{
     commands::{add, bootstrap, init},
     folder::{
         call::{default_file, no_file},
-        context::{Context, replace_file},
+        context::Context,
+        files::replace_file,
         machine::{Machine, Owner},
         modules::{self, Modules},
     },
@@ -16,7 +17,7 @@ use crate::{
     terminal::{message::Failure, out::Out, prompt::ask},
 };
 use proto::Spawner;
-use std::time::Duration;
+use std::{io::IsTerminal as _, time::Duration};
 
 /// `remembered`: the files that a new cluster.js imports. Returns whether the cluster is new.
 pub async fn cluster(global: &Global, out: Out, spawner: &Spawner, remembered: ComposeFiles, yes: bool) -> Result<bool, Failure> {
@@ -46,11 +47,13 @@ pub async fn cluster(global: &Global, out: Out, spawner: &Spawner, remembered: C
     if let Some(Owner { directory, .. }) =
         machine.owners().get(project.name()).filter(|_| Context::new(&chosen).is_ok_and(|now| now.node.is_none()))
     {
-        let question = format!("The project `{project}` belongs to {}. Take it over, with its services and volumes?", directory.display());
-        if !ask(out, yes, &question).await? {
-            return Err(
-                Failure::negative("nothing was changed").hint("give this one another name: `name:` in the Compose file, or -p NAME")
-            );
+        let taken = format!("project `{project}` belongs to {}", directory.display());
+        // Whoever types `--yes` means this folder's services.
+        if !std::io::stdin().is_terminal()
+            || !ask(out, false, &format!("The {taken}. Take it over, with its services and volumes?")).await?
+        {
+            let way = "give this one another name: `name:` in the Compose file, or -p NAME; on a terminal, you can take it over";
+            return Err(Failure::negative(format!("nothing was changed: the {taken}")).hint(way));
         }
     }
     write_script(global, &context, out, ComposeFiles { at_localhost: true, ..remembered }, Some(project.name()))?;

@@ -29,16 +29,9 @@ pub async fn run(session: &mut ClusterSession, wish: &Ps) -> Result<Exit, Failur
     } else if wish.lines {
         for (service, task) in status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (service, task))) {
             let code = task.exit_code.or(task.exit_signal.map(|signal| 128 + signal)).unwrap_or(0);
-            let health = if task.pid == 0 {
-                ""
-            } else if task.healthy == Some(true) {
-                "healthy"
-            } else {
-                "starting"
-            };
             out.line(&serde_json::json!({
                 "ID": task.id, "Name": task.id, "Project": project.name(), "Service": short(service), "Image": service.image_name,
-                "State": state_of(task), "Health": health, "ExitCode": code,
+                "State": state_of(task), "Health": task.health, "ExitCode": code,
             }))?;
         }
     } else if out.json {

@@ -9,7 +9,6 @@ use crate::{
     cluster::{rollout, status_watch::StatusWatch},
     commands::{
         apply::{self, Manner},
-        autostart,
         session::ClusterSession,
     },
     folder::{context::Context, modules::Modules},
@@ -97,7 +96,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
         return start_stop::stop(open()?, &shown, true).await.map(|_| code);
     }
     if modules.restarts {
-        autostart::suggest(&session.context, out);
+        super::autostart::suggest(&session.context, out);
     }
     if !out.json {
         ps::run(&mut session, &Ps::default()).await?;
@@ -118,13 +117,14 @@ fn modules(session: &ClusterSession, wish: &Up, before: &v1::Status) -> Result<M
     for name in wish.scale.iter().map(|(name, _)| name).chain(&wish.exit_code_from) {
         modules.stack_service(name)?.ok_or_else(|| modules.no_service(name))?;
     }
-    let existing: Vec<String> = before.services.iter().map(|service| project.short_name(&service.name).into_owned()).collect();
+    let of_stacks = before.services.iter().filter(|service| modules.is_of_stack(&project, service));
+    let existing: Vec<String> = of_stacks.map(|service| project.short_name(&service.name).into_owned()).collect();
     if !wish.services.is_empty() {
         let names = wish.services.iter().chain(&wish.exit_code_from).map(|name| modules.service(name)).collect::<Result<Vec<_>, _>>()?;
         modules.choose(names, !wish.no_deps);
     }
     modules.scope.keeps_images = wish.keeps_images;
-    for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name) && modules.is_of_stack(name)).collect::<Vec<_>>() {
+    for name in existing.into_iter().filter(|name| !modules.needs.contains_key(name)).collect::<Vec<_>>() {
         // Another call may have other files or profiles.
         if modules.stack_services.contains_key(&name) || !(wish.removes_orphans || wish.yes) {
             modules.scope.stay.insert(name);
@@ -149,21 +149,26 @@ async fn until_one_ends(mut session: ClusterSession, project: &Project, modules:
     let mut watch = StatusWatch::default();
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure("cannot see whether the services have ended"))?;
+        let mut codes = Vec::new();
         for service in status.services.iter().filter(|service| project.owns(&service.name)) {
             let name = project.short_name(&service.name);
             let newest =
                 service.tasks.iter().filter(|task| task.version == service.version && ["exited", "failed"].contains(&&*task.state));
             let code = newest.filter_map(|task| task.exit_code.or(task.exit_signal.map(|signal| 128 + signal))).max();
             let counts = named.as_ref().map_or(modules.concerns(&name) && !is_job(&name), |named| *named == name);
-            let outcome = match code {
-                Some(code) if counts => Ok(Exit::Program(code as u8)),
+            match code {
+                Some(code) if counts => codes.push(code),
                 _ if service.roll == "stopped" && modules.concerns(&name) => {
-                    Err(Failure::negative(format!("service {name} does not run")).because(service.roll_problem.clone()))
+                    async_io::Timer::after(LAST_LINES).await;
+                    return Err(Failure::negative(format!("service {name} does not run")).because(service.roll_problem.clone()));
                 }
-                _ => continue,
-            };
+                _ => {}
+            }
+        }
+        // Of services that end together, a success must not hide a failure.
+        if let Some(code) = codes.into_iter().max() {
             async_io::Timer::after(LAST_LINES).await;
-            return outcome;
+            return Ok(Exit::Program(code as u8));
         }
     }
 }

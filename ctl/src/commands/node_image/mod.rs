@@ -7,7 +7,8 @@ use crate::{
     args::{Global, table::NodeImage},
     cluster::{access::Access, identity::own_name},
     folder::{
-        context::{ClusterFile, Context, Identity, read_small, replace_file},
+        context::{ClusterFile, Context, Identity, read_small},
+        files::replace_file,
         guard::IMAGE,
         modules::Modules,
     },

@@ -35,7 +35,7 @@ impl HistoryFile {
             lines.drain(..lines.len() / 2);
             lines.drain(..lines.len().saturating_sub(LINES_MAX / 2));
             let kept: String = lines.iter().flat_map(|line| [line.as_str(), "\n"]).collect();
-            let _ = crate::folder::context::replace_file(path, kept.as_bytes(), 0o600);
+            let _ = crate::folder::files::replace_file(path, kept.as_bytes(), 0o600);
         }
         lines
     }

@@ -42,6 +42,7 @@ struct Port {
 pub fn read(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.network_field("ports") else { return Ok(()) };
     let (mut ports, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut is_confined = false;
     for item in node.items()? {
         let entry = published(item)?;
         let address = entry.address.as_deref().map(|address| {
@@ -57,6 +58,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             let why = format!("port {port} of `{name}` is open at localhost only, because its import has `ports: \"localhost\"`");
             service.shared.notes.warn(entry.place, why);
         }
+        is_confined |= at.is_some_and(|at| at.is_loopback());
         let at = at.or(is_local.then_some(Ipv4Addr::LOCALHOST.into()));
         let (inside, outside) = (entry.inside.clone(), entry.outside.clone());
         // For one port, Docker takes a free one of the range. We take the first.
@@ -77,6 +79,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     let mut named: BTreeSet<u16> = ports.iter().filter(|port| port.public.is_some()).map(|port| port.inside).collect();
     ports.retain(|port| port.public.is_some() || named.insert(port.inside));
     ports.retain(|port| port.at.is_none() || !seen.contains(&Port { at: None, ..*port }));
+    if service.shared.is_on_machine && !is_confined && ports.iter().any(|port| port.at.is_some_and(|at| at.is_loopback())) {
+        service.set("hairpin", true);
+    }
     if !ports.is_empty() {
         service.set("ports", ports.into_iter().map(option).collect::<Json>());
     }

@@ -2,7 +2,8 @@
 
 use super::Modules;
 use crate::{compose::full_name, terminal::message::Failure};
-use disco_model::spelling::nearest;
+use disco_model::{project::Project, spelling::nearest};
+use proto::v1;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
@@ -79,8 +80,10 @@ impl Modules {
         (self.scope.only, self.scope.ignores_order) = (chosen, !with_dependencies);
     }
 
-    /// Whether the name in the project is that of a service which a Compose file of the folder has, or may have had.
-    pub fn is_of_stack(&self, service: &str) -> bool {
-        self.stack_services.values().any(|stack| service.strip_prefix(stack).is_some_and(|rest| rest.starts_with('-')))
+    /// Whether a Compose file of the folder has the service, or has had it.
+    pub fn is_of_stack(&self, project: &Project, service: &v1::Service) -> bool {
+        let name = project.short_name(&service.name);
+        let has_prefix = |stack: &String| name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('-'));
+        self.stack_services.contains_key(&*name) || service.of_compose && self.stack_services.values().any(has_prefix)
     }
 }

@@ -99,9 +99,12 @@ impl Modules {
         let given = context.call.script(&project(context).unwrap_or_default()).map_or_else(|| env::var(ENTRY_VARIABLE), Ok);
         let mut adjustments = context.call.flags.adjustments.clone();
         (adjustments.has_traefik, adjustments.is_on_machine) = (has_traefik, context.is_for_machine());
-        adjustments
-            .overrides
-            .extend(context.build_arguments()?.into_iter().map(|(name, all)| (name, serde_json::json!({ "build": { "args": all } }))));
+        adjustments.overrides.extend(
+            context
+                .build_arguments(&project(context).unwrap_or_default())?
+                .into_iter()
+                .map(|(name, all)| (name, serde_json::json!({ "build": { "args": all } }))),
+        );
         if given.is_err() && !Modules::are_there(context) {
             return Err(Failure::negative(format!("there is no {ENTRY} in {}", context.folder.display()))
                 .hint("`disco init` writes the files of a new project; use `--dir` for another folder"));

@@ -8,7 +8,7 @@
 
 use super::{failed, host};
 use crate::{
-    folder::context::{Context, replace_file},
+    folder::{context::Context, files::replace_file},
     install::{
         error::SshError,
         host_key::HostKey,

@@ -1,15 +1,14 @@
 //! The tasks as Docker's API shows them (`disco_model::docker_api`).
 
 use super::State;
-use disco_model::{docker_api::ContainerView, health::Check, project::Project, rights::Permission, scope::Scope, task::TaskRecord};
+use disco_model::{docker_api::ContainerView, health::Check, project::Project, rights::Permission, task::TaskRecord};
 use std::collections::BTreeMap;
 
 impl State {
     pub(crate) fn containers(&self) -> Vec<ContainerView> {
         // Labels steer a proxy for all projects.
         let may_label = |project: &&Project| self.rights_of(project).is_none_or(|rights| rights.has(Permission::Projects));
-        let scopes =
-            self.projects().filter(may_label).filter_map(|project| Some((project, Scope::of(self.script_of(project)?.in_force()?))));
+        let scopes = self.projects().filter(may_label).filter_map(|project| Some((project, self.script_of(project)?.in_force()?.scope())));
         let described =
             scopes.flat_map(|(project, scope)| scope.descriptions.into_iter().map(|(name, json)| (project.full_name(&name), json)));
         let descriptions: BTreeMap<String, String> = described.collect();

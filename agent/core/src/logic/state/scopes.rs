@@ -3,6 +3,7 @@
 use super::State;
 use disco_model::{
     container::MountSource,
+    local_files::volume_name,
     project::Project,
     rights::{Permission, Rights},
     scope::{Scope, Untouched},
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 impl State {
     /// Like [`State::complete`], for a version that may have a scope. `rights`: those with which its script has run.
     pub fn complete_version(&self, project: &Project, set: &ModuleSet, rights: Option<Rights>, declaration: &mut Declaration) {
-        let scope = Scope::of(set);
+        let scope = set.scope();
         self.share_with_projects(project, &scope, rights, declaration);
         let untouched = self.untouched(project, set, &scope, declaration);
         // The others may share folders with them.
@@ -77,16 +78,28 @@ impl State {
 
     /// The volume of another project that `volume` stands for. The project's own one comes first, then the one that the service uses.
     fn volume_elsewhere(&self, service: &str, volume: &str) -> Option<&str> {
+        let is_used = |name: &&str| self.services.get(service).is_some_and(|known| known.spec().data().any(|used| used == *name));
+        match &self.namesakes(volume)[..] {
+            [only] => Some(only),
+            all => all.iter().copied().find(is_used),
+        }
+    }
+
+    /// The volumes of other projects with that name, unless the project has its own. Those of uploaded folders have no name in Docker.
+    fn namesakes(&self, volume: &str) -> Vec<&str> {
         // Docker calls the volume `blog-data` `blog_data`.
         let key = |name: &str| Project::of(name).short_name(name).replace('_', "-");
-        let is_used = |name: &&str| self.services.get(service).is_some_and(|known| known.spec().data().any(|used| used == *name));
-        let named = || self.volumes().map(|(name, _)| name).filter(|name| !name.starts_with('/') && key(name) == key(volume));
-        named().find(is_used).or_else(|| named().next()).filter(|_| self.volume(volume).is_none())
+        let is_of_folder = |name: &str| {
+            let project = Project::of(name);
+            self.local_volumes(&project).keys().any(|path| project.full_name(&volume_name(path)) == name)
+        };
+        let fits = |name: &&str| self.volume(volume).is_none() && !name.starts_with('/') && key(name) == key(volume) && !is_of_folder(name);
+        self.volumes().map(|(name, _)| name).filter(fits).collect()
     }
 
     /// Says where an external network or volume is not the one that its name suggests.
     pub(crate) fn unshared(&self, project: &Project, set: &ModuleSet) -> Vec<String> {
-        let scope = Scope::of(set);
+        let scope = set.scope();
         if set.rights.is_some_and(|rights| !rights.has(Permission::Projects)) {
             let stays = |name| Permission::Projects.missing(&format!("the external `{name}` is not shared with other projects"));
             return scope.networks.iter().chain(&scope.volumes).map(stays).collect();
@@ -99,6 +112,11 @@ impl State {
             let (other, _) = others.find(has_own)?;
             Some(format!("project `{other}` has a network `{network}` of its own: to share it, make it `external` there, and apply that"))
         };
-        scope.networks.iter().filter_map(apart).collect()
+        let unclear = |volume: &String| {
+            let all = self.namesakes(&project.full_name(volume));
+            let is_used = || self.services_of(project).any(|service| service.spec().data().any(|used| all.contains(&used)));
+            (all.len() > 1 && !is_used()).then(|| format!("the external volume `{volume}` begins empty: it could be {}", all.join(" or ")))
+        };
+        scope.networks.iter().filter_map(apart).chain(scope.volumes.iter().filter_map(unclear)).collect()
     }
 }

@@ -41,6 +41,7 @@ pub fn full_spec() -> ServiceSpec {
         device_paths: None,
         post_start: None,
         docker_api: None,
+        hairpin: None,
         files: [("/a".into(), FileRights { uid: 1, gid: 2, mode: 0o400, adapt: true })].into(),
     };
     let mut container = ContainerSpec {
@@ -100,6 +101,7 @@ pub fn spec_of_kind_9() -> ServiceSpec {
     let mut spec = ServiceSpec { on_volunteers: Some(true), ..full_spec() };
     for around in spec.container.iter_mut().flat_map(|container| &mut container.surroundings) {
         (around.binds, around.device_paths) = (Some([("/data".into(), BindOption::ALL.into())].into()), Some(texts("/dev/zero")));
+        around.hairpin = Some(true);
         (around.post_start, around.docker_api) = (Some(vec![Hook { command: vec!["true".into()], user: Some("root".into()) }]), Some(true));
     }
     spec.ports[0].scope = Some(disco_model::service::PortScope::Host);

@@ -10,7 +10,7 @@ use disco_model::{
     command::{Command, ProjectChange},
     project::Project,
     rights::Rights,
-    scope::{MODULE, Scope},
+    scope::MODULE,
     script::Declaration,
     service::ServiceSpec,
     version::{StackSecret, Version},
@@ -27,7 +27,7 @@ fn load(cluster: &mut Cluster, project: &Project, services: &[(&str, ServiceSpec
     let set = cluster.state.script_of(project).and_then(|script| script.current()).expect("it is stored").clone();
     let mut declared =
         Declaration { services: services.iter().map(|(name, spec)| ((*name).into(), spec.clone())).collect(), ..Default::default() };
-    Scope::of(&set).narrow(&mut declared.services);
+    set.scope().narrow(&mut declared.services);
     let mut declared = declared.with_full_names(project);
     cluster.state.complete_version(project, &set, set.rights, &mut declared);
     change(cluster, project, ProjectChange::Declare { version: set.version, declaration: declared.into() });

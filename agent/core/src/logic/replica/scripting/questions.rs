@@ -21,7 +21,6 @@ use disco_model::{
     project::Project,
     query::{Answer, Plan},
     rights::Rights,
-    scope::Scope,
     script::{Declaration, Hook, ModuleSet, ScriptReport},
     version::{PlanOf, Version},
 };
@@ -165,7 +164,7 @@ impl Replica {
         let local_files = missing_files(project, &declared, state);
         let mut declared = declared.with_full_names(project);
         state.complete_version(project, set, set.rights, &mut declared);
-        let only = Scope::of(set).only.into_iter().map(|name| project.full_name(&name));
+        let only = set.scope().only.into_iter().map(|name| project.full_name(&name));
         let chosen =
             only.filter(|name| !declared.leaves(name)).filter_map(|name| Some((name.clone(), declared.services.get(&name)?.clone())));
         let chosen = state.allows(kinds::SCOPES).then(|| chosen.collect());

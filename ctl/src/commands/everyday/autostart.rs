@@ -1,9 +1,9 @@
 //! `disco autostart`: a systemd unit that starts the local nodes of a cluster when the machine boots.
 
-use super::everyday::prepare;
+use super::prepare;
 use crate::{
     args::{Global, table::Autostart},
-    folder::context::{Context, replace_file},
+    folder::{context::Context, files::replace_file},
     terminal::{
         message::{Exit, Failure},
         out::Out,
