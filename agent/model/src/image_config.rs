@@ -30,4 +30,7 @@ pub struct ImageConfig {
     pub volumes: Vec<String>,
     #[n(8)]
     pub health: Option<Health>,
+    /// The lowest TCP port of `EXPOSE`. Earlier releases have not kept it.
+    #[n(9)]
+    pub port: Option<u16>,
 }

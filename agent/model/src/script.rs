@@ -301,6 +301,8 @@ pub struct KnownImages {
     pub pushed: BTreeMap<String, Digest>,
     /// The `VOLUME`s of the images that the project's services run, by the images' names.
     pub volumes: BTreeMap<String, (Digest, Vec<String>)>,
+    /// The first port of each Compose service of the project, by its name in the project.
+    pub ports: BTreeMap<String, Option<u16>>,
     /// See `ScriptRecord::local_volumes`.
     pub local_volumes: Option<LocalVolumes>,
 }

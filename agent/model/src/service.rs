@@ -401,6 +401,12 @@ impl ServiceSpec {
         self.ports.iter().filter(|port| port.public.is_none()).filter(is_closed).map(|port| port.port).collect()
     }
 
+    /// Whether visitors are to reach the first port, and there is none.
+    pub fn lacks_public_port(&self) -> bool {
+        let needs_first = self.public.iter().flat_map(|public| public.ports()).any(|port| port.is_none());
+        needs_first && self.external.is_none() && self.ports.iter().all(|port| port.udp)
+    }
+
     /// Whether the owner of a node could read secrets or data of the service.
     pub fn has_secrets_or_data(&self) -> bool {
         self.secrets().next().is_some() || self.data().next().is_some()

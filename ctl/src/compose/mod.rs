@@ -76,6 +76,8 @@ pub struct Stack {
     pub runs_traefik: bool,
     /// For services without ports: the port that visitors reach if `cluster.stack()` adds `public`.
     pub exposed: BTreeMap<String, u16>,
+    /// The services whose labels lead to the port of their image.
+    pub at_port_of_image: BTreeSet<String>,
     /// The volumes of the section `volumes` that no other stack can mean: those without `external` and `name`.
     pub private_volumes: Vec<String>,
     /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
@@ -149,7 +151,8 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let (started, inactive) = adjust::split_by_profiles(services, &name, &reading.adjustments, &variables, &notes)?;
     let document = config::document(&top, &name, |service| started.iter().any(|entry| entry.name == service));
     let (started, left_out) = sides::split(&started, &budget, &notes)?;
-    let (secrets, traefik) = (Secrets::new(&name), Traefik::of(&started, &left_out, reading, &|service| full_name(&name, service)));
+    let secrets = Secrets::new(&name);
+    let traefik = Traefik::of(&started, &left_out, reading, &secrets, &|service| full_name(&name, service));
     let [active, left_out] = [&started, &left_out].map(|entries| entries.iter().map(|entry| entry.name.clone()).collect());
     let shared = Shared {
         project,
@@ -171,6 +174,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
     let build_values = declared.iter().flat_map(|service| service.build_values.clone()).collect();
     let mounts = declared.iter().flat_map(|service| service.mounts.clone()).collect();
     let exposed = declared.iter().filter_map(|service| Some((full(service), service.exposed()?))).collect();
+    let at_port_of_image = declared.iter().filter(|service| service.at_port_of_image).map(full).collect();
     let shared_networks = declared.iter().flat_map(|service| service.shared_networks.clone()).collect();
     let shared_volumes = declared.iter().flat_map(|service| service.shared_volumes.clone()).collect();
     let watched = declared.iter().flat_map(|service| service.watched.clone()).collect();
@@ -198,6 +202,7 @@ pub fn read(project: &Path, file: &str, reading: &Reading, environment: BTreeMap
         restarts,
         runs_traefik,
         exposed,
+        at_port_of_image,
         private_volumes,
         secrets,
         build_values,

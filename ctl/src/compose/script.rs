@@ -13,13 +13,20 @@ const ORDER: [&str; 13] =
 
 /// The module that cluster.js gets when it imports the Compose file. cluster.js passes the module's default export to `cluster.stack()`.
 pub fn module(stack: &Stack) -> String {
-    let mut services = Map::new();
+    let (mut services, mut later) = (Map::new(), Map::new());
     for (name, mut options) in stack.services.iter().cloned() {
         // With f15b0fb3, each service with a neighbour had `links`, and scripts add to them.
         options.entry("links").or_insert(json!({}));
+        // Releases refuse `public` without a port, and they skip `later`.
+        if stack.at_port_of_image.contains(&name) {
+            later.extend(options.remove("public").map(|public| (name.clone(), json!({ "public": public }))));
+        }
         services.insert(name, options.into());
     }
     let mut value = json!({ "stack": stack.name, "file": stack.file, "services": services });
+    if !later.is_empty() {
+        value["later"] = later.into();
+    }
     if !stack.exposed.is_empty() {
         value["exposed"] = json!(stack.exposed);
     }

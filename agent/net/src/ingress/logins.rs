@@ -1,15 +1,17 @@
 //! Checks the passwords of password-protected services (HTTP Basic authentication, RFC 7617), and limits the number of failed attempts.
 
+use super::htpasswd;
 use base64::{
     Engine,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use disco_model::{limits::WRONG_LOGINS_KEPT, secret::SecretValue};
+use disco_os::helpers;
 use proto::Source;
 use ring::hmac::{self, HMAC_SHA256, Key};
 use std::{
     cell::RefCell,
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     net::IpAddr,
     time::{Duration, Instant},
 };
@@ -19,6 +21,8 @@ pub(super) const COOKIE: &str = "disco_login";
 /// The maximum number of failed attempts from one address within `PERIOD`. Once the limit is reached, even the right password is refused
 /// until the period is over.
 const WRONG_MAX: u32 = 10;
+/// A login that is forgotten is only hashed again.
+const VERIFIED_KEPT: usize = 256;
 pub(crate) const PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq, Eq)]
@@ -32,24 +36,48 @@ pub(super) enum Verdict {
     TooManyTries,
 }
 
-/// For each address, the number of failed attempts and the time of the first failure.
 #[derive(Default)]
-pub(super) struct Logins(RefCell<BTreeMap<Source, (u32, Instant)>>);
+pub(super) struct Logins {
+    /// For each address, the number of failed attempts and the time of the first failure.
+    wrong: RefCell<BTreeMap<Source, (u32, Instant)>>,
+    /// The latest proofs whose passwords have matched a hash, each with that line.
+    verified: RefCell<VecDeque<(Vec<u8>, Vec<u8>)>>,
+    /// Hashes take at most one processor, and the requests that a browser sends together need only one hash.
+    turn: smol::lock::Mutex<()>,
+}
 
 impl Logins {
     /// Checks a visitor's login. `shown` is the value of the `Authorization` header. `known` lists the valid logins, one `user:password`
-    /// per line.
-    pub(super) fn check(&self, from: IpAddr, host: &str, shown: Option<&[u8]>, cookie: Option<&[u8]>, known: &SecretValue) -> Verdict {
+    /// or `user hash` per line. The second form has no colon, so that no release takes the hash for the password.
+    pub(super) async fn check(
+        &self,
+        from: IpAddr,
+        host: &str,
+        shown: Option<&[u8]>,
+        cookie: Option<&[u8]>,
+        known: &SecretValue,
+    ) -> Verdict {
         let Some(proof) = shown.and_then(|shown| proof(host, shown, cookie)) else { return Verdict::Ask };
         let source = Source::of(from);
-        let mut wrong = self.0.borrow_mut();
-        wrong.retain(|_, (_, since)| since.elapsed() < PERIOD);
-        if wrong.get(&source).is_some_and(|(count, _)| *count >= WRONG_MAX) {
+        let hashed = || lines(known).filter(|line| !line.contains(&b':'));
+        let is_verified = || self.verified.borrow().iter().any(|(one, line)| *one == proof && hashed().any(|own| own == line));
+        let login = shown.and_then(login_in).filter(|_| hashed().next().is_some() && !is_verified());
+        let _turn = if login.is_some() { Some(self.turn.lock().await) } else { None };
+        self.wrong.borrow_mut().retain(|_, (_, since)| since.elapsed() < PERIOD);
+        if self.wrong.borrow().get(&source).is_some_and(|(count, _)| *count >= WRONG_MAX) {
             return Verdict::TooManyTries;
         }
-        if is_known(host, &proof, known) {
+        if let Some(login) = login.filter(|_| !is_verified())
+            && let Some(line) = matching(hashed(), &login).await
+        {
+            let mut verified = self.verified.borrow_mut();
+            verified.truncate(VERIFIED_KEPT - 1);
+            verified.push_front((proof.clone(), line.to_vec()));
+        }
+        if is_known(host, &proof, known) || is_verified() {
             return Verdict::Welcome { proof: URL_SAFE_NO_PAD.encode(proof) };
         }
+        let mut wrong = self.wrong.borrow_mut();
         if wrong.len() >= WRONG_LOGINS_KEPT
             && !wrong.contains_key(&source)
             && let Some(oldest) = wrong.iter().min_by_key(|(_, (_, since))| *since).map(|(source, _)| *source)
@@ -63,47 +91,78 @@ impl Logins {
 
 /// The host, signed with the login. `None`: the request makes no attempt.
 fn proof(host: &str, shown: &[u8], cookie: Option<&[u8]>) -> Option<Vec<u8>> {
-    match shown.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic ")) {
-        Some((_, login)) => {
-            Some(hmac::sign(&Key::new(HMAC_SHA256, &STANDARD.decode(login.trim_ascii()).ok()?), host.as_bytes()).as_ref().into())
-        }
+    match login_in(shown) {
+        Some(login) => Some(hmac::sign(&Key::new(HMAC_SHA256, &login), host.as_bytes()).as_ref().into()),
         None => URL_SAFE_NO_PAD.decode(cookie?).ok(),
     }
 }
 
+fn login_in(shown: &[u8]) -> Option<Vec<u8>> {
+    let (_, login) = shown.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic "))?;
+    STANDARD.decode(login.trim_ascii()).ok()
+}
+
+fn lines(known: &SecretValue) -> impl Iterator<Item = &[u8]> {
+    known.as_bytes().split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty())
+}
+
+/// The line `user hash` that fits `user:password`.
+async fn matching<'a>(mut hashed: impl Iterator<Item = &'a [u8]>, login: &[u8]) -> Option<&'a [u8]> {
+    let (user, password) = login.split_at(login.iter().position(|byte| *byte == b':')?);
+    let (line, hash) = hashed.find_map(|line| Some((line, line.strip_prefix(user)?.strip_prefix(b" ")?)))?;
+    let (password, hash) = (password[1..].to_vec(), String::from_utf8_lossy(hash).into_owned());
+    helpers::unblock(move || htpasswd::verify(&password, &hash)).await.then_some(line)
+}
+
 /// Keeps going after a match, so that the timing reveals nothing about a password.
 fn is_known(host: &str, proof: &[u8], known: &SecretValue) -> bool {
-    let lines = known.as_bytes().split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| line.contains(&b':'));
-    lines.fold(false, |found, line| found | hmac::verify(&Key::new(HMAC_SHA256, line), host.as_bytes(), proof).is_ok())
+    lines(known)
+        .filter(|line| line.contains(&b':'))
+        .fold(false, |found, line| found | hmac::verify(&Key::new(HMAC_SHA256, line), host.as_bytes(), proof).is_ok())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_lite::future::block_on;
 
     #[test]
     fn a_known_login_passes_until_there_were_too_many_wrong_ones() {
         let (logins, known) = (Logins::default(), SecretValue::new(b"anna:one\nben:t:wo\r\n".to_vec()));
         let check = |from: &str, login: &str| {
             let shown = format!("Basic {}", STANDARD.encode(login));
-            logins.check(from.parse().expect("an address"), "a.org", Some(shown.as_bytes()), None, &known)
+            block_on(logins.check(from.parse().expect("an address"), "a.org", Some(shown.as_bytes()), None, &known))
         };
         assert!(matches!(check("10.0.0.1", "anna:one"), Verdict::Welcome { .. }));
         assert!(matches!(check("10.0.0.1", "ben:t:wo"), Verdict::Welcome { .. }));
-        assert_eq!(logins.check("10.0.0.1".parse().expect("an address"), "a.org", None, None, &known), Verdict::Ask);
+        assert_eq!(block_on(logins.check("10.0.0.1".parse().expect("an address"), "a.org", None, None, &known)), Verdict::Ask);
         for wrong in ["", "anna:two", "anna:one\nben:t:wo", "ANNA:one", "anna", "ben:t", "x:y", ":", "a:b", "b:c"] {
             assert_eq!(check("10.0.0.1", wrong), Verdict::Ask, "{wrong}");
         }
         assert_eq!(check("10.0.0.1", "anna:one"), Verdict::TooManyTries);
         assert!(matches!(check("10.0.0.2", "anna:one"), Verdict::Welcome { .. }), "other addresses should not be blocked");
         let nobody = SecretValue::new(Vec::new());
-        assert_eq!(logins.check("10.0.0.3".parse().expect("an address"), "a.org", Some(b"Basic "), None, &nobody), Verdict::Ask);
+        assert_eq!(block_on(logins.check("10.0.0.3".parse().expect("an address"), "a.org", Some(b"Basic "), None, &nobody)), Verdict::Ask);
+    }
+
+    #[test]
+    fn a_hash_admits_its_password_as_long_as_it_is_listed() {
+        let (logins, hash) = (Logins::default(), "$apr1$x7Qw2.aB$gf5AbUhVC0eTQyWRqTkD10");
+        let passes = |login: &str, known: &str| {
+            let (shown, known) = (format!("Basic {}", STANDARD.encode(login)), SecretValue::new(known.into()));
+            matches!(block_on(logins.check([10, 0, 0, 1].into(), "a.org", Some(shown.as_bytes()), None, &known)), Verdict::Welcome { .. })
+        };
+        let known = format!("ben:plain\nanna {hash}\n");
+        assert!(passes("anna:correct horse battery", &known) && passes("ben:plain", &known));
+        assert!([&format!("anna:{hash}"), &format!("anna {hash}"), "ben:correct horse battery"].iter().all(|wrong| !passes(wrong, &known)));
+        assert!(!passes("anna:correct horse battery", "anna {SHA}other"));
     }
 
     #[test]
     fn a_token_of_the_application_is_no_wrong_password_and_passes_after_a_login() {
         let (logins, known) = (Logins::default(), SecretValue::new(b"anna:one".to_vec()));
-        let check = |host, shown: &[u8], cookie: Option<&[u8]>| logins.check([10, 0, 0, 1].into(), host, Some(shown), cookie, &known);
+        let check =
+            |host, shown: &[u8], cookie: Option<&[u8]>| block_on(logins.check([10, 0, 0, 1].into(), host, Some(shown), cookie, &known));
         (0..2 * WRONG_MAX).for_each(|_| assert_eq!(check("a.org", b"Bearer x", None), Verdict::Ask));
         let Verdict::Welcome { proof } = check("a.org", b"Basic YW5uYTpvbmU=", None) else { panic!("the login is right") };
         assert!(matches!(check("a.org", b"Bearer x", Some(proof.as_bytes())), Verdict::Welcome { .. }));

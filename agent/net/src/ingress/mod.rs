@@ -17,6 +17,7 @@ mod connection;
 mod control;
 mod handle;
 mod headers;
+mod htpasswd;
 mod links;
 mod logins;
 mod messages;

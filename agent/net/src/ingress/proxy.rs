@@ -22,6 +22,7 @@ use super::{
 use disco_model::{
     ingress::VisitorLimit,
     route_options::{ForwardAuth, TaskProtocol},
+    secret::SecretValue,
 };
 use http::{Method, StatusCode, Version};
 use std::{
@@ -89,7 +90,10 @@ impl Front {
 impl Passage<'_> {
     async fn begin(&mut self, request: &mut Request) -> Result<(Answer, Call), Box<Reply>> {
         self.admit(request)?;
-        self.check_password(&request.fields)?;
+        if let Some(known) = self.routed.route.logins.clone() {
+            // Boxed, so that requests without a password stay small.
+            Box::pin(self.check_password(&request.fields, &known)).await?;
+        }
         // After an upgrade this process only copies bytes. So with `h2c`, later requests would reach the service unchecked.
         let may_change = |_: &&[u8]| {
             request.version == Version::HTTP_11 && request.length != Length::Streamed && !request.fields.lists("upgrade", "h2c")
@@ -158,13 +162,13 @@ impl Passage<'_> {
         Ok(())
     }
 
-    fn check_password(&mut self, fields: &Fields) -> Result<(), Box<Reply>> {
-        let Some(known) = &self.routed.route.logins else { return Ok(()) };
+    async fn check_password(&mut self, fields: &Fields, known: &SecretValue) -> Result<(), Box<Reply>> {
         if known.as_bytes().is_empty() {
             return Err(Reply::text(StatusCode::SERVICE_UNAVAILABLE, "the password of this page is not set yet"));
         }
         let cookie = fields.cookie(logins::COOKIE);
-        match self.front.shared.logins.check(self.routed.visitor, self.routed.host.name(), fields.get("authorization"), cookie, known) {
+        match self.front.shared.logins.check(self.routed.visitor, self.routed.host.name(), fields.get("authorization"), cookie, known).await
+        {
             Verdict::Welcome { proof } => {
                 if cookie != Some(proof.as_bytes()) {
                     self.added.add("set-cookie", self.routed.cookie(logins::COOKIE, proof));

@@ -17,8 +17,8 @@ use disco_model::{
 /// Call this after `ports` has been read.
 pub(super) fn read(service: &str, fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.public = fields.read("public", |at, value| public(service, at, value))?.map(Box::new);
-    let needs_first_port = spec.public.iter().flat_map(|public| public.ports()).any(|port| port.is_none());
-    if needs_first_port && spec.external.is_none() && !spec.ports.iter().any(|port| !port.udp) {
+    // A service of a Compose file gets the port of its image, as with Traefik.
+    if spec.lacks_public_port() && fields.get("compose") != Some(&Value::Bool(true)) {
         return Err("`public` needs `ports`, like `ports: [8080]`: visitors reach the first port".into());
     }
     if spec.public.is_some() && spec.schedule.is_some() {

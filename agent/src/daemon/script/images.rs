@@ -12,14 +12,14 @@ use crate::drivers::{
 use disco_model::{
     backup::Backups,
     builds::BUILDER,
-    container::{Image, ImageVolumes},
+    container::{Image, ImageConfig, ImageVolumes},
     digest::Digest,
     image::{full_name, owner},
     image_volumes,
     local_files::FileList,
     project::Project,
     script::KnownImages,
-    service::ServiceSpec,
+    service::{PortScope, PortSpec, ServiceSpec},
 };
 use std::collections::BTreeMap;
 
@@ -55,8 +55,23 @@ impl Registries<'_> {
         match known.volumes.get(&image.name) {
             // `disco service update` may have changed the digest. Modules that were applied before must declare what they declared then.
             Some((digest, paths)) if known.stay || Some(*digest) == image.digest => Ok(paths.clone()),
-            _ => self.images.volumes(image, self.login(image).await, known.pushed.contains_key(&full_name(&image.name))).await,
+            _ => Ok(self.describe(image, known, |_| true).await?.volumes),
         }
+    }
+
+    /// The port that an image with a full name has for a service.
+    async fn port(&self, service: &str, image: &Image, known: &KnownImages) -> Result<Option<u16>, String> {
+        let before = known.ports.get(service).copied();
+        match before {
+            Some(port) if known.stay => Ok(port),
+            _ => {
+                self.describe(image, known, |config| config.port.is_some()).await.map(|config| config.port).or_else(|why| before.ok_or(why))
+            }
+        }
+    }
+
+    async fn describe(&self, image: &Image, known: &KnownImages, is_enough: fn(&ImageConfig) -> bool) -> Result<ImageConfig, String> {
+        self.images.describe(image, self.login(image).await, known.pushed.contains_key(&full_name(&image.name)), is_enough).await
     }
 }
 
@@ -77,6 +92,7 @@ pub(super) async fn resolve<'a>(
     let mut found: BTreeMap<String, Digest> = BTreeMap::new();
     let mut volumes: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for (service, spec) in &mut services {
+        let lacks_port = spec.lacks_public_port();
         let Some(container) = &mut spec.container else { continue };
         let image = &mut container.image;
         let name = registries.project.image_name(&image.name);
@@ -119,8 +135,18 @@ pub(super) async fn resolve<'a>(
         };
         found.insert(name.clone(), now);
         image.digest = Some(now);
+        let image = Image { name, digest: Some(now) };
+        if lacks_port {
+            let port = registries.port(service, &image, known).await;
+            match port.map_err(|why| format!("service `{service}`: cannot find out the port of the image {}: {why}", image.name))? {
+                Some(port) => spec.ports.insert(0, PortSpec { port, public: None, udp: false, at: None, scope: Some(PortScope::Closed) }),
+                None => {
+                    warnings.push(format!("service `{service}` is not public: its image has no `EXPOSE`; name its port in `expose`"));
+                    spec.public = None;
+                }
+            }
+        }
         if known.local_volumes.is_some() && container.image_volumes.is_none() {
-            let image = Image { name, digest: Some(now) };
             let paths = match volumes.get(&now) {
                 Some(paths) => paths.clone(),
                 None => registries.volumes(&image, known).await.map_err(|why| {

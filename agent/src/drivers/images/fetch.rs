@@ -12,7 +12,7 @@ use super::{
     name::ImageName,
     order::{Login, Order, Report, Work},
     patience::Patience,
-    record::{Document, ImageRecord, platforms_of, volumes_of},
+    record::{Document, ImageRecord, config_of, platforms_of},
     registry::Registry,
 };
 use disco_model::{
@@ -127,8 +127,8 @@ impl Job {
             Work::Fetch { name, digest, login } => {
                 self.ask_sources(pinned(&name, digest)?, login, |job, registry| job.fetch(registry, digest).map(|()| Report::Done))
             }
-            Work::Volumes { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
-                volumes_of(digest, |document| job.document(&registry, document)).map(Report::Volumes)
+            Work::Config { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                config_of(digest, |document| job.document(&registry, document)).map(|config| Report::Config(config.into()))
             }),
             Work::Platforms { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
                 platforms_of(digest, |document| job.document(&registry, document)).map(Report::Platforms)

@@ -221,6 +221,7 @@ pub(crate) fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>
         working_dir: Option<String>,
         stop_signal: Option<String>,
         volumes: Option<BTreeMap<String, IgnoredAny>>,
+        exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
         healthcheck: Option<Healthcheck>,
         shell: Option<Vec<String>>,
     }
@@ -246,6 +247,13 @@ pub(crate) fn parse_config(json: &[u8], layers: usize, wanted: Option<&Platform>
         cwd: settings.working_dir.unwrap_or_default(),
         stop_signal: settings.stop_signal.unwrap_or_default(),
         volumes: settings.volumes.unwrap_or_default().into_keys().collect(),
+        port: settings
+            .exposed_ports
+            .iter()
+            .flatten()
+            .filter_map(|(port, _)| port.trim_end_matches("/tcp").parse().ok())
+            .filter(|port| *port != 0)
+            .min(),
         health: settings.healthcheck.and_then(|check| check.read(&settings.shell.unwrap_or_default())),
     };
     match codec::encode(&config).len() {

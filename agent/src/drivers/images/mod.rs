@@ -188,20 +188,27 @@ impl Images {
         }
     }
 
-    /// Returns the paths that an image declares with `VOLUME`. `is_pushed`: no registry has the image, but every manager will.
+    /// Returns an image's settings, without its layers if possible. `is_pushed`: no registry has the image, but every manager will.
+    /// `is_enough`: whether a stored record will do, which may be from an earlier release.
     ///
     /// # Errors
     /// A message for the user.
-    pub async fn volumes(&self, image: &Image, login: Option<Login>, is_pushed: bool) -> Result<Vec<String>, String> {
+    pub async fn describe(
+        &self,
+        image: &Image,
+        login: Option<Login>,
+        is_pushed: bool,
+        is_enough: fn(&ImageConfig) -> bool,
+    ) -> Result<ImageConfig, String> {
         let (store, digest) = (self.store.clone(), image.digest.ok_or("the digest of the image is unknown")?);
-        if let Some(record) = helpers::unblock(move || store.record(&digest)).await {
-            return Ok(record.config.volumes);
+        if let Some(record) = helpers::unblock(move || store.record(&digest)).await.filter(|record| is_enough(&record.config)) {
+            return Ok(record.config);
         }
         if is_pushed {
-            return Ok(self.fetch(image, None, |_| {}).await?.volumes);
+            return self.fetch(image, None, |_| {}).await;
         }
-        match self.child(RESOLVE_PATIENCE, Work::Volumes { name: image.name.clone(), digest, login }, |_| {}).await? {
-            Report::Volumes(paths) => Ok(paths),
+        match self.child(RESOLVE_PATIENCE, Work::Config { name: image.name.clone(), digest, login }, |_| {}).await? {
+            Report::Config(config) => Ok(*config),
             _ => Err("its registry does not describe it".into()),
         }
     }

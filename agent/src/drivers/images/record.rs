@@ -109,16 +109,16 @@ impl ImageRecord {
     }
 }
 
-/// The `VOLUME`s of an image. The leader asks this for all nodes, so an image for another processor than its own must do as well.
+/// The settings of an image. The leader asks this for all nodes, so an image for another processor than its own must do as well.
 ///
 /// # Errors
 /// A document cannot be read, or is malformed.
-pub(crate) fn volumes_of(mut digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<Vec<String>, String> {
+pub(crate) fn config_of(mut digest: Digest, mut read: impl FnMut(Document) -> Result<Vec<u8>, String>) -> Result<ImageConfig, String> {
     for _ in 0..MANIFESTS_MAX {
         match parse(&read(Document::Manifest(digest))?)? {
             Manifest::Index(choices) => digest = choose(&choices, &Platform::here()).or_else(|why| choices.first().ok_or(why))?.blob.digest,
             Manifest::Image { config, layers } => {
-                return Ok(parse_config(&read(Document::Config(config.digest))?, layers.len(), None)?.volumes);
+                return parse_config(&read(Document::Config(config.digest))?, layers.len(), None);
             }
         }
     }

@@ -191,6 +191,7 @@ pub struct Service<'a> {
     /// One of its networks that is `external` or has a `name`.
     named_network: Option<String>,
     pub watched: Vec<WatchRule>,
+    pub at_port_of_image: bool,
 }
 
 /// See `Scope::descriptions`.
@@ -224,6 +225,7 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
         shared_volumes: Vec::new(),
         named_network: None,
         watched: Vec::new(),
+        at_port_of_image: false,
     };
     service.check()?;
     service.set("compose", true);

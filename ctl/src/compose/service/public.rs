@@ -1,7 +1,7 @@
 //! How visitors reach a service: its labels for Traefik, and the port that they get.
 
 use super::{Service, full_name, ports};
-use crate::compose::traefik::Labelled;
+use crate::compose::traefik::{Labelled, PORT_OF_IMAGE};
 use serde_json::{Value as Json, json};
 
 /// Call this after `ports` has been read.
@@ -12,10 +12,12 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     if service.shared.traefik.runs || !labels.iter().any(|label| label.name.starts_with("traefik.") && label.name.contains(".routers.")) {
         return Ok(());
     }
+    let names_no_port = ["ports", "expose", "network_mode"].iter().all(|field| service.get(field).is_none())
+        && labels.iter().all(|label| !label.name.to_ascii_lowercase().ends_with(".server.port"));
     let labelled = Labelled {
         name: &full_name(service.shared.stack, name),
         labels: &labels,
-        only_port: ports::only(service),
+        only_port: ports::only(service).or(names_no_port.then_some(PORT_OF_IMAGE)),
         warn: &|place, why| notes.warn(place, why),
         spend: &|bytes| service.spend(bytes),
     };
@@ -42,6 +44,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     ports.dedup();
     ports.iter().rev().for_each(|port| put_first(service, *port));
     let routes: Vec<Json> = routes.into_iter().map(|route| shortened(route, ports.first())).collect();
+    service.at_port_of_image = names_no_port;
     match &routes[..] {
         [] => {}
         // So `cluster.stack()` can give it another name, and keep its options.

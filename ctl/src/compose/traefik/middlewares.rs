@@ -1,7 +1,10 @@
 //! Turns middlewares into the options of a route. A middleware with a setting that is not known here is not translated at all.
 
 use super::redirect::Redirect;
-use crate::compose::yaml::{Entry, Text};
+use crate::compose::{
+    secrets::Secrets,
+    yaml::{Entry, Text},
+};
 use disco_model::public::PublicName;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
@@ -33,6 +36,8 @@ pub struct Middlewares {
     defined: BTreeMap<String, Option<Settings>>,
     /// The services that `forwardauth` can reach, by their host names.
     hosts: BTreeMap<String, String>,
+    /// The secret for each value of `basicauth.users`.
+    passwords: BTreeMap<String, Json>,
 }
 
 /// What the middlewares of one router do.
@@ -49,12 +54,15 @@ pub struct Effects {
 }
 
 impl Middlewares {
-    pub fn of(kept: &[&Entry], left_out: &[&Entry], full_name: &dyn Fn(&str) -> String) -> Middlewares {
+    pub fn of(kept: &[&Entry], left_out: &[&Entry], secrets: &Secrets, full_name: &dyn Fn(&str) -> String) -> Middlewares {
         let mut all = Middlewares::default();
         for label in kept.iter().chain(left_out).filter_map(|service| service.value.field("labels")?.pairs(&['=']).ok()).flatten() {
             let key = label.name.to_ascii_lowercase();
             let Some((name, key)) = key.strip_prefix("traefik.http.middlewares.").and_then(|rest| rest.split_once('.')) else { continue };
             let (known, value) = (all.defined.entry(name.into()).or_insert(Some(Settings::new())), label.value.unwrap_or_default());
+            if let Some(lines) = logins(&value.text).filter(|_| key == "basicauth.users") {
+                all.passwords.insert(value.text.clone(), secrets.keep(&format!("{name}-users"), name, lines));
+            }
             known.take_if(|settings| settings.insert(key.into(), value.clone()).is_some_and(|other| other.text != value.text));
         }
         for service in kept.iter().filter(|service| service.value.field("network_mode").is_none()) {
@@ -99,6 +107,8 @@ impl Middlewares {
             ("redirectscheme", _) => effects.needs_https = true,
             // The nodes try another task anyway.
             ("retry", _) => {}
+            ("basicauth", "users") => set_once(&mut options["password"], self.passwords.get(text)?.clone())?,
+            ("basicauth", "realm" | "removeheader") => _ = other("basicauth.users")?,
             ("compress", "") => options["compress"] = json!(is_true(text)),
             ("compress", _) => options["compress"] = json!(true),
             ("stripprefix", "prefixes") if effects.prefixes.is_empty() => effects.prefixes = list(text).map(String::from).collect(),
@@ -130,7 +140,7 @@ impl Middlewares {
 
 impl Effects {
     pub fn protects(&self) -> bool {
-        ["allow", "auth"].iter().any(|option| self.options.get(option).is_some())
+        ["allow", "auth", "password"].iter().any(|option| self.options.get(option).is_some())
     }
 
     /// The entry of `routes` for one name.
@@ -173,6 +183,15 @@ fn header(key: &str, value: &Text, settings: &Settings, options: &mut Json) -> O
     };
     options["headers"][side][name] = json!(text.trim());
     Some(())
+}
+
+/// The lines of a secret for `password`. `None`: a user has no hash that the nodes know.
+fn logins(users: &str) -> Option<String> {
+    let is_hash = |hash: &str| ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}"].iter().any(|kind| hash.starts_with(kind));
+    let line = |user: &str| {
+        user.split_once(':').filter(|(_, hash)| is_hash(hash) && !hash.contains(':')).map(|(name, hash)| format!("{name} {hash}\n"))
+    };
+    list(users).map(line).collect::<Option<String>>().filter(|lines| !lines.is_empty())
 }
 
 /// Visitors must pass both of two middlewares, which one option cannot say.

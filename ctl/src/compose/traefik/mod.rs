@@ -11,11 +11,13 @@ mod rule;
 use super::{
     fields::Pair,
     reading::Reading,
+    secrets::Secrets,
     sides::{is_traefik, texts_in},
     yaml::{Entry, Place},
 };
 use disco_model::public::PublicName;
 use middlewares::{Middlewares, is_true};
+pub use router::PORT_OF_IMAGE;
 use router::{Labels, Router, check, named, value};
 use rule::ROUTES_MAX;
 use serde_json::Value as Json;
@@ -51,7 +53,7 @@ pub struct Labelled<'a> {
 type Chosen<'a> = (&'a PublicName, &'a Json, &'a Router<'a>);
 
 impl Traefik {
-    pub fn of(kept: &[&Entry], left_out: &[&Entry], reading: &Reading, full_name: &dyn Fn(&str) -> String) -> Traefik {
+    pub fn of(kept: &[&Entry], left_out: &[&Entry], reading: &Reading, secrets: &Secrets, full_name: &dyn Fn(&str) -> String) -> Traefik {
         let own = left_out.iter().filter(|service| is_traefik(service));
         let settings: Vec<String> = own.flat_map(|own| texts_in(own, &["command", "environment", "ports"])).collect();
         let has = |text: &str| settings.iter().any(|setting| setting.to_ascii_lowercase().replace('_', ".").contains(text));
@@ -61,7 +63,7 @@ impl Traefik {
             (has("127.0.0.1:80:") || has("127.0.0.1:443:"), "Traefik is only open to its own machine"),
         ];
         let unused = reasons.into_iter().find_map(|(is_true, why)| is_true.then_some(why));
-        let middlewares = Middlewares::of(kept, left_out, full_name);
+        let middlewares = Middlewares::of(kept, left_out, secrets, full_name);
         let runs = reading.adjustments.has_traefik || kept.iter().any(|service| is_traefik(service));
         Traefik {
             unused,

@@ -10,6 +10,8 @@ use disco_script::read_service;
 use serde_json::{Value as Json, json};
 use std::{cmp::Reverse, collections::BTreeMap};
 
+/// Stands for the image's `EXPOSE`, which only the cluster finds out.
+pub const PORT_OF_IMAGE: u16 = 0;
 const PLAIN: [&str; 2] = ["web", "http"];
 const SECURE: [&str; 2] = ["websecure", "https"];
 
@@ -93,7 +95,9 @@ impl<'a> Router<'a> {
 
 /// A value that the cluster would refuse must cost only its route, and not the whole file.
 pub fn check(service: &str, routes: &[Json]) -> Result<(), String> {
-    read_service(service, &json!({ "image": "any", "public": { "routes": routes } })).map(drop).map_err(|error| error.to_string())
+    read_service(service, &json!({ "image": "any", "compose": true, "public": { "routes": routes } }))
+        .map(drop)
+        .map_err(|error| error.to_string())
 }
 
 /// Adds what the labels `traefik.http.services.…` say.
@@ -109,10 +113,11 @@ fn add_service(labels: &Labels, wanted: Option<&str>, only_port: Option<u16>, op
     if service.contains('@') || option("server.url").is_some() || !(services.is_empty() || services.contains_key(service)) {
         return Err(format!("it leads to `{service}`"));
     }
-    options["port"] = match option("server.port") {
-        Some(port) => port.parse::<u16>().map_err(|_| "its port is not valid")?.into(),
-        None => only_port.ok_or("no label names the port (`loadbalancer.server.port`)")?.into(),
-    };
+    match option("server.port") {
+        Some(port) => options["port"] = port.parse::<u16>().map_err(|_| "its port is not valid")?.into(),
+        None if only_port == Some(PORT_OF_IMAGE) => {}
+        None => options["port"] = only_port.ok_or("no label names the port (`loadbalancer.server.port`)")?.into(),
+    }
     if let Some(scheme) = option("server.scheme").map(str::to_ascii_lowercase).filter(|scheme| scheme != "http") {
         options["protocol"] = json!(scheme);
     }

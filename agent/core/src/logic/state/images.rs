@@ -86,6 +86,12 @@ impl State {
         images.filter_map(|image| Some((image.name.clone(), image.digest?)))
     }
 
+    /// See `KnownImages::ports`.
+    pub(crate) fn first_ports(&self, project: &Project) -> BTreeMap<String, Option<u16>> {
+        let own = self.services_of(project).filter(|service| service.spec().is_of_compose());
+        own.map(|service| (project.short_name(&service.name).into_owned(), self.first_port(service.spec()))).collect()
+    }
+
     /// See `KnownImages::volumes`.
     pub(crate) fn volumes_of_images(&self, project: &Project) -> BTreeMap<String, (Digest, Vec<String>)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));

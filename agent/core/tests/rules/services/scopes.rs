@@ -90,10 +90,11 @@ fn an_external_volume_or_network_is_shared_only_with_the_permission_and_never_re
     let shared = "network proxy\nvolume media";
     assert_eq!(found("b", shared, None), "b/media proxy");
     assert_eq!(found("c", shared, None), "b/media proxy");
+    assert_eq!(found("d", shared, Rights::parse("projects")), "b/media proxy");
     assert_eq!(found("a", shared, Some(Rights::default())), "a/media a/proxy");
     assert_eq!(found("a", shared, None), "a/media proxy", "its own volume has its data");
     assert_eq!(found("c", shared, None), "b/media proxy", "a second volume of that name changes nothing");
-    assert_eq!(found("d", shared, Rights::parse("projects")), "a/media proxy");
+    assert_eq!(found("e", shared, None), "e/media proxy", "it must not guess between two volumes");
 }
 
 #[test]

@@ -161,6 +161,7 @@ impl Scripting {
             pinned: modules.images.clone().unwrap_or_default(),
             stay,
             volumes: state.volumes_of_images(&project),
+            ports: state.first_ports(&project),
             // The modules of a plan have no version.
             local_volumes: state.has_rules_of_kind_8(&project, modules.version == 0).then(|| state.local_volumes(&project)),
             pushed: state.pushed_images().map(|(name, image)| (name.to_owned(), image.digest)).collect(),
