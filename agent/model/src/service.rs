@@ -227,6 +227,7 @@ impl ServiceSpec {
         if self.on_volunteers.is_some()
             || self.surroundings().is_some_and(Surroundings::is_of_kind_9)
             || self.after.iter().flatten().any(|(_, milestone)| milestone.accepts_failure())
+            || self.container.iter().flat_map(|container| &container.devices).any(|device| device == "/dev")
             || self.shares_volumes_among_tasks()
             || self.update.shares_data.or(self.update.written_rollback).is_some()
             || self.health.as_ref().is_some_and(|health| health.headers.is_some())

@@ -39,6 +39,8 @@ pub struct ComposeFlags {
     pub env_files: Vec<String>,
     pub name: Option<String>,
     pub adjustments: Adjustments,
+    /// Whether "all services" are only those of `files`.
+    pub spares_orphans: bool,
 }
 
 impl ComposeFlags {
@@ -168,6 +170,7 @@ fn global(words: &ParsedArguments, before: &ParsedArguments) -> Global {
         json: words.switch("json"),
         no_color: words.switch("no-color"),
         compose: ComposeFlags {
+            spares_orphans: false,
             files: before.values("file").to_vec(),
             env_files: before.values("env-file").to_vec(),
             name: before.value("project-name").map(str::to_owned),

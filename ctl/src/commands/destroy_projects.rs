@@ -20,6 +20,7 @@ use proto::{
     Spawner,
     v1::{self, project_write::Change, write_request::Op},
 };
+use std::collections::BTreeSet;
 
 /// Without flags, these are all that the folder has started.
 pub fn of(context: &Context) -> Vec<Project> {
@@ -47,20 +48,24 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, projects: &[Proje
     };
     let way = format!("`disco --dir {} destroy` ends the node with ALL its projects", machine.folder.display());
     if Context::new(&home)?.cluster()?.is_some() && is_needed().await.map_err(|failure| failure.hint(way))? {
-        remove(ClusterSession::open(&home, out, spawner)?, projects, yes).await?;
+        let external = modules::Modules::collect(&Context::new(global)?).map(|modules| modules.scope.volumes).unwrap_or_default();
+        remove(ClusterSession::open(&home, out, spawner)?, projects, &external, yes).await?;
     } else {
         destroy::run(&home, out, spawner, yes).await?;
     }
     projects.iter().try_for_each(|project| machine.release(project.name(), &folder)).map(|()| Exit::Done)
 }
 
-async fn remove(mut session: ClusterSession, projects: &[Project], yes: bool) -> Result<(), Failure> {
+/// `external`: the volumes that other folders may want, even if none uses them now.
+async fn remove(mut session: ClusterSession, projects: &[Project], external: &BTreeSet<String>, yes: bool) -> Result<(), Failure> {
     let (out, names) = (session.out, projects.iter().map(|project| format!("`{project}`")).collect::<Vec<_>>().join(" and "));
     let what = format!("cannot destroy project {names}");
     let mut status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let is_own = |name: &String| !name.starts_with('/') && projects.iter().any(|project| project.owns(name));
     let (going, shared): (Vec<_>, Vec<_>) =
-        status.volumes.iter().filter(|volume| is_own(&volume.name)).partition(|volume| volume.used_by.iter().all(is_own));
+        status.volumes.iter().filter(|volume| is_own(&volume.name)).partition(|volume| {
+            volume.used_by.iter().all(is_own) && !external.contains(&*Project::of(&volume.name).short_name(&volume.name))
+        });
     let data: String = going.iter().map(|volume| format!(", {}", volumes::sentence(volume, &status))).collect();
     if !ask(out, yes, &format!("Destroy project {names}{data}?")).await? {
         return Err(Failure::negative("nothing was destroyed"));

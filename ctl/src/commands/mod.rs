@@ -70,7 +70,8 @@ use proto::Spawner;
 use session::ClusterSession;
 
 pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Failure> {
-    let Invocation { global, command } = invocation;
+    let Invocation { mut global, command } = invocation;
+    everyday::complete_flags(&mut global, &command);
     let out = Out::new(global.json);
     let out = if global.no_color { Out { paint: Paint::off(), ..out } } else { out };
     let session = || ClusterSession::open(&global, out, spawner);

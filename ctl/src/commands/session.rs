@@ -56,13 +56,19 @@ impl ClusterSession {
         let service = typed.rsplit_once('.').filter(|(_, number)| number.parse::<u64>().is_ok()).map_or(typed, |(service, _)| service);
         let meant = declared.stack_services.iter().filter(|(name, stack)| **name == crate::compose::full_name(stack, service));
         let meant: Vec<&str> = meant.map(|(name, _)| name.as_str()).collect();
-        if meant.is_empty() || typed.contains('/') {
+        if declared.stack_services.is_empty() || typed.contains('/') || declared.stack_services.contains_key(service) && meant.is_empty() {
             return Ok(project.full_name(typed));
         }
         let status = self.client.status(true).await.map_err(|e| e.failure(format!("cannot find service `{service}`")))?;
         match meant[..] {
             _ if status.services.iter().any(|known| known.name == project.full_name(service)) => Ok(project.full_name(typed)),
             [only] => Ok(project.full_name(only) + &typed[service.len()..]),
+            // An earlier call may have had more files.
+            [] => {
+                let mut all = declared.stack_services.values().map(|stack| project.full_name(&crate::compose::full_name(stack, service)));
+                let found = all.find(|name| status.services.iter().any(|known| known.name == *name));
+                Ok(found.map_or_else(|| project.full_name(typed), |name| name + &typed[service.len()..]))
+            }
             _ => {
                 Err(Failure::negative(format!("several stacks have a service `{service}`")).hint(format!("name one: {}", meant.join(", "))))
             }

@@ -30,14 +30,14 @@ mod tests;
 
 pub use env_file::read_env_file;
 pub use files::ReadFile;
-pub use load::{DEFAULTS, plain_path};
+pub use load::{DEFAULTS, PROJECT_NAME, plain_path};
 pub use secrets::secrets_of;
 pub use service::{WatchRule, full_name};
 
 use budget::{Budget, VALUE_BYTES};
 use disco_model::limits::{NAME_BYTES_MAX, SERVICES_MAX};
 use files::Files;
-use load::{Loader, PROJECT_NAME};
+use load::Loader;
 use names::Names;
 use notes::Notes;
 use reading::Reading;

@@ -153,7 +153,8 @@ impl Call {
             let is_named = |name: &String| {
                 base.name == Naming::Given(name.clone())
                     || own.as_ref().is_some_and(|own| own.name() == name)
-                    || modules::stack_name_in(context, import, base).is_ok_and(|written| written.as_ref() == Some(name))
+                    || (has_cluster || flags.name.is_none())
+                        && modules::stack_name_in(context, import, base).is_ok_and(|written| written.as_ref() == Some(name))
             };
             // A stack without a name in its import is named after its file.
             name.as_ref().is_none_or(is_named) && (*import == file || matches!(base.name, Naming::Given(_)))

@@ -40,10 +40,10 @@ pub(super) struct Device {
 /// Opens the devices of the node.
 pub(super) fn open(root: &Root) -> Result<Vec<Device>, String> {
     let inside = |device: &String| root.surroundings.device_paths.as_ref().and_then(|paths| paths.get(device)).unwrap_or(device).clone();
-    let of_node = root.privileged.then(all).into_iter().flatten();
+    let of_node = (root.privileged || root.devices.iter().any(|device| device == "/dev")).then(all).into_iter().flatten();
     let mut paths: BTreeMap<String, String> =
         USUAL.map(str::to_owned).into_iter().chain(of_node).map(|path| (path.clone(), path)).collect();
-    paths.extend(root.devices.iter().map(|device| (inside(device), device.clone())));
+    paths.extend(root.devices.iter().filter(|device| *device != "/dev").map(|device| (inside(device), device.clone())));
     paths.into_iter().map(|one| open_one(one).map_err(|error| format!("cannot attach a device of the node: {error}"))).collect()
 }
 

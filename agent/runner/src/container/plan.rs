@@ -385,7 +385,7 @@ fn absolute(path: &str) -> String {
 }
 
 fn device(path: &str) -> Result<String, String> {
-    let is_device = path.starts_with("/dev/") && !path.split('/').any(|part| part == "..");
+    let is_device = (path == "/dev" || path.starts_with("/dev/")) && !path.split('/').any(|part| part == "..");
     is_device.then(|| path.to_owned()).ok_or_else(|| format!("`{path}` is not a device: it must be a path below /dev/"))
 }
 

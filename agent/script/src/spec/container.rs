@@ -271,7 +271,7 @@ fn devices(at: &str, value: &Value) -> Result<Vec<(String, String)>, String> {
     let is_device = |path: &str| path.starts_with("/dev/") && !path.contains("..");
     let one =
         |text: String| match text.split_once(":/dev/").map_or((&*text, text.clone()), |(device, name)| (device, format!("/dev/{name}"))) {
-            (device, path) if is_device(device) && is_device(&path) => Ok((device.to_owned(), path)),
+            (device, path) if device == "/dev" && path == device || is_device(device) && is_device(&path) => Ok((device.to_owned(), path)),
             _ => Err(format!("`{at}`: `{}` is not a path of a device, like \"/dev/ttyUSB0\"", cut(&text))),
         };
     texts(at, value)?.into_iter().map(one).collect()

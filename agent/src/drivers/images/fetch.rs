@@ -127,8 +127,8 @@ impl Job {
             Work::Fetch { name, digest, login } => {
                 self.ask_sources(pinned(&name, digest)?, login, |job, registry| job.fetch(registry, digest).map(|()| Report::Done))
             }
-            Work::Config { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
-                config_of(digest, |document| job.document(&registry, document)).map(|config| Report::Config(config.into()))
+            Work::Volumes { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
+                config_of(digest, |document| job.document(&registry, document)).map(|config| Report::Volumes(config.volumes, config.port))
             }),
             Work::Platforms { name, digest, login } => self.ask_sources(pinned(&name, digest)?, login, |job, registry| {
                 platforms_of(digest, |document| job.document(&registry, document)).map(Report::Platforms)

@@ -188,7 +188,7 @@ impl Images {
         }
     }
 
-    /// Returns an image's settings, without its layers if possible. `is_pushed`: no registry has the image, but every manager will.
+    /// Returns at least an image's `volumes` and `port`. `is_pushed`: no registry has the image, but every manager will.
     /// `is_enough`: whether a stored record will do, which may be from an earlier release.
     ///
     /// # Errors
@@ -207,8 +207,8 @@ impl Images {
         if is_pushed {
             return self.fetch(image, None, |_| {}).await;
         }
-        match self.child(RESOLVE_PATIENCE, Work::Config { name: image.name.clone(), digest, login }, |_| {}).await? {
-            Report::Config(config) => Ok(*config),
+        match self.child(RESOLVE_PATIENCE, Work::Volumes { name: image.name.clone(), digest, login }, |_| {}).await? {
+            Report::Volumes(volumes, port) => Ok(ImageConfig { volumes, port, ..ImageConfig::default() }),
             _ => Err("its registry does not describe it".into()),
         }
     }

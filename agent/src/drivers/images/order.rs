@@ -1,7 +1,7 @@
 //! The messages between the daemon and its child process `discod __fetch`.
 
 use super::manifest::Blob;
-use disco_model::{container::ImageConfig, digest::Digest, secret::SecretValue};
+use disco_model::{digest::Digest, secret::SecretValue};
 use minicbor::{Decode, Encode};
 use std::fmt;
 
@@ -102,9 +102,9 @@ pub enum Work {
         #[n(0)]
         digest: Digest,
     },
-    /// Ask a registry what an image declares, without fetching its layers. The answer is `Config`.
+    /// Ask a registry which `VOLUME`s and port an image declares, without fetching its layers. The answer is `Volumes`.
     #[n(5)]
-    Config {
+    Volumes {
         #[n(0)]
         name: String,
         #[n(1)]
@@ -138,7 +138,7 @@ pub enum Report {
     #[n(3)]
     Failed(#[n(0)] String),
     #[n(4)]
-    Config(#[n(0)] Box<ImageConfig>),
+    Volumes(#[n(0)] Vec<String>, #[n(1)] Option<u16>),
     /// Like `linux/amd64`. Empty: the image does not say.
     #[n(5)]
     Platforms(#[n(0)] Vec<String>),

@@ -17,6 +17,7 @@ use std::{collections::BTreeMap, time::Duration};
 pub enum EverydayCommand {
     Down {
         services: Vec<String>,
+        orphans: bool,
         volumes: bool,
         yes: bool,
     },
@@ -111,7 +112,6 @@ pub enum Autostart {
 }
 
 pub(super) const SERVICES: Operand = may_have("SERVICE...");
-pub(super) const ORPHANS: Flag = switch("remove-orphans", "accepted");
 pub(super) const NO_DEPS: Flag = switch("no-deps", "leave out the services that it depends on");
 pub(super) const NO_COLOR: Flag = switch("no-color", "no colours");
 pub(super) const QUIET_PULL: Flag = switch("quiet-pull", "accepted: only a terminal gets bars");
@@ -282,12 +282,23 @@ services running.",
     Spec {
         words: &["down"],
         operands: &[SERVICES],
-        flags: &[Flag { short: Some('v'), ..switch("volumes", "also give up the volumes of the Compose files; asks first") }, YES, ORPHANS],
+        flags: &[
+            Flag { short: Some('v'), ..switch("volumes", "also give up the volumes of the Compose files; asks first") },
+            YES,
+            switch("remove-orphans", "with -f: also remove the services that are not in those files"),
+        ],
         summary: "remove services, and keep their volumes",
         about:
             "What containers have written outside of volumes is deleted; `disco stop` keeps it. Asks first if a service does not come from
 this folder's Compose files. `disco up` brings the services back. The nodes keep running until `disco destroy`.",
-        parse: |w| Ok(Command::Everyday(EverydayCommand::Down { services: w.rest(0), volumes: w.switch("volumes"), yes: w.switch("yes") })),
+        parse: |w| {
+            Ok(Command::Everyday(EverydayCommand::Down {
+                services: w.rest(0),
+                orphans: w.switch("remove-orphans"),
+                volumes: w.switch("volumes"),
+                yes: w.switch("yes"),
+            }))
+        },
     },
     Spec {
         words: &["ps"],

@@ -2,7 +2,7 @@
 
 use super::{
     ALL, Command, FOLLOW, STALE, Spec, YES,
-    everyday::{NO_COLOR, NO_DEPS, ORPHANS, QUIET_PULL, variables},
+    everyday::{NO_COLOR, NO_DEPS, QUIET_PULL, variables},
     folder::NO_WAIT,
     may_have, needs, switch, takes_rest, valued,
 };
@@ -229,7 +229,7 @@ On that side, files are read and written as the task's user. Both machines need 
             YES,
             switch("rm", "accepted: the task is always removed"),
             switch("build", "accepted: an image is built whenever its source has changed"),
-            ORPHANS,
+            switch("remove-orphans", "accepted"),
             QUIET_PULL,
         ],
         summary: "run a program in a new task of a service, and remove the task",

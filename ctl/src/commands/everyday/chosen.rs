@@ -3,6 +3,7 @@
 use crate::{
     cluster::status_watch::StatusWatch,
     commands::{service::find, session::ClusterSession},
+    folder::modules::Modules,
     render::services::name_of,
     terminal::{message::Failure, meter::Meter},
 };
@@ -21,7 +22,9 @@ pub async fn status(session: &mut ClusterSession, typed: &[String], stale: bool)
     }
     // The service that deploys a project works for that one, though the first project declares it.
     let deploys: Vec<String> = status.projects.iter().filter_map(|other| Some(service_of(&Project::parse(&other.name)?))).collect();
-    let is_own = |name: &String| project.owns(name) && single_of(name).is_none() && !deploys.contains(name);
+    let files = session.context.call.flags.spares_orphans.then(|| Modules::collect(&session.context)).transpose()?;
+    let is_in_files = |name: &str| files.as_ref().is_none_or(|files| files.stack_services.contains_key(&*project.short_name(name)));
+    let is_own = |name: &String| project.owns(name) && single_of(name).is_none() && !deploys.contains(name) && is_in_files(name);
     status.services.retain(|service| if typed.is_empty() { is_own(&service.name) } else { names.contains(&service.name) });
     Ok(status)
 }

@@ -52,7 +52,8 @@ pub async fn cluster(global: &Global, out: Out, spawner: &Spawner, remembered: C
         if !std::io::stdin().is_terminal()
             || !ask(out, false, &format!("The {taken}. Take it over, with its services and volumes?")).await?
         {
-            let way = "give this one another name: `name:` in the Compose file, or -p NAME; on a terminal, you can take it over";
+            let place = if Modules::are_there(&context) { "`project` in cluster.js" } else { "`name:` in the Compose file" };
+            let way = format!("give this one another name: {place}, or -p NAME; on a terminal, you can take it over");
             return Err(Failure::negative(format!("nothing was changed: the {taken}")).hint(way));
         }
     }

@@ -59,14 +59,25 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
     let is_empty = is_new && before.projects.iter().all(|project| project.version == 0);
     let asks = if wish.removes_orphans { apply::loses_data } else { is_weighty };
     let manner = Manner { asks: if is_empty { |_| false } else { asks }, retries: true, ..Manner::default() };
-    let waits = awaited.is_none();
+    let (waits, named) = (awaited.is_none(), wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?);
     let start = async {
+        // A test that has ended begins anew. As an update, its failure would be taken back, and its old lines would show.
+        let is_awaited =
+            |name: &str| named.as_ref().map_or(modules.concerns(name) && modules.needs.contains_key(name), |named| named == name);
+        let has_ended =
+            |service: &&v1::Service| !waits && !service.tasks.iter().any(chosen::may_run) && is_awaited(&project.short_name(&service.name));
+        let ended: Vec<String> = before
+            .services
+            .iter()
+            .filter(|service| service.own_data.is_empty())
+            .filter(has_ended)
+            .map(|service| service.name.clone())
+            .collect();
+        chosen::change(&mut session, &ended, Change::ServicesRemove).await?;
         let applied = apply::run_with(&mut session, modules, Manner { waits, ..manner }, wish.yes || is_empty).await?;
         let status = rollout::until_loaded(&mut session.client, &project, applied.index).await?;
         let is_chosen = |name: &str| applied.modules.concerns(&project.short_name(name));
-        let ended = |service: &v1::Service| !waits && service.tasks.iter().all(|task| !chosen::may_run(task));
-        let is_due =
-            |service: &&v1::Service| is_chosen(&service.name) && (wish.recreates || ended(service)) && has_same_tasks(service, &before);
+        let is_due = |service: &&v1::Service| is_chosen(&service.name) && wish.recreates && has_same_tasks(service, &before);
         let due: Vec<String> = status.services.iter().filter(is_due).map(|service| service.name.clone()).collect();
         chosen::change(&mut session, &due, Change::ServicesRecreate).await?;
         if waits && !due.is_empty() {
@@ -92,7 +103,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, wish: Up) -> Resu
     let follow_for_ever =
         async || if out.json { std::future::pending().await } else { follow().await.and(std::future::pending::<Result<_, _>>().await) };
     if !waits {
-        let code = until_one_ends(open()?, &project, &modules, &wish).or(follow_for_ever()).await?;
+        let code = until_one_ends(open()?, &project, &modules, named).or(follow_for_ever()).await?;
         return start_stop::stop(open()?, &shown, true).await.map(|_| code);
     }
     if modules.restarts {
@@ -143,8 +154,7 @@ fn has_same_tasks(service: &v1::Service, before: &v1::Status) -> bool {
 }
 
 /// Returns the exit code of the service of `--exit-code-from`, or else of the first that ends. Jobs that others wait for do not count.
-async fn until_one_ends(mut session: ClusterSession, project: &Project, modules: &Modules, wish: &Up) -> Result<Exit, Failure> {
-    let named = wish.exit_code_from.as_ref().map(|name| modules.service(name)).transpose()?;
+async fn until_one_ends(mut session: ClusterSession, project: &Project, modules: &Modules, named: Option<String>) -> Result<Exit, Failure> {
     let is_job = |name: &str| modules.needs.values().any(|needs| needs.jobs.contains(name));
     let mut watch = StatusWatch::default();
     loop {

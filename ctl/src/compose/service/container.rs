@@ -1,7 +1,7 @@
 //! The image of a service, and the options of its container.
 
 use super::process::duration;
-use super::{Service, build};
+use super::{Service, build, is_empty};
 use crate::compose::yaml::{Node, Value};
 use serde_json::{Map as Options, Value as Json, json};
 
@@ -111,6 +111,29 @@ pub fn restart(policy: &str, max: Option<u64>, backoff_ms: Option<u64>) -> Json 
     restart.into()
 }
 
+/// People write `device_cgroup_rules` to make a mounted folder of devices usable, which `devices` does. Call this after `volumes`.
+pub fn device_rules(service: &mut Service) -> Result<(), String> {
+    let Some(node) = service.get("device_cgroup_rules").filter(|node| !is_empty(node)) else { return Ok(()) };
+    let as_device = |mount: &Json| match mount.as_str()?.split(':').collect::<Vec<_>>()[..] {
+        [source, path, ..] if source.starts_with("/dev/") && path.starts_with("/dev/") => {
+            Some(if source == path { source.to_owned() } else { format!("{source}:{path}") })
+        }
+        _ => None,
+    };
+    let [mut mounts, mut devices] =
+        ["volumes", "devices"].map(|option| service.options.get(option).and_then(Json::as_array).cloned().unwrap_or_default());
+    let (name, more) = (service.name, mounts.iter().filter_map(as_device).collect::<Vec<_>>());
+    if more.is_empty() {
+        return Err(node.place.error(format!("`device_cgroup_rules` of `{name}` is not supported: name the devices with `devices`")));
+    }
+    service.shared.notes.warn(&node.place, format!("instead of these rules, `{name}` may use all devices of {}", more.join(" and ")));
+    mounts.retain(|mount| as_device(mount).is_none());
+    devices.extend(more.into_iter().map(Json::from));
+    service.set("volumes", mounts);
+    service.set("devices", devices);
+    Ok(())
+}
+
 /// `/dev/ttyUSB0`, `/dev/ttyUSB0:/dev/ttyUSB0:rwm`, or the long form. Returns its path and its rights.
 fn device(node: &Node) -> Result<(String, Option<String>), String> {
     let (source, target, rights) = match &node.value {
@@ -131,7 +154,7 @@ fn device(node: &Node) -> Result<(String, Option<String>), String> {
             )
         }
     };
-    if !source.starts_with("/dev/") {
+    if !source.starts_with("/dev/") && source != "/dev" {
         return Err(node.place.error(format!("`{source}` is not supported: a device is a path like /dev/ttyUSB0")));
     }
     Ok((if source == target { source } else { format!("{source}:{target}") }, rights))

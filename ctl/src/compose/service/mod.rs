@@ -79,7 +79,7 @@ const FIELDS: &[(&str, Effect)] = &[
     ("depends_on", Read),
     ("deploy", Read),
     ("develop", Read),
-    ("device_cgroup_rules", Refused("name the devices with `devices`")),
+    ("device_cgroup_rules", Read),
     ("devices", Read),
     ("dns", Read),
     ("dns_opt", Read),
@@ -237,6 +237,7 @@ pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'
     resolver::read(&mut service)?;
     ports::read(&mut service)?;
     mounts::read(&mut service)?;
+    container::device_rules(&mut service)?;
     given::read(&mut service)?;
     surroundings::read(&mut service)?;
     health::read(&mut service)?;

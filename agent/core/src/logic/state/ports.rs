@@ -54,9 +54,11 @@ impl State {
                 *other != name && own.collides_with(port) && !are_apart && !(is_old(other, own) && is_old(name, port))
             };
             if let Some((other, _)) = rivals.iter().find(is_rival) {
+                let is_stopped = self.services.get(*other).is_some_and(|rival| rival.halt.is_some());
+                let note = if is_stopped { ". A stopped service keeps its ports until `disco down`" } else { "" };
                 return Err(format!(
                     "the services `{}` and `{short}` both have the public port {number}{}: choose another port for one, or give each an \
-                     address with `at`. In one project, `mode: \"host\"` on both keeps them on different nodes",
+                     address with `at`. In one project, `mode: \"host\"` on both keeps them on different nodes{note}",
                     project.short_name(other),
                     if port.udp { "/udp" } else { "" }
                 ));
