@@ -22,7 +22,7 @@ services:
       GREETING: hello
       PASSWORD: ${SHOP_PASSWORD:?set it in .env}
     ports: ["8080:80"]
-    labels: { a: b }
+    cpuset: "0"
   copy:
     image: app
     stop_signal: SIGKILL
@@ -61,7 +61,7 @@ fn a_compose_file_runs_without_changes() {
     let planned = project.disco(&["plan"]);
     let (difference, words) = (text(&planned.stdout), text(&planned.stderr));
     assert!(difference.contains("+ service shop-web") && !difference.contains("hunter2"), "{difference}{words}");
-    assert!(words.contains("warning: compose.yaml:12: `labels` of `web` has no effect"), "{words}");
+    assert!(words.contains("warning: compose.yaml:12: `cpuset` of `web` has no effect"), "{words}");
     project.ok(&["apply", "--yes"]);
     let says = |expected: &str| {
         let answer = || project.tasks("shop-web").iter().any(|task| task.port == 8080 && task.says().as_deref() == Some(expected));
