@@ -199,7 +199,7 @@ declare class Cluster {
     network_range?: string;
     /** only in client.js: a file of at most 4 KiB that each new machine runs once as root, before its node is installed */
     setup?: string;
-    /** only in cluster.js: the proxies that may say who a visitor is (docs/routes.md). `null` removes the list. */
+    /** only in cluster.js: the proxies that may say who a client is (docs/routes.md). `null` removes the list. */
     trusted_proxies?: Addresses | null;
     /** On AWS: the bucket of `cluster.backups({ to: "s3" })`, which becomes the default for this project (docs/aws.md). (cluster.js) */
     storage?: S3Storage;
@@ -262,19 +262,19 @@ declare class Cluster {
   stack(stack: Stack, options?: Record<string, Changes<ServiceSpec>>): void;
   /**
    * In configure(): sets the options of a volume.
-   * `backup`: how the volume is copied (docs/backups.md). By default, it is copied every night. With `false`, only `disco volume backup`
-   * copies it.
-   * `name` may be a folder of the node that a service writes to, like "/mnt/photos". It has only `backup`, which is off unless it is named here.
-   * `backup.every`: the interval between copies; default "1d", at least "1m".
-   * `backup.before`: a command that runs in the volume's service before each copy.
-   * `backup.pause`: how long the services may be paused for a copy; default "10s", at most "5m". With 0, they are not paused.
+   * `backup`: how the volume is backed up (docs/backups.md). By default, it is backed up every night. With `false`, only `disco volume backup`
+   * backs it up.
+   * `name` may be a bind mount that a service writes to, like "/mnt/photos". It has only `backup`, which is off unless it is named here.
+   * `backup.every`: the interval between backups; default "1d", at least "1m".
+   * `backup.before`: a command that runs in the volume's service before each backup.
+   * `backup.pause`: how long the services may be paused for a backup; default "10s", at most "5m". With 0, they are not paused.
    * `backup.skip`: patterns of files to leave out.
    * `size`: the volume's size limit, at least "16MiB" (docs/containers.md). This needs root on the volume's node. Changing the size
    * restarts the volume's services.
    * `disk`: on AWS, stores the volume on an EBS volume of this size, in whole GiB. That disk follows the volume's services to other machines
    * in its zone (docs/aws.md). The option cannot change later, and excludes `size` and `on_loss`.
    * With a deploy certificate, `disco apply` refuses a new or larger `disk`.
-   * `on_loss`: what happens if the volume's node is lost; default "wait". With `restore` (at least "20s"), the newest copy replaces the
+   * `on_loss`: what happens if the volume's node is lost; default "wait". With `restore` (at least "20s"), the newest backup replaces the
    * volume when the node has been silent for this long. To prevent two writers, the volume's services then stop if their node cannot reach
    * a leader for two thirds of this time.
    */
@@ -285,12 +285,12 @@ declare class Cluster {
    */
   builds(options?: { image?: string; place?: { labels?: Record<string, string> }; memory?: Size; deadline?: Duration; cache?: Size }): void;
   /**
-   * In configure(): sets where the copies (backups) of this project's volumes are stored.
+   * In configure(): sets where the backups of this project's volumes are stored.
    * `to`: "node" (default) for another node, "s3" for a bucket that `disco` makes on AWS and that needs no key, or a bucket of yours.
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
    * `key`: a secret that contains ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3").
-   * `rate`: the speed limit of each copy, in bytes/s; default "20MiB".
-   * `keep`: a copy is deleted at this age, or earlier if its node lacks room; default "60d", from "1d" to "366d".
+   * `rate`: the speed limit of each backup, in bytes/s; default "20MiB".
+   * `keep`: a backup is deleted at this age, or earlier if its node lacks room; default "60d", from "1d" to "366d".
    */
   backups(options: { to?: "node" | "s3" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
   /**
@@ -316,7 +316,7 @@ declare class Cluster {
     every?: Duration;
     /** a request for /.disco/deploy/PROJECT/SECRET on any public name makes it poll at once */
     webhook?: Secret;
-    /** variables for Compose files, a missing .env, and "disco/env" */
+    /** environment variables for Compose files, a missing .env, and "disco/env" */
     env?: Record<string, string | Secret>;
     /** further permissions of its deploy certificate */
     allow?: ("run" | "processes" | "node" | "projects")[];
@@ -354,7 +354,7 @@ type EventName =
   | "script.reloaded" | "script.failed" | "version.failed"
   | "commit" | "deploy.done" | "deploy.failed" // of cluster.deploy(): `subject` is the project, `text` the id of the commit
   | "ca.introduced" | "ca.certifying" | "ca.showing" | "ca.replaced"
-  | "ingress.full" | "ingress.restarted" // a node refuses visitors at a limit, or its process for them has died
+  | "ingress.full" | "ingress.restarted" // a node refuses clients at a limit, or its process for them has died
   | "certificate.ready" | "certificate.failing" // of a public name; `text` says until when, or what is wrong
   | "admin.issued" | "admin.renewed" | "admin.revoked"; // an administrator's certificate
 
@@ -372,7 +372,7 @@ interface Node {
   id: string; name: string; address: string; role: "manager" | "worker"; state: "joining" | "ready" | "unreachable" | "draining" | "lost" | "left"; leader: boolean;
   cpus: number; memory: number; labels: Record<string, string>; instance: string | null; joined_ms: number; since_ms: number;
   reason: string | null; preference: "manager" | "worker" | null; clock_ahead_ms: number; task_users: "own" | "daemon" | "former" | null; toString(): string;
-  /** its processes that run another program than its daemon: see docs/upgrades.md */
+  /** its processes that run another binary than its daemon: see docs/upgrades.md */
   old_processes: { role: "runner" | "links" | "ingress"; pid: number | null; code: string; why: string | null }[];
 }
 interface Instance { id: string; address: string; private_address: string; state: string }
@@ -402,7 +402,7 @@ interface ServiceSpec {
     /** instead of `dockerfile`: its text */
     inline?: string;
     target?: string;
-    /** `env` names a variable of the shell in which `disco apply` runs; only the builder gets its value */
+    /** `env` names an environment variable of the shell in which `disco apply` runs; only the builder gets its value */
     args?: Record<string, string | { env: string }>;
     /** for `RUN --mount=type=secret`; `file` is a path from cluster.js */
     secrets?: Record<string, { env: string } | { file: string } | Secret>;
@@ -481,13 +481,13 @@ interface ServiceSpec {
   sleep?: Duration;
   /** Also sends the output to "https://…" or to syslog, like "syslog+tls://HOST:PORT". See docs/logs.md. */
   logs?: { to: string | Secret; headers?: Record<string, string | Secret | (string | Secret)[]>; tag?: string; facility?: string; root?: string;
-    /** also sends a line for each request of a visitor */
+    /** also sends a line for each request of a client */
     requests?: boolean };
   /**
    * How the node checks whether a task works. Set at most one of `command`, `http` and `tcp`. Without them, the node uses the image's
    * health check, unless `health` is `false`.
    * `command`: a program that runs inside the task and must exit with 0.
-   * `http`: "/up" (on the first of `ports`) or ":8080/up". The answer must have a status from 200 to 399. `Host` is the service's
+   * `http`: "/up" (on the first of `ports`) or ":8080/up". The response must have a status from 200 to 399. `Host` is the service's
    * public name, unless `headers` has another.
    * `tcp`: a port that must accept connections.
    * A new task is checked about once a second, and is considered running as soon as a check passes. After that, the node waits `every`
@@ -509,7 +509,7 @@ interface ServiceSpec {
    * The services that a task can connect to. With `["db"]`, the task reaches any port of the service `db` under the host name `db` (for
    * example `db:5432`), whichever node that service runs on. `{ database: "db" }` uses the host name `database` instead. `"blog/db"` is a
    * service of another project.
-   * The task also gets the variables DB_HOST and DB_PORT. A task without an image cannot use the host name, and must use these variables.
+   * The task also gets the environment variables DB_HOST and DB_PORT. A task without an image cannot use the host name, and must use these variables.
    */
   links?: string[] | Record<string, string>;
   /**
@@ -518,16 +518,16 @@ interface ServiceSpec {
    */
   external?: string | { docker: string; node?: string };
   /**
-   * The domain names at which visitors from outside reach the first of `ports`: "example.org", or only one path: "example.org/api".
+   * The domain names at which clients from outside reach the first of `ports`: "example.org", or only one path: "example.org/api".
    * "*.example.org" matches every direct subdomain. In a list of names, the other names redirect to the first. With `true`, the service has
-   * no name, and visitors use the nodes' addresses.
+   * no name, and clients use the nodes' addresses.
    * In `routes`, each name answers by itself, and the options beside `routes` are defaults (docs/routes.md).
    * `certificate`: a secret with your own certificate and its key, as PEM. Without it, the cluster orders a certificate (docs/public.md).
    */
   public?: PublicNames | (RouteOptions & { names?: PublicNames; routes?: (PublicNames | Route)[]; certificate?: Secret });
   /**
    * `before` runs once with the new image, before the first task is replaced or started. If it fails, so does the update.
-   * Defaults: `order` "start-first" unless the service has a volume, `parallel` 1, `deadline` 5 min. A failed update goes back, unless its
+   * Defaults: `order` "start-first" unless the service has a volume, `parallel` 1, `deadline` 5 min. A failed rolling update goes back, unless its
    * image has run on a volume; `rollback: true` allows that too (docs/updates.md).
    */
   update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: string[] };
@@ -539,9 +539,9 @@ interface ServiceSpec {
   /**
    * "data:/var/lib/data": a volume, which is a folder with data on one node. A service with a volume stays on that node and has at most one
    * task. An update stops the old task first.
-   * "./site:/site:ro", "./app.conf:/etc/app.conf": a folder or file beside cluster.js, which `disco apply` sends. Without `:ro`, it
+   * "./site:/site:ro", "./app.conf:/etc/app.conf": a folder or file beside cluster.js, which `disco apply` uploads. Without `:ro`, it
    * becomes a volume, which gets your later edits too. Nodes on your own machine mount the path itself.
-   * "/mnt/photos:/photos": a folder of the node. Its options, as in `:ro,nocreate`: `nocreate` (a missing folder is an error), `copy` (an
+   * "/mnt/photos:/photos": a bind mount of a host path. Its options, as in `:ro,nocreate`: `nocreate` (a missing folder is an error), `copy` (an
    * empty one gets the image's files), `rslave` (later mounts of the node appear).
    * `:ro` at the end makes the mount read-only.
    * `{ nfs: "nas:/photos", at: "/photos" }`: an NFS share, for any number of tasks on any node. `options`: as in nfs(5).
@@ -603,7 +603,7 @@ interface ServiceSpec {
   tty?: boolean; stdin_open?: boolean;
   /** further groups of the user: names in the image, or numbers */
   groups?: (string | number)[];
-  /** `no_new_privileges`: programs like sudo gain no rights. `seccomp: false`: no filter for system calls. */
+  /** `no_new_privileges`: programs like sudo gain no privileges. `seccomp: false`: no filter for system calls. */
   no_new_privileges?: boolean; seccomp?: boolean;
   /**
    * The defaults of Compose, which each service of a stack has: no PORT and no variables for links, limits reserve nothing, a tmpfs has the
@@ -688,7 +688,7 @@ interface Hooks {
 type PublicNames = string | string[] | true;
 /** Addresses, ranges like "10.0.0.0/8", "private" and "cloudflare". */
 type Addresses = string[];
-/** `redirect`: a name like "example.org", to which visitors are sent with the rest of their path. */
+/** `redirect`: a name like "example.org", to which clients are sent with the rest of their path. */
 interface Route extends RouteOptions { names: PublicNames; redirect?: string }
 /** In a route, `null` turns a default off. */
 interface RouteOptions {
@@ -698,21 +698,21 @@ interface RouteOptions {
   strip?: boolean | null;
   /** what the task speaks; "h2c" is for gRPC */
   protocol?: "http" | "h2c" | "https" | null;
-  /** keeps a visitor at one task; a string names the cookie */
+  /** keeps a client at one task; a string names the cookie */
   sticky?: boolean | string | null;
   compress?: boolean | null;
   /** `null` or "" as a value removes the header */
   headers?: { request?: Record<string, string | null>; response?: Record<string, string | null> } | null;
   allow?: Addresses | null;
   deny?: Addresses | null;
-  /** this service decides about each request; the task gets these `headers` of its answer */
+  /** this service decides about each request; the task gets these `headers` of its response */
   auth?: { service: string; port?: number; path?: string; headers?: string[] } | null;
-  /** the HTML that visitors get while no task answers */
+  /** the HTML that clients get while no task answers */
   down?: string | null;
   /** a request with a larger body gets 413 */
   max_upload?: Size | null;
   /** a secret with lines of the form `user:password` */
   password?: Secret | null;
-  /** how long the task may take to begin its answer (default 1m) */
+  /** how long the task may take to begin its response (default 1m) */
   timeout?: Duration | null;
 }

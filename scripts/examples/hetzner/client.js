@@ -1,5 +1,5 @@
 // `disco bootstrap` runs this file on your machine. It makes a cluster at Hetzner Cloud.
-// Give the cluster a Hetzner project of its own, and put a token of it with "Read & Write" into the variable HCLOUD_TOKEN.
+// Give the cluster a Hetzner project of its own, and put a token of it with "Read & Write" into the environment variable HCLOUD_TOKEN.
 
 export async function init() {
   const provider = await ScriptProvider.init({

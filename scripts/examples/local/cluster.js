@@ -13,7 +13,7 @@ export function configure(cluster) {
     command: ["perl", "-e", server],
     env: { GREETING: "hello" },
     replicas: 3,
-    ports: [8080], // only a name: each node assigns a free port and passes its number in the variable PORT
+    ports: [8080], // only a name: each node passes a free port in the environment variable PORT
     memory: "64MiB",
   });
 }

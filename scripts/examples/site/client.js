@@ -1,4 +1,4 @@
-// `disco bootstrap` runs this file on your machine. It makes a cluster in an empty AWS account, and opens its ports for visitors.
+// `disco bootstrap` runs this file on your machine. It makes a cluster in an empty AWS account, and opens its ports for clients.
 // Credentials come from the places where Amazon's own tools look: the environment, ~/.aws, or this machine's role.
 
 export async function init() {
