@@ -262,9 +262,9 @@ declare class Cluster {
   stack(stack: Stack, options?: Record<string, Changes<ServiceSpec>>): void;
   /**
    * In configure(): sets the options of a volume.
-   * `backup`: how the volume is backed up (docs/backups.md). By default, it is backed up every night. With `false`, only `disco volume backup`
-   * backs it up.
-   * `name` may be a bind mount that a service writes to, like "/mnt/photos". It has only `backup`, which is off unless it is named here.
+   * `backup`: how the volume is backed up (docs/backups.md). Default: every night. With `false`, only by `disco volume backup`.
+   * `name` may be a bind mount that a service writes to, like "/mnt/photos".
+   * It has only `backup`, which is off unless it is named here.
    * `backup.every`: the interval between backups; default "1d", at least "1m".
    * `backup.before`: a command that runs in the volume's service before each backup.
    * `backup.pause`: how long the services may be paused for a backup; default "10s", at most "5m". With 0, they are not paused.
@@ -509,7 +509,7 @@ interface ServiceSpec {
    * The services that a task can connect to. With `["db"]`, the task reaches any port of the service `db` under the host name `db` (for
    * example `db:5432`), whichever node that service runs on. `{ database: "db" }` uses the host name `database` instead. `"blog/db"` is a
    * service of another project.
-   * The task also gets the environment variables DB_HOST and DB_PORT. A task without an image cannot use the host name, and must use these variables.
+   * The task also gets the environment variables DB_HOST and DB_PORT. A task without an image must use them, not the host name.
    */
   links?: string[] | Record<string, string>;
   /**
@@ -527,7 +527,7 @@ interface ServiceSpec {
   public?: PublicNames | (RouteOptions & { names?: PublicNames; routes?: (PublicNames | Route)[]; certificate?: Secret });
   /**
    * `before` runs once with the new image, before the first task is replaced or started. If it fails, so does the update.
-   * Defaults: `order` "start-first" unless the service has a volume, `parallel` 1, `deadline` 5 min. A failed rolling update goes back, unless its
+   * Defaults: `order` "start-first" unless the service has a volume, `parallel` 1, `deadline` 5 min. A failed update goes back, unless its
    * image has run on a volume; `rollback: true` allows that too (docs/updates.md).
    */
   update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration; before?: string[] };
@@ -541,7 +541,7 @@ interface ServiceSpec {
    * task. An update stops the old task first.
    * "./site:/site:ro", "./app.conf:/etc/app.conf": a folder or file beside cluster.js, which `disco apply` uploads. Without `:ro`, it
    * becomes a volume, which gets your later edits too. Nodes on your own machine mount the path itself.
-   * "/mnt/photos:/photos": a bind mount of a host path. Its options, as in `:ro,nocreate`: `nocreate` (a missing folder is an error), `copy` (an
+   * "/mnt/photos:/photos": a bind mount. Its options, as in `:ro,nocreate`: `nocreate` (a missing folder is an error), `copy` (an
    * empty one gets the image's files), `rslave` (later mounts of the node appear).
    * `:ro` at the end makes the mount read-only.
    * `{ nfs: "nas:/photos", at: "/photos" }`: an NFS share, for any number of tasks on any node. `options`: as in nfs(5).
